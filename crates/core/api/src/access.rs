@@ -24,13 +24,14 @@ pub struct TokenBody {
     pub ends: Option<u64>,
 }
 
-/// The body of a POST: a token to add. The client draws the secret, so it never leaves the client.
+/// The body of a POST that adds a token. The client generates the secret, so the secret never
+/// leaves the client.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewTokenBody {
     /// The name of its user.
     pub user: String,
-    /// What the access list shall say about the user, if it is new.
+    /// The user's permissions in the access list, if the user is new.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may: Option<String>,
     /// The ID of the token.
@@ -43,7 +44,7 @@ pub struct NewTokenBody {
     /// The ID of the token that it replaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<String>,
-    /// When that one expires at the latest, in microseconds since 1970.
+    /// The latest expiry time of the replaced token, in microseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
 }

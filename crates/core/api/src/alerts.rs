@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The kinds of faults. `docs/OPERATIONS.md` says what to do about each.
+/// The kinds of faults. `docs/operations/monitoring.md` describes how to respond to each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AlertKind {
-    /// This peer reaches no leader, or there is no atlas, so it cannot serve any row.
+    /// This peer cannot reach any leader, or there is no atlas, so it cannot serve any row.
     NotServing,
     /// A cohort, or the catalog, has no leader that a majority follows.
     NoMajority,
@@ -15,7 +15,7 @@ pub enum AlertKind {
     PeerDown,
     /// The atlas names a host that has not joined, or was forgotten.
     HostMissing,
-    /// An address given to `--hail` does not answer.
+    /// An address given to `--hail` does not respond.
     HailUnanswered,
     /// This peer's own address, given to `--share-peer-addr`, cannot be looked up.
     AddressUnresolved,
@@ -25,9 +25,9 @@ pub enum AlertKind {
     LogFailed,
     /// The drive has no room for more writes.
     DiskFull,
-    /// The wall clock of this peer or another is more than a second off those of the others.
+    /// The wall clock of this or another peer differs from the other clocks by more than a second.
     ClockOff,
-    /// Rows have times in the future.
+    /// Some rows have timestamps in the future.
     TimesAhead,
     /// Deleted data cannot be freed, because freeing it needs temporary room on the drive.
     NoRoomToReclaim,
@@ -44,16 +44,17 @@ pub enum AlertKind {
     DriveFailed,
     /// A replica cannot be moved from a drive, or its old copy cannot be deleted.
     DriveStuck,
-    /// The changes of another cell of a group do not arrive.
+    /// Changes from another cell of a replication group are not arriving.
     LinkStalled,
     /// The clock of another cell of a group is more than a second ahead.
     CellClockAhead,
-    /// No history is kept any more for another cell of a group.
+    /// History is no longer retained for another cell of a replication group.
     #[serde(rename = "cell-lapsed")]
     CellBeyondRetention,
     /// A check has found rows in which this cell differs from another cell of a group.
     CellsDiffer,
-    /// The events of an app wait for long or fail for good, or a trigger has lost its table.
+    /// An app's events are long overdue or have failed permanently, or a trigger's table is
+    /// missing.
     AppStalled,
     /// An index cannot become ready until rows are changed.
     IndexStuck,
@@ -67,9 +68,9 @@ pub enum AlertKind {
     TokenExpiring,
     /// This cell has lost writes that it had replicated, and is fetching them from the others.
     CellRolledBack,
-    /// A first copy, a change of the writer or a full sync has made no progress for a minute.
+    /// An initial copy, a writer change or a full sync has made no progress for a minute.
     GroupStuck,
-    /// A failover has left acknowledged writes out, and no operator has decided about them.
+    /// A failover left out acknowledged writes, and no operator has resolved them yet.
     DivergentWrites,
 }
 
@@ -146,7 +147,7 @@ impl AlertKind {
         }
     }
 
-    /// The interval at which a lasting alert is logged again.
+    /// The interval at which an alert is logged again while it remains active.
     pub fn remind_after(self) -> Duration {
         match self {
             // These may last for days.
@@ -158,19 +159,20 @@ impl AlertKind {
         }
     }
 
-    /// Whether this peer cannot serve rows meanwhile, so that load balancers should skip it.
+    /// Whether the fault prevents this peer from serving rows, so that load balancers should skip
+    /// it.
     pub fn stops_rows(self) -> bool {
         matches!(self, AlertKind::NotServing | AlertKind::ReplicaFailed | AlertKind::LogFailed)
     }
 }
 
-/// Whether a credential with this lifetime and this much time left deserves an alert. Tools that
-/// renew short-lived credentials do so before their last fifth.
+/// Whether a credential with this validity period and this much time left warrants an alert. Tools
+/// that renew short-lived credentials do so before the last fifth of the period.
 pub fn expires_soon(lifetime: Duration, left: Duration) -> bool {
     left <= (lifetime / 5).min(Duration::from_secs(14 * 86_400))
 }
 
-/// A fault that is present now.
+/// A currently active fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
     /// What kind of fault it is.

@@ -3,39 +3,39 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The present state of an app in the whole cell.
+/// The current state of an app across the cell.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AppStatus {
     /// Its name.
     pub app: String,
-    /// The version in force.
+    /// The active version.
     pub version: u64,
-    /// The number of its workers that run or wait for work.
+    /// The number of the app's workers, busy or idle.
     pub workers: u64,
     /// Its handlers by name.
     pub handlers: BTreeMap<String, HandlerStatus>,
-    /// The peers that did not answer. The figures lack their part.
+    /// The peers that did not respond, and are therefore not included in the figures.
     pub missing: Vec<String>,
 }
 
-/// The present state of a handler. Rates and durations are those of the last 5 to 10 seconds.
+/// The current state of a handler. Rates and durations cover the last 5 to 10 seconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HandlerStatus {
-    /// What starts it besides calls.
+    /// The triggers that invoke the handler, apart from direct calls.
     pub on: Vec<String>,
-    /// The approximate number of its events, also of those that run or are due later.
+    /// The approximate number of queued events, including those that are running or due later.
     pub waiting: u64,
-    /// The number of its calls and events that are in a worker.
+    /// The number of calls and events that workers are processing.
     pub running: u64,
-    /// The number of its events that have failed for good.
+    /// The number of dead letters (events that failed permanently).
     pub dead: u64,
-    /// For how long its oldest event has been due.
+    /// How long the oldest event has been due.
     pub oldest_seconds: f64,
-    /// Calls and events that have ended, also with a refusal.
+    /// The rate of completed calls and events, including rejected ones.
     pub done_per_second: f64,
-    /// Attempts that have failed.
+    /// The rate of failed attempts.
     pub failed_per_second: f64,
     /// The median duration of a call or event, with its commit.
     pub p50_millis: f64,
@@ -48,9 +48,9 @@ pub struct HandlerStatus {
 /// A line that a handler has logged, or one of its failures.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogLine {
-    /// When.
+    /// When the line was logged, in microseconds since 1970.
     pub time: u64,
-    /// On which peer.
+    /// The peer that logged the line.
     pub host: String,
     /// The handler's name.
     pub handler: String,
@@ -58,18 +58,18 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// An event that has failed for good.
+/// A dead letter: an event that failed permanently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadEvent {
-    /// Names it in requests to retry or drop it.
+    /// Identifies the event in requests to retry or drop it.
     pub id: String,
     /// The handler's name.
     pub handler: String,
     /// Its key, with escapes for bytes that are not text.
     pub key: Option<String>,
-    /// When it was given up.
+    /// When the event became a dead letter, in microseconds since 1970.
     pub time: u64,
-    /// Why its last attempt has failed.
+    /// The error of the last attempt.
     pub error: String,
 }
 
@@ -79,19 +79,19 @@ pub struct DeadEvent {
 pub struct AppInfo<Manifest = serde_json::Value> {
     /// Its name.
     pub name: String,
-    /// The version in force.
+    /// The active version.
     pub version: u64,
-    /// Its handlers in one line.
+    /// A one-line summary of the handlers.
     pub handlers: String,
     /// Whether it has code that the peers run themselves.
     pub built_in: bool,
-    /// What it says about itself.
+    /// The app's manifest.
     pub manifest: Manifest,
-    /// The versions that are kept, the oldest first.
+    /// The versions that are kept, oldest first.
     pub versions: Vec<VersionInfo>,
-    /// Whether its calls are rejected, and its events wait.
+    /// Whether the app is paused: calls are rejected, and events stay queued.
     pub paused: bool,
-    /// In the response to a deployment or a rollback: what its author should know.
+    /// Warnings for the app's author, in the response to a deployment or a rollback.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -101,14 +101,14 @@ pub struct AppInfo<Manifest = serde_json::Value> {
 pub struct VersionInfo {
     /// Its number.
     pub version: u64,
-    /// When it was put in force, in microseconds since 1970.
+    /// When the version was activated, in microseconds since 1970.
     pub time: u64,
 }
 
-/// The answer to a request to retry or drop dead events.
+/// The response to a request to retry or drop dead letters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cleared {
-    /// Their number.
+    /// The number of events affected.
     pub events: usize,
 }
 

@@ -14,7 +14,7 @@ pub fn list(hosts: &BTreeSet<HostId>) -> String {
     hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// A number of bytes, rounded for people.
+/// Formats a number of bytes as a rounded, human-readable size.
 pub fn size(bytes: u64) -> String {
     let mut left = bytes as f64;
     for unit in ["B", "KiB", "MiB", "GiB"] {
@@ -26,7 +26,7 @@ pub fn size(bytes: u64) -> String {
     format!("{left:.1}TiB")
 }
 
-/// A time as people read it, to the microsecond.
+/// Formats a timestamp in human-readable form, with microsecond precision.
 pub fn moment(time: TxClock) -> String {
     /// The end of the year 9999.
     const MICROS_MAX: u64 = 253_402_300_799_999_999;

@@ -4,18 +4,18 @@
 use skein_model::{Atlas, Cohort, HostId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The preferred leader of each cohort, in the order of the atlas. `None` if no host is suitable.
+/// The preferred leader of each cohort, in atlas order. `None` if no host is suitable.
 ///
-/// Hosts that are `unfit` lead nothing, and those in `last` only what no other host can lead. The
-/// others lead as equal numbers of cohorts as the atlas allows. If all cohorts have the same hosts,
-/// the numbers differ by one at most. In general, no chain of hand-overs could bring the most and
-/// the least loaded host closer together. While a cohort moves, hosts in both origin and target
-/// come first, then the other hosts of the origin. Hosts of the target alone do not vote until the
-/// end of the move.
+/// Hosts in `unfit` lead no cohorts, and hosts in `last` lead only cohorts that no other host can
+/// lead. Leadership is spread over the remaining hosts as evenly as the atlas allows. If all
+/// cohorts have the same hosts, the counts differ by at most one. In general, no chain of
+/// leadership transfers could narrow the gap between the most and the least loaded host. While a
+/// cohort moves, hosts in both origin and target are preferred, then the other origin hosts. Hosts
+/// that are only in the target do not vote until the end of the move.
 ///
-/// The cohorts choose in turn: each takes the least loaded of its hosts, and the smaller ID on a
-/// tie. Then chains of hand-overs even out the rest, as in Harvey et al., "Semi-matchings for
-/// bipartite graphs and load balancing" (2003).
+/// Each cohort in turn is assigned its least loaded host, with ties broken by the smaller ID.
+/// Chains of leadership transfers then remove the remaining imbalance, as in Harvey et al.,
+/// "Semi-matchings for bipartite graphs and load balancing" (2003).
 pub fn preferred_leaders(
     atlas: &Atlas,
     unfit: &BTreeSet<HostId>,
@@ -65,8 +65,8 @@ impl Chosen {
         }
     }
 
-    /// Looks for a chain of hand-overs from one host to another that leads at least two cohorts
-    /// fewer, and applies it. Returns whether there was one.
+    /// Finds and applies a chain of leadership transfers from one host to another that leads at
+    /// least two fewer cohorts. Returns whether such a chain existed.
     fn even_out(&mut self, candidates: &[Vec<HostId>]) -> bool {
         let mut led: BTreeMap<HostId, Vec<usize>> = BTreeMap::new();
         for (position, leader) in self.leaders.iter().enumerate() {

@@ -4,17 +4,17 @@ use serde::{Deserialize, Serialize};
 use skein_model::TableId;
 use std::collections::{BTreeMap, HashMap};
 
-/// The most rows that are reported for each cohort.
+/// The maximum number of rows reported per cohort.
 pub const ROWS_PER_COHORT: usize = 64;
 
-/// The name of a row, as far as it is remembered.
+/// Identifies a row by its table and its possibly truncated key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SeenRow {
     /// The table.
     pub table: TableId,
     /// The start of the key.
     pub key: Vec<u8>,
-    /// The hash of the row, if the key is longer.
+    /// The hash of the row, if the key was truncated.
     pub clipped: Option<u32>,
 }
 
@@ -58,9 +58,9 @@ impl RowRates {
 /// The load of one window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// By the position of the cohort.
+    /// The rates of each cohort, keyed by its position.
     pub cohorts: BTreeMap<usize, RowRates>,
-    /// Rows with the positions of their cohorts, the hottest first.
+    /// Rows with the positions of their cohorts, hottest first.
     pub rows: Vec<(usize, SeenRow, RowRates)>,
 }
 
@@ -78,7 +78,7 @@ impl Load {
     }
 }
 
-/// The hottest [`ROWS_PER_COHORT`] rows of each cohort, the hottest first.
+/// The hottest [`ROWS_PER_COHORT`] rows of each cohort, hottest first.
 pub fn hottest(mut rows: Vec<(usize, SeenRow, RowRates)>) -> Vec<(usize, SeenRow, RowRates)> {
     rows.sort_unstable_by(|a, b| b.2.total().total_cmp(&a.2.total()).then_with(|| a.1.cmp(&b.1)));
     let mut taken: HashMap<usize, usize> = HashMap::new();

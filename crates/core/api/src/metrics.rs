@@ -39,7 +39,7 @@ use MetricKind::{Counter, Gauge, Histogram};
 /// Every metric of the server, by name.
 #[rustfmt::skip]
 pub const METRICS: &[(MetricKind, &str, &str)] = &[
-    (Gauge, "skein_alerts", "Present faults, by name. OPERATIONS.md says what to do about each."),
+    (Gauge, "skein_alerts", "Active alerts, by name. See docs/operations/monitoring.md."),
     (Counter, "skein_app_attempts_total", "Calls and events that this peer ran, by app, handler and outcome: done or failed."),
     (Counter, "skein_backup_bytes_total", "Bytes that this peer wrote to its target for backups."),
     (Counter, "skein_backup_failures_total", "Failed steps of backups, by step."),

@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 pub struct PlanError {
     /// The reason.
     pub because: String,
-    /// The way out.
+    /// The suggested remedy.
     pub next: String,
 }
 

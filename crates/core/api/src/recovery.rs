@@ -9,11 +9,11 @@ use std::fmt::Write as _;
 /// elections that only unreachable replicas know of.
 pub const TERM_GAP: u64 = 1000;
 
-/// The condition of a replica. When a replica is given a second one, the greater one stays.
+/// The condition of a replica. If two conditions apply, the greater one takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicaCondition {
-    /// It runs, and nothing is known against it.
+    /// The replica is running and has no known faults.
     Sound,
     /// It lacks entries that it had acknowledged, because it is an older copy or its log is torn.
     RolledBack,
@@ -21,7 +21,7 @@ pub enum ReplicaCondition {
     Damaged,
     /// It has committed entries that its group's leader lacks. Only an operator may discard it.
     Diverged,
-    /// An operator has given up its data.
+    /// An operator has discarded the replica's data.
     Discarded,
 }
 
@@ -51,7 +51,7 @@ pub struct RecoveryPlan {
 }
 
 impl RecoveryPlan {
-    /// Why the plan cannot be carried out, and what to do, if so.
+    /// If the plan cannot be executed, the reason and the remedy.
     pub fn obstacle(&self) -> Option<&'static str> {
         let has_no_copy = |it: &&GroupRecovery| it.action == RecoveryAction::NoCopy;
         let (without_copy, all) = (self.groups.iter().filter(has_no_copy), self.groups.len());
@@ -141,8 +141,8 @@ pub enum RecoveryAction {
     },
     /// The group keeps its majority, and only diverged replicas are discarded.
     Discard,
-    /// The replicas have conflicting writes, and the operator has not said which to keep. A plan
-    /// with this action cannot be carried out.
+    /// The replicas have conflicting writes, and the operator has not chosen which to keep. A plan
+    /// with this action cannot be executed.
     Undecided,
     /// A resharding has replaced the cohort, so its diverged replicas can only be discarded, and
     /// the operator has not agreed to that. A plan with this action cannot be carried out.
@@ -159,11 +159,13 @@ pub struct PlannedReplica {
     pub host: HostId,
     /// Its condition.
     pub condition: ReplicaCondition,
-    /// The latest term that it knows. `None`, as the next two fields, if it cannot be opened.
+    /// The replica's latest known term. This and the next two fields are `None` if the replica
+    /// cannot be opened.
     pub term: Option<u64>,
     /// The number of entries that its log has ever had.
     pub entries: Option<u64>,
-    /// No write that it has applied has a later timestamp. `None` for the catalog.
+    /// An upper bound on the timestamps of the writes that the replica has applied. `None` for the
+    /// catalog.
     pub ceiling: Option<TxClock>,
     /// Whether it is deleted although it may have acknowledged writes that the others lack.
     pub discard: bool,

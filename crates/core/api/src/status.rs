@@ -17,18 +17,18 @@ pub struct CellStatus {
     pub cell: CellId,
     /// The peer that created this status.
     pub host: HostId,
-    /// All alerts that are known to this peer and to the leaders that it reaches, each with the
-    /// peer that reported it. Empty if all is well.
+    /// All alerts known to this peer and to the leaders that it can reach, each with the reporting
+    /// peer. Empty if the cell is healthy.
     pub alerts: Vec<ReportedAlert>,
-    /// The version of the atlas in force; 0 for none.
+    /// The version of the current atlas; 0 if there is none.
     pub atlas_version: u64,
     /// All known peers, including this one, by ascending host.
     pub peers: Vec<PeerStatus>,
-    /// The cohorts in the order of the atlas. During a resharding, its parts instead.
+    /// The cohorts in atlas order. During a resharding, its parts instead.
     pub cohorts: Vec<CohortStatus>,
-    /// The resharding that is under way, if there is one.
+    /// The resharding in progress, if any.
     pub resharding: Option<ReshardStatus>,
-    /// The number of cohorts in the target that follows the present change, if there is one.
+    /// The number of cohorts in the target that follows the current change, if there is one.
     pub cohorts_next: Option<u32>,
     /// The catalog's own group.
     pub catalog: CatalogStatus,
@@ -45,7 +45,7 @@ pub struct ReportedAlert {
     pub reported_by: HostId,
 }
 
-/// What gossip says about a peer's health.
+/// A peer's health according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
@@ -53,18 +53,18 @@ pub enum Health {
     Healthy,
     /// The peer that created this status cannot reach it.
     Down,
-    /// Several peers could not reach it, and it has not contradicted them yet.
+    /// Several peers could not reach the peer, and it has not refuted the suspicion yet.
     Suspected,
     /// Other peers do not contact it for a while.
     Avoided,
     /// It was avoided, and is now being tried again.
     Tried,
-    /// The catalog names it, and this peer has not heard of it since its start, or it left.
+    /// The peer is in the catalog, but has left or has not been heard from since this peer started.
     Missing,
 }
 
 impl Health {
-    /// One lower-case word for people.
+    /// A lower-case, one-word name for display.
     pub fn name(self) -> &'static str {
         match self {
             Health::Healthy => "healthy",
@@ -87,17 +87,17 @@ pub struct PeerStatus {
     pub store: Option<StoreId>,
     /// Whether it is the peer that created this status.
     pub is_me: bool,
-    /// What gossip says about its health.
+    /// The peer's health according to gossip.
     pub health: Health,
     /// Whether there is a connection to it now; true for this peer itself.
     pub connected: bool,
-    /// Where it takes connections of peers.
+    /// The address on which it accepts peer connections.
     pub peer_addr: Option<String>,
-    /// Where it serves HTTP.
+    /// The address on which it serves HTTP.
     pub http_addr: Option<String>,
     /// Its release.
     pub build: Option<String>,
-    /// Whether it hands over its leaderships and accepts no new ones.
+    /// Whether the peer is draining: it transfers leadership away and does not accept it again.
     pub draining: bool,
     /// Whether it leads only what no other peer can lead.
     #[serde(default)]
@@ -106,11 +106,11 @@ pub struct PeerStatus {
     pub seen: Option<u64>,
     /// Free bytes on its drive.
     pub disk_free_bytes: Option<u64>,
-    /// The number of the atlas's cohorts that it keeps.
+    /// The number of the atlas's cohorts that the peer hosts.
     pub cohorts: u32,
-    /// The number of those that it leads, as far as known here.
+    /// The number of cohorts that the peer is known to lead.
     pub leads: u32,
-    /// The facts that other programs have published on it.
+    /// The node attributes that other programs have published on the peer.
     #[serde(default)]
     pub facts: BTreeMap<String, FactValue>,
 }
@@ -149,7 +149,7 @@ pub enum CohortState {
 }
 
 impl CohortState {
-    /// One lower-case word for people.
+    /// A lower-case, one-word name for display.
     pub fn name(self) -> &'static str {
         match self {
             CohortState::Empty => "empty",
@@ -173,7 +173,7 @@ impl From<&Cohort> for CohortState {
     }
 }
 
-/// One cohort, as its leader reports it, if that could be asked.
+/// The status of one cohort, as reported by its leader if the leader was reachable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CohortStatus {
@@ -254,8 +254,8 @@ pub struct MoveStatus {
     pub rows: u64,
     /// The approximate total; `None` if the leader did not report.
     pub rows_total: Option<u64>,
-    /// The present bytes per second. `None` if nothing is being copied or the rate is not known
-    /// yet.
+    /// The current rate in bytes per second. `None` if nothing is being copied or the rate is not
+    /// known yet.
     pub bytes_per_second: Option<u64>,
     /// The estimated remaining time in seconds, if known.
     pub seconds_left: Option<u64>,
@@ -263,7 +263,7 @@ pub struct MoveStatus {
     pub waits_for: Option<String>,
 }
 
-/// The group that keeps the catalog.
+/// The status of the catalog's Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CatalogStatus {
@@ -271,10 +271,10 @@ pub struct CatalogStatus {
     pub version: u64,
     /// The version of the schema in it.
     pub schema_version: u64,
-    /// The Raft term. 0 if this peer is no member and the leader could not be asked.
+    /// The Raft term. 0 if this peer is not a member and could not query the leader.
     pub term: u64,
-    /// The index of the last committed entry. `None` if this peer is no member and the leader could
-    /// not be asked.
+    /// The index of the last committed entry. `None` if this peer is not a member and could not
+    /// query the leader.
     pub commit_index: Option<u64>,
     /// The leader, if known.
     pub leader: Option<HostId>,
@@ -291,19 +291,19 @@ pub struct CatalogStatus {
 pub struct CatalogMember {
     /// The peer.
     pub host: HostId,
-    /// Whether it votes already. `None` if this peer is no member and the leader could not be
-    /// asked.
+    /// Whether the member is a voter yet. `None` if this peer is not a member and could not query
+    /// the leader.
     pub votes: Option<bool>,
-    /// Where it takes connections of peers.
+    /// The address on which it accepts peer connections.
     pub peer_addr: Option<String>,
-    /// Where it serves HTTP.
+    /// The address on which it serves HTTP.
     pub http_addr: Option<String>,
 }
 
 /// The deleted data of a table on one peer. Sizes are before compression, except for `freed_bytes`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerReclaim {
-    /// Whether a requested reclaim is still under way.
+    /// Whether a requested reclaim is still in progress.
     pub running: bool,
     /// Bytes on disk that were freed since the request. They include deleted data of other tables
     /// in the same stores.
@@ -327,13 +327,13 @@ impl PeerReclaim {
     }
 }
 
-/// The value of a fact.
+/// The value of a node attribute.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum FactValue {
-    /// A whole number.
+    /// An integer.
     Int(i64),
-    /// Another finite number.
+    /// Any other finite number.
     Float(f64),
     /// One line of text.
     Text(String),

@@ -38,7 +38,7 @@ pub struct PeerReclaimBody {
     pub trouble: Option<String>,
 }
 
-/// The answer when a table was emptied, dropped, restored or purged.
+/// The response to emptying, dropping, restoring or purging a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TableEventBody {
@@ -53,10 +53,10 @@ pub struct TableEventBody {
     pub restorable_until: Option<u64>,
 }
 
-/// The answer when rows were returned to an earlier state.
+/// The response to rewinding rows to an earlier state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewindBody {
-    /// The number of rows that were created, changed or deleted. In a dry run, that would be.
+    /// The number of rows that were created, changed or deleted, or that would be in a dry run.
     pub rows: u64,
     /// How many of them had no value before.
     pub created: u64,
@@ -64,12 +64,12 @@ pub struct RewindBody {
     pub deleted: u64,
     /// The triggers that fire for each of them, as `app@handler`.
     pub triggers: Vec<String>,
-    /// A time before all these writes.
+    /// A timestamp earlier than all of these writes, in microseconds since 1970.
     pub before: u64,
-    /// If the request ended early: the parameter `key` of the next one, percent-encoded.
+    /// If the request ended early, the percent-encoded `key` parameter for the next request.
     pub next: Option<String>,
-    /// With `expired`: the percent-encoded keys of the rows that cannot return, because another row
-    /// has taken their value in a unique index.
+    /// With `expired`, the percent-encoded keys of the rows that cannot be restored because another
+    /// row now has their value in a unique index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<String>,
 }
@@ -82,9 +82,9 @@ pub struct TableLine {
     pub id: String,
     /// Its name. `None` if the schema has none for it.
     pub name: Option<String>,
-    /// The oldest readable time.
+    /// The oldest readable timestamp, in microseconds since 1970.
     pub oldest: u64,
-    /// What its rows and their history take on this peer's disk, in bytes, estimated.
+    /// The estimated size of the table's rows and their history on this peer's disk, in bytes.
     pub disk_bytes: u64,
     /// The replaced and deleted values on this peer that can still be read, in bytes before
     /// compression, estimated.

@@ -9,15 +9,15 @@ use skein_model::{HostId, TxClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What servers with a target for backups do.
+/// The schedule followed by servers that have a backup target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BackupSchedule {
-    /// The time between two increments.
+    /// The interval between incremental backups.
     pub every_seconds: std::num::NonZeroU32,
-    /// Which backups stay.
+    /// The retention policy for backups.
     pub keep: Keep,
-    /// Whether the servers leave their targets alone.
+    /// Whether the schedule is paused, so that servers do not access their targets.
     pub paused: bool,
 }
 
@@ -28,14 +28,14 @@ impl Default for BackupSchedule {
     }
 }
 
-/// The restore with which a cell began.
+/// The restore that created a cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
-    /// The name of the cell whose backup it was.
+    /// The name of the cell from which the backup was taken.
     pub from: String,
-    /// The restored moment.
+    /// The point in time that was restored.
     pub at: TxClock,
-    /// When the new cell began. What the old one did between the two times is undone.
+    /// When the new cell started. The old cell's writes between `at` and this timestamp are undone.
     pub start: TxClock,
 }
 
@@ -46,7 +46,7 @@ pub struct ExpectedTarget {
     pub address: String,
     /// The host that has the directory. `None` for a URL, and for an inherited target.
     pub host: Option<HostId>,
-    /// When the expectation began. Reports about an earlier expectation do not count.
+    /// When the target was registered. Reports about an earlier registration are ignored.
     pub since: TxClock,
     /// Whether it comes from a restored backup. The cell's first own target replaces it.
     pub is_inherited: bool,
@@ -59,9 +59,9 @@ pub struct BackupState {
     pub schedule: BackupSchedule,
     /// The targets that are expected to get backups.
     pub expected: Vec<ExpectedTarget>,
-    /// For each holder: the oldest time that it needs, and when the pin ends.
+    /// For each holder, the oldest timestamp that it needs and the expiry time of its pin.
     pub(crate) pins: BTreeMap<u64, (TxClock, TxClock)>,
-    /// The restore with which the cell began.
+    /// The restore that created the cell.
     pub restored: Option<Restored>,
 }
 
@@ -70,15 +70,15 @@ pub struct BackupState {
 pub enum BackupChange {
     /// Replaces the schedule.
     Schedule(BackupSchedule),
-    /// Replaces the pin of a holder, and removes the pins that have ended.
+    /// Replaces a holder's pin, and removes expired pins.
     Pin {
         /// The holder.
         holder: u64,
-        /// The oldest time that it needs.
+        /// The oldest timestamp that the holder needs.
         time: TxClock,
-        /// When the pin ends.
+        /// When the pin expires.
         ends: TxClock,
-        /// The present.
+        /// The current timestamp.
         now: TxClock,
     },
     /// Records the restore of a new cell, with its users.
@@ -95,24 +95,26 @@ impl BackupState {
         self.expected.iter().find(|it| it.address == address && it.host == host && !it.is_inherited)
     }
 
-    /// The oldest time that a pin keeps readable.
+    /// The oldest timestamp that any pin keeps readable.
     pub fn pinned(&self, now: TxClock) -> Option<TxClock> {
         self.pins.values().filter(|(_, ends)| now < *ends).map(|(time, _)| *time).min()
     }
 
-    /// Whether a client that saw a row at this time may have seen writes that a restore has undone.
+    /// Whether a client that read a row at this timestamp may have seen writes that a restore has
+    /// undone.
     pub fn is_undone(&self, time: TxClock) -> bool {
         self.restored.as_ref().is_some_and(|restored| restored.at < time && time < restored.start)
     }
 
-    /// Transactions with an ID that a server drew before this time may be in the restored rows.
-    /// Backups lack their outcomes.
+    /// Transactions whose ID a server generated before this timestamp may be included in the
+    /// restored rows, but backups do not record their outcomes.
     pub fn outcomes_from(&self) -> TxClock {
         let from = |it: &Restored| it.start.min(TxClock(it.at.0.saturating_add(SKEW_MAX_MICROS)));
         self.restored.as_ref().map_or(TxClock::ZERO, from)
     }
 
-    /// The versions of the users' keys lie above this number, so none of the old cell returns.
+    /// Versions of the users' keys start above this number, so that no version from the old cell is
+    /// reused.
     pub(crate) fn key_versions_from(&self) -> u64 {
         self.restored.as_ref().map_or(0, |restored| restored.start.0)
     }

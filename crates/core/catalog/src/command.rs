@@ -16,13 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The version of entries that this build writes and reads.
 pub const REQUEST_VERSION: u8 = 4;
-/// The longest key of the users' store, in bytes of UTF-8.
+/// The maximum key length in the users' store, in bytes of UTF-8.
 pub const KEY_BYTES_MAX: usize = 512;
-/// The longest value of the users' store, in bytes.
+/// The maximum value size in the users' store, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
-/// The size of the users' store: all keys, values and media types together, in bytes.
+/// The maximum total size of all keys, values and media types in the users' store, in bytes.
 pub const KEYS_BYTES_MAX: usize = 16 << 20;
-/// The largest number of keys in the users' store.
+/// The maximum number of keys in the users' store.
 pub const KEYS_MAX: usize = 1 << 16;
 /// The longest encoded request. An atlas of the largest allowed text is shorter in binary.
 pub const REQUEST_BYTES_MAX: usize = ATLAS_BYTES_MAX + SCHEMA_BYTES_MAX;
@@ -36,10 +36,10 @@ pub struct Request {
     /// request for the first time. If the catalog still remembers all requests after that index, it
     /// can tell whether this one was carried out.
     pub after: u64,
-    /// Whether the request may have been sent before. If such a request is refused, it stays
-    /// refused, so an earlier copy that arrives later changes nothing either.
+    /// Whether the request may be a retry. The rejection of a retry is permanent, so a delayed
+    /// earlier copy has no effect either.
     pub again: bool,
-    /// The user that wants the change. `None` if the cell does it by itself.
+    /// The user who requested the change. `None` if the cell initiated it.
     pub by: Option<Requester>,
     /// The command.
     pub command: Command,
@@ -57,12 +57,12 @@ pub struct Requester {
 /// A change of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Bootstraps the cell. The first command of every catalog; refused afterwards.
+    /// Bootstraps the cell. This is the first command of every catalog, and is rejected afterwards.
     Bootstrap(Bootstrap),
-    /// Sets target hosts for the same number of cohorts. Logs may hold it, but no peer sends it any
-    /// more. Another number of cohorts is refused.
+    /// Sets target hosts without changing the number of cohorts; a different number is rejected.
+    /// Logs may contain this command, but peers no longer send it.
     PutAtlas {
-        /// The cohorts, of which only the targets count.
+        /// The cohorts. Only their target hosts are used.
         targets: Vec<Cohort>,
         /// The expected atlas version.
         if_version: Option<u64>,
@@ -73,7 +73,7 @@ pub enum Command {
         text: String,
         /// The expected schema version.
         if_version: Option<u64>,
-        /// The cell's time, at which names pass to other tables.
+        /// The cell's current timestamp, recorded when a name is reassigned to another table.
         now: TxClock,
     },
     /// Registers a host's directory. Changes nothing if that is known.
@@ -83,16 +83,16 @@ pub enum Command {
         /// Its directory.
         store: StoreId,
     },
-    /// An operator declares the host's directory lost for good. In a cell with certificates, a host
-    /// that has never joined is [revoked](Command::Revoke) instead.
+    /// An operator declares the host's directory permanently lost. In a cell with certificates, a
+    /// host that has never joined is [revoked](Command::Revoke) instead.
     Forget {
         /// The host.
         host: HostId,
     },
-    /// The supervisor reports progress of cohorts. Steps that start from another state than the
-    /// present one are ignored.
+    /// The supervisor reports the progress of cohorts. Steps that do not start from the current
+    /// state are ignored.
     Advance {
-        /// Groups that have begun.
+        /// The Raft groups that have been initialised.
         opened: Vec<RaftGroupId>,
         /// Cohorts that reach their next state.
         steps: Vec<Step>,
@@ -118,7 +118,7 @@ pub enum Command {
     /// [resharding](crate::state::resharding) if their number changes. With `if_version`, only
     /// while the atlas has that version.
     PutCohorts {
-        /// The cohorts, of which only the targets count.
+        /// The cohorts. Only their target hosts are used.
         targets: Vec<Cohort>,
         /// The expected atlas version.
         if_version: Option<u64>,
@@ -129,7 +129,7 @@ pub enum Command {
     ChangeAccess {
         /// The change.
         change: AccessChange,
-        /// The cell's time.
+        /// The cell's current timestamp.
         now: TxClock,
     },
     /// A member reports the key in its certificate. Changes nothing if that is known.
@@ -139,9 +139,9 @@ pub enum Command {
         /// The key.
         key: PeerKey,
     },
-    /// Changes what the catalog knows about backups.
+    /// Changes the backup metadata.
     Backups(crate::backups::BackupChange),
-    /// Changes a group that copies tables between cells.
+    /// Changes a replication group.
     Geo {
         /// The group's name.
         group: String,
@@ -154,11 +154,11 @@ pub enum Command {
     Recover(RecoveryRecord),
     /// The leader of groups that a resharding has replaced reports their committed entries.
     Ended(BTreeMap<RaftGroupId, skein_raft::Lineage>),
-    /// Forgets a host, and rejects its ID for good, whichever certificate it presents.
+    /// Forgets a host and permanently rejects its ID, whichever certificate it presents.
     Revoke(HostId),
 }
 
-/// What the catalog keeps of a forced recovery.
+/// The catalog's record of a forced recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryRecord {
     /// The directories that can never rejoin the cell, and their hosts.
@@ -181,15 +181,15 @@ pub enum AccessChange {
     AddToken {
         /// The token.
         token: NewToken,
-        /// What the list says about its user, if the user is new, too.
+        /// The user's rules in the access list, if the user is also new.
         rules: Option<String>,
     },
-    /// Ends all tokens of a user.
+    /// Revokes all of a user's tokens.
     RevokeUser {
         /// The user's name.
         user: String,
     },
-    /// Ends one token.
+    /// Revokes one token.
     RevokeToken {
         /// Its ID.
         id: TokenId,
@@ -202,7 +202,8 @@ pub enum AccessChange {
         /// The administrator's token.
         token: NewToken,
     },
-    /// Gives a number to a user of an issuer. Changes nothing if it has one.
+    /// Assigns a number to a user authenticated by an issuer. Does nothing if the user already has
+    /// one.
     NumberUser {
         /// The user's name; see [`Login::user`](skein_model::access::Login::user).
         name: String,
@@ -224,7 +225,7 @@ pub struct Bootstrap {
     pub schema: String,
     /// The known hosts and their directories.
     pub members: BTreeMap<HostId, StoreId>,
-    /// Whether the cohorts' groups have begun already.
+    /// Whether the cohorts' Raft groups are already initialised.
     pub opened: bool,
 }
 
@@ -251,7 +252,7 @@ pub enum StepFrom {
 /// The condition of a change to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyExpect {
-    /// None.
+    /// No condition.
     Anything,
     /// The key has no value.
     Absent,
@@ -304,12 +305,12 @@ impl std::fmt::Display for Subject {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The expected version is not the present one.
+    /// The expected version is not the current version.
     #[error("{subject} is at version {current}, not {expected}; read it again, then repeat the change")]
     Stale {
         /// The subject.
         subject: Subject,
-        /// The present version; 0 for an absent key.
+        /// The current version; 0 for an absent key.
         current: u64,
         /// The version that was expected.
         expected: u64,
@@ -328,10 +329,10 @@ pub enum Refusal {
         /// The key.
         key: String,
     },
-    /// The cell is not founded yet.
+    /// The cell has not been bootstrapped yet.
     #[error("this cell has no atlas yet: PUT /atlas, or start one peer with --solo")]
     NotBootstrapped,
-    /// The cell is founded already.
+    /// The cell has already been bootstrapped.
     #[error("the cell exists already, with bootstrap ID {bootstrap_id}")]
     AlreadyBootstrapped {
         /// The ID of that bootstrap.
@@ -357,7 +358,7 @@ pub enum Refusal {
         "the atlas has {current} cohorts and {submitted} were submitted; this peer runs an older release, which cannot change the number: send the request to another peer"
     )]
     CohortCount {
-        /// The present number.
+        /// The current number of cohorts.
         current: usize,
         /// The submitted number.
         submitted: usize,
@@ -368,7 +369,7 @@ pub enum Refusal {
         /// The errors.
         detail: String,
     },
-    /// The host has another directory than the known one.
+    /// The host's directory differs from the registered one.
     #[error(
         "host {host} is registered with store {known}, but its directory holds store {joining}: if the old directory is lost, run `skein forget {host}` against any peer, and start the host again; otherwise start it in the old directory"
     )]
@@ -390,7 +391,7 @@ pub enum Refusal {
         /// The host that has it.
         host: HostId,
     },
-    /// Without the host, a cohort would have no majority and lose its rows for good.
+    /// Without the host, a cohort would have no majority and would lose its rows permanently.
     #[error(
         "cohort {cohort} would have no majority without the directory of host {host}: bring that host back, or move the cohort elsewhere first with PUT /atlas"
     )]
@@ -400,7 +401,7 @@ pub enum Refusal {
         /// The position of a cohort that needs the host.
         cohort: usize,
     },
-    /// No step starts from the present state of its cohort.
+    /// No step starts from the current state of its cohort.
     #[error("the cohorts have changed since; read the atlas again")]
     NothingToAdvance,
     /// The key is empty or too long.
@@ -445,7 +446,7 @@ pub enum Refusal {
         /// Requests after this index are remembered.
         since: u64,
     },
-    /// The request was refused before, and stays refused.
+    /// The request was rejected earlier, and the rejection is permanent.
     #[error("this request was refused before")]
     Withdrawn,
     /// Users or tokens cannot be changed in this way.
@@ -476,16 +477,16 @@ pub enum Refusal {
     /// A group cannot be changed in this way.
     #[error("{detail}")]
     BadGroup {
-        /// The reason, and the way out.
+        /// The reason and the remedy.
         detail: String,
     },
     /// An app cannot be changed in this way.
     #[error("{detail}")]
     BadApp {
-        /// The reason, and the way out.
+        /// The reason and the remedy.
         detail: String,
     },
-    /// A forced recovery has given up the directory.
+    /// A forced recovery has excluded the directory.
     #[error(
         "the directory of host {host} (store {store}) was excluded by `skein recover` and can never rejoin; it may have writes that the cell has lost, so keep it if you need them, and start the host with an empty directory"
     )]
@@ -497,7 +498,7 @@ pub enum Refusal {
     },
 }
 
-/// What to tell a host whose certificate is barred.
+/// The error message for a host whose certificate is barred.
 pub(crate) fn barred(host: HostId) -> String {
     format!(
         "the certificate of host {host} is barred, because the host was forgotten or excluded: make a new one with \
@@ -514,15 +515,15 @@ fn list(hosts: &BTreeSet<HostId>) -> String {
 /// Why bytes are not a valid request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestFault {
-    /// Another release wrote them.
+    /// The request was encoded by a different release.
     #[error(
         "the catalog's log holds an entry of version {found}, and this release reads version {REQUEST_VERSION} only; start the release that wrote it"
     )]
     OtherVersion {
-        /// The version that they name.
+        /// The format version found.
         found: u8,
     },
-    /// They cannot be decoded.
+    /// The request cannot be decoded.
     #[error("an entry of the catalog's log is malformed: {0}")]
     Malformed(String),
 }
@@ -530,20 +531,24 @@ pub enum RequestFault {
 /// Progress of a resharding.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReshardStep {
-    /// The version at which the phase began to which this step belongs.
+    /// The catalog version at which this step's phase began.
     pub since: u64,
-    /// Groups that have begun.
+    /// The Raft groups that have been initialised.
     pub begun: Vec<RaftGroupId>,
     /// Whether a majority of every cohort knows of the resharding.
     pub known: bool,
     /// Slices that their new cohorts have taken over.
     pub opened: Vec<u32>,
-    /// Groups that import nothing more.
+    /// The Raft groups that have stopped importing.
     pub dropped: Vec<RaftGroupId>,
 }
 
 impl Request {
-    /// Encodes the request for the log and for peers. Errors: [`Refusal::TooLarge`].
+    /// Encodes the request for the log and for peers.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::TooLarge`] if the encoded request exceeds the size limit.
     pub fn encode(&self) -> Result<Vec<u8>, Refusal> {
         // Writing to memory does not fail, and all our types have a length that postcard can
         // compute.

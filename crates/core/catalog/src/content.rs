@@ -1,8 +1,8 @@
 //! The replicated content of the catalog, and the pure rules by which commands change it.
 //!
-//! [`Content::apply`] is total and deterministic. So all replicas that have applied the same
-//! entries have the same content. A command takes effect as a whole, or it is refused and changes
-//! nothing.
+//! [`Content::apply`] is total and deterministic, so all replicas that have applied the same
+//! entries have the same content. A command either takes effect atomically, or is rejected and
+//! changes nothing.
 
 mod apps;
 pub mod audit;
@@ -41,7 +41,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// A content with this state and without keys.
+    /// Creates content with this state and no keys.
     pub(crate) fn of_state(state: Arc<CatalogState>) -> Content {
         Content { state, ..Content::default() }
     }
@@ -49,8 +49,8 @@ impl Content {
     /// Applies the request in the log entry at `index`. A request that was applied before returns
     /// the same outcome again.
     ///
-    /// After a refusal the content is unchanged, except that it remembers the refusal of a repeated
-    /// request. `index` must rise from call to call.
+    /// A rejection leaves the content unchanged, except that the rejection of a retry is recorded.
+    /// `index` must increase with each call.
     pub fn apply(&mut self, index: u64, request: &Request) -> Result<Outcome, Refusal> {
         if let Some(decided) = self.recent.outcome(request.id) {
             return decided.ok_or(Refusal::Withdrawn);
@@ -62,7 +62,7 @@ impl Content {
             Err(refusal) => {
                 if request.again {
                     // An earlier copy may still arrive. It must not take effect after the sender
-                    // has received this refusal.
+                    // has received this rejection.
                     self.recent.remember(request.id, index, None);
                 }
                 return Err(refusal);
@@ -219,7 +219,7 @@ pub(crate) fn check_version(subject: Subject, current: u64, expected: Option<u64
     }
 }
 
-/// The state in which the excluded directories are no members, and can never become members again.
+/// Returns a state in which the excluded directories are permanently removed from the membership.
 fn exclude(before: &CatalogState, record: &RecoveryRecord) -> CatalogState {
     let mut state = before.clone();
     state.geo.roll_back();
@@ -278,8 +278,8 @@ pub(crate) fn put_hosts(
     Ok(Some(state))
 }
 
-/// Puts an atlas with the same number of cohorts in force, and records which cohorts have entered a
-/// new state.
+/// Installs an atlas with the same number of cohorts, and records which cohorts have entered a new
+/// state.
 fn put_cohorts(state: &mut CatalogState, index: u64, atlas: Atlas) {
     for ((facts, old), new) in state.cohorts.iter_mut().zip(&state.atlas.cohorts).zip(&atlas.cohorts) {
         if old == new {
@@ -313,7 +313,8 @@ fn put_schema(
     }
     before.geo.check_schema(&schema).map_err(|detail| Refusal::BadSchema { detail })?;
     let mut state = before.clone();
-    // Also if the text is unchanged, so that every successful request returns a new version.
+    // Increment even if the text is unchanged, so that every successful request returns a new
+    // version.
     state.schema_version += 1;
     Arc::make_mut(&mut state.table_names).follow(&before.schema, &schema, now);
     use_schema(&mut state, schema);
@@ -435,9 +436,9 @@ fn forget(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, R
     Ok(Some(state))
 }
 
-/// Whether the hosts `left` can decide for a group in every state of a move between these two sets
-/// of voters: with either set, with both together, or with one set and a leader from the other that
-/// has not handed over yet.
+/// Whether the hosts in `left` form a quorum in every state of a move between these two sets of
+/// voters: with either set, with both jointly, or with one set and a leader from the other that has
+/// not transferred leadership yet.
 fn survive(ends: [&BTreeSet<HostId>; 2], left: &BTreeSet<HostId>) -> bool {
     let with_leader = |end: &BTreeSet<HostId>, other: &BTreeSet<HostId>| {
         other.difference(end).all(|leader| decide(&end.iter().chain([leader]).copied().collect(), left))

@@ -11,13 +11,13 @@ use skein_raft::GroupError;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CatalogError {
-    /// The catalog refused the command. Nothing changed.
+    /// The catalog rejected the command. Nothing changed.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// The catalog's leader was not reached in time. Nothing changed.
     #[error("the catalog's leader did not respond in time: {why}")]
     NotLed {
-        /// The last obstacle.
+        /// The last error encountered.
         why: String,
     },
     /// The time ran out after the command was sent. It may have taken effect, or may do so later.
@@ -27,16 +27,17 @@ pub enum CatalogError {
         /// Why the wait ended.
         why: String,
     },
-    /// The cell is not founded yet, and the host that has to found it cannot. Nothing changed.
+    /// The cell is not bootstrapped yet, and the host responsible cannot bootstrap it. Nothing
+    /// changed.
     #[error("only {host}, the first host of cohort 0, can create the cell, and it {why}")]
     NoFounder {
         /// The host.
         host: HostId,
-        /// Why not.
+        /// The reason.
         why: String,
     },
-    /// There is a cell with this ID, or there may be one, and this peer does not belong to it. So
-    /// it founds none. Nothing changed.
+    /// A cell with this ID exists, or may exist, and this peer does not belong to it, so the peer
+    /// does not bootstrap one. Nothing changed.
     #[error("this peer does not create a cell, because a cell with the same ID may exist: {why}")]
     NotAdmitted {
         /// The evidence.
@@ -73,14 +74,14 @@ impl From<FileError> for CatalogError {
     }
 }
 
-/// Why the catalog did not open.
+/// Why the catalog could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenCatalogError {
-    /// One of its files.
+    /// One of the catalog's files could not be opened.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Its Raft group.
+    /// The catalog's Raft group could not be opened.
     #[error("open the catalog's replica")]
     Group(#[from] GroupError),
     /// The log and the file belong to different bootstraps. One of them was copied from elsewhere.

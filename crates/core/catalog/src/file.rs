@@ -25,7 +25,7 @@ pub const FILE_BYTES_MAX: u64 = 64 << 20;
 pub const REPLICA: &str = "catalog";
 /// The newest state that this peer has learned from other peers.
 pub const LEARNED: &str = "catalog.learned";
-/// a bootstrap that has begun.
+/// The record of a bootstrap in progress.
 pub const INTENT: &str = "catalog.founding";
 
 const KIND: Kind = Kind { name: "skein-catalog", format: CATALOG_FORMAT, bytes_max: FILE_BYTES_MAX };
@@ -37,7 +37,7 @@ pub struct Saved {
     pub place: Option<bytes::Bytes>,
     /// The number of log entries that the content includes.
     pub position: u64,
-    /// The content; a learned one has no keys.
+    /// The content. A learned state has no keys.
     pub content: Content,
 }
 
@@ -66,7 +66,7 @@ pub fn is_there(disk: &dyn Disk) -> Result<bool, FileError> {
     Ok([REPLICA, LEARNED, INTENT].iter().any(|name| names.iter().any(|found| found == name)))
 }
 
-/// Reads the bootstrap that has begun here. `None` if there is none. Blocks.
+/// Reads the record of a bootstrap in progress on this peer. `None` if there is none. Blocks.
 pub(crate) fn read_intent(disk: &dyn Disk) -> Result<Option<Bootstrap>, FileError> {
     let body = small_file::read(disk, INTENT, KIND)?;
     body.map(|body| decode(&body, &disk.describe(INTENT))).transpose()
@@ -77,7 +77,7 @@ pub(crate) fn write_intent(disk: &dyn Disk, bootstrap: &Bootstrap) -> Result<(),
     small_file::replace(disk, INTENT, KIND, &encode(bootstrap))
 }
 
-/// Removes the bootstrap that has begun. Blocks.
+/// Removes the record of the bootstrap in progress. Blocks.
 pub(crate) fn remove_intent(disk: &dyn Disk) -> Result<(), FileError> {
     match disk.remove(INTENT) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -39,7 +39,7 @@ const APPLIED_WITHIN: Duration = Duration::from_secs(20);
 /// sequence, because the numbers identify requests.
 pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// What a peer's catalog needs.
+/// The options for opening a peer's catalog.
 pub struct CatalogOptions {
     /// The disk with its files.
     pub files: Arc<dyn Disk>,
@@ -137,7 +137,7 @@ impl Summary {
 pub struct CatalogInfo {
     /// The version of the newest known state; 0 before the bootstrap.
     pub version: u64,
-    /// The newest known term; 0 if this peer is no member.
+    /// The newest known term; 0 if this peer is not a member.
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<HostId>,
@@ -149,7 +149,7 @@ pub struct CatalogInfo {
     pub committed: u64,
     /// The hosts that should keep the catalog.
     pub members: BTreeSet<HostId>,
-    /// The voters that this peer's replica knows; empty if the peer is no member.
+    /// The voters that this peer's replica knows; empty if the peer is not a member.
     pub voters: BTreeSet<ReplicaAddr>,
     /// Why this peer's replica stopped, if it did.
     pub failure: Option<String>,
@@ -157,9 +157,9 @@ pub struct CatalogInfo {
 
 impl Catalog {
     /// Opens the newest state that this peer has learned, and its replica of the catalog's group.
-    /// The replica of a peer that is no member waits until it becomes one.
+    /// The replica of a peer that is not a member waits until it becomes one.
     ///
-    /// a bootstrap that a crash interrupted is finished in the background. Wait for it with
+    /// A bootstrap that was interrupted by a crash is finished in the background. Wait for it with
     /// [`Catalog::state`].
     pub fn open(options: CatalogOptions) -> BoxFuture<'static, Result<Catalog, OpenCatalogError>> {
         Box::pin(async move {
@@ -228,7 +228,9 @@ impl Catalog {
     /// Learns a state of another peer if it is newer than the known one, and returns whether it
     /// was. The state is saved before anything uses it, unless the disk cannot save it.
     ///
-    /// Errors: [`TwoBootstraps`] if the state belongs to another cell. It is ignored then.
+    /// # Errors
+    ///
+    /// [`TwoBootstraps`] if the state belongs to another cell, in which case it is ignored.
     pub async fn learn(&self, state: Arc<CatalogState>) -> Result<bool, TwoBootstraps> {
         self.inner.known.learn(state).await
     }
@@ -236,8 +238,10 @@ impl Catalog {
     /// Fetches the state that a summary describes from the first of these hosts that has it.
     /// Returns whether it was new.
     ///
-    /// Errors: [`CatalogError::TwoBootstraps`] if the summary is of another cell;
-    /// [`CatalogError::NotLed`] if no host answered before the deadline.
+    /// # Errors
+    ///
+    /// [`CatalogError::TwoBootstraps`] if the summary belongs to another cell;
+    /// [`CatalogError::NotLed`] if no host responded before the deadline.
     pub async fn catch_up(
         &self,
         summary: &Summary,
@@ -279,8 +283,10 @@ impl Catalog {
     /// Sends a change to the leader, and retries until the deadline. The change takes effect at
     /// most once.
     ///
-    /// Errors: after [`CatalogError::Unknown`] the change may have taken effect. After any other
-    /// error it has not, and will not.
+    /// # Errors
+    ///
+    /// After [`CatalogError::Unknown`] the change may have taken effect. After any other error it
+    /// has not, and will not.
     pub fn change(
         &self,
         command: Command,
@@ -299,11 +305,14 @@ impl Catalog {
         self.inner.change(by, command, deadline).await
     }
 
-    /// Puts cohorts in force. If there is no cell yet, founds one with them; otherwise changes the
-    /// atlas.
+    /// Applies target cohorts. Bootstraps the cell with them if it does not exist yet; otherwise
+    /// changes the atlas.
     ///
     /// The first host of cohort 0 bootstraps the cell. All hosts that it can reach become members.
-    /// Errors: those of [`Catalog::change`], and those of a bootstrap.
+    ///
+    /// # Errors
+    ///
+    /// Any error from [`Catalog::change`] or from the bootstrap.
     pub fn put_atlas(
         &self,
         by: Option<Requester>,
@@ -319,8 +328,8 @@ impl Catalog {
         self.inner.read_state(deadline).await
     }
 
-    /// Sends the state known here to the connected peers, so that an acknowledged change is in
-    /// force there. Waits for them half a second at most.
+    /// Pushes this peer's state to the connected peers, so that an acknowledged change takes effect
+    /// there. Waits for at most half a second.
     pub async fn spread(&self, deadline: Instant) {
         self.inner.spread(deadline).await;
     }
@@ -342,7 +351,7 @@ impl Catalog {
         Box::pin(async move { self.inner.report(report, deadline).await })
     }
 
-    /// Answers a request that another host's catalog sent with [`CatalogLink::ask`].
+    /// Handles a request that another host's catalog sent with [`CatalogLink::ask`].
     pub fn answer(&self, from: HostId, body: Bytes, deadline: Instant) -> BoxFuture<'_, Bytes> {
         Box::pin(async move { self.inner.answer(from, body, deadline).await })
     }
@@ -366,7 +375,7 @@ impl Catalog {
         self.inner.group().role()
     }
 
-    /// On a peer that is no member, asks other peers for the catalog's leader. If none answers
+    /// On a peer that is not a member, asks other peers for the catalog's leader. If none responds
     /// before the deadline, the last known leader is forgotten. Members know the leader from Raft.
     pub async fn look_for_leader(&self, deadline: Instant) {
         self.inner.look_for_leader(deadline).await;
@@ -435,7 +444,9 @@ impl Catalog {
 
     /// Replaces this peer's replica by an empty one with a new ID.
     ///
-    /// Errors: what failed. Call it again then.
+    /// # Errors
+    ///
+    /// Returns the cause of the failure. The caller should retry.
     pub fn renew(
         &self,
         drives: Arc<dyn Drives>,
@@ -456,7 +467,9 @@ impl Catalog {
     /// Makes this peer's replica the only member of the catalog's group, and records the recovery.
     /// Changes that only other replicas have are lost.
     ///
-    /// Errors: what failed. The replica has stopped then, and the call may be repeated.
+    /// # Errors
+    ///
+    /// Returns the cause of the failure. The replica is left stopped, and the call may be retried.
     pub async fn force(&self, forced: ForcedCatalog) -> Result<(), RequestError> {
         let inner = &self.inner;
         let replica_id = inner.group().replica_id();
@@ -490,7 +503,7 @@ impl Catalog {
     pub fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.tasks.stop();
-            // With an old file the next start only takes longer, because the log has everything.
+            // An outdated file only slows the next start, because the log has everything.
             if let Err(error) = self.inner.group().checkpoint().await {
                 tracing::debug!(%error, "cannot write the catalog's file during shutdown");
             }

@@ -1,9 +1,9 @@
 //! A persistent cache of the newest catalog state that this peer has learned from any source.
 //!
-//! A peer that is no member of the catalog's group learns states from other peers. A member's own
-//! replica may be behind what the peer learned before a restart. In both cases the newest state
-//! counts, and an older one never replaces it. A state of another bootstrap belongs to another
-//! database. It is refused, and the conflict is remembered so that it can be reported.
+//! A peer that is not a member of the catalog's group learns states from other peers. A member's
+//! own replica may be behind what the peer learned before a restart. In both cases the newest state
+//! wins, and an older one never replaces it. A state with a different bootstrap ID belongs to
+//! another database. It is rejected, and the conflict is recorded so that it can be reported.
 
 use crate::file::{self, FileError, LEARNED};
 use crate::state::{BootstrapId, CatalogState};
@@ -74,14 +74,14 @@ impl Known {
     ///
     /// The state is saved before anything uses it, so that a peer with replicas of cohorts knows a
     /// catalog at every start. If the disk cannot save it, it is used anyway: on a full disk a peer
-    /// has to learn where its rows may go. [`Known::keep`] tries again to save it.
+    /// must learn where its rows may go. [`Known::keep`] tries again to save it.
     pub(crate) async fn learn(&self, state: Arc<CatalogState>) -> Result<bool, TwoBootstraps> {
         self.check(state.bootstrap_id)?;
         if state.version <= self.state().version {
             return Ok(false);
         }
         let mut kept = self.kept.lock().await;
-        // Of two states that arrive together, the other one may be known by now, and must not be
+        // A state that arrived concurrently may have been learned by now, and must not be
         // overwritten.
         self.check(state.bootstrap_id)?;
         if let Err(error) = self.write(&mut kept, &state).await {

@@ -22,14 +22,14 @@ use tokio::time::Instant;
 const VERSION: u8 = 6;
 /// The longest message. It has room for the largest state, list or request.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// The largest number of keys in one list.
+/// The maximum number of keys in one list.
 pub const LIST_MAX: usize = 1000;
 /// The largest size of the values in one list, in bytes. Its first value may be larger.
 pub const LIST_BYTES_MAX: usize = 1 << 20;
-/// The longest time for which a host holds a watch. The client repeats it then.
+/// The maximum time for which a host holds a watch. The client then reissues it.
 pub const WATCH_MAX: Duration = Duration::from_secs(60);
 
-/// Why a host did not answer.
+/// Why a host did not respond.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
     /// The request certainly did not reach the host.
@@ -49,13 +49,14 @@ pub trait CatalogLink: Send + Sync + 'static {
     /// The hosts that are connected now. This host may be among them.
     fn reachable(&self) -> Vec<HostId>;
 
-    /// Why there may be a cell with this ID that this peer does not belong to, if there are signs
-    /// of one.
+    /// The evidence, if any, that a cell with this ID exists and that this peer does not belong to
+    /// it.
     fn turned_away(&self) -> Option<String> {
         None
     }
 
-    /// The hosts that an operator told this peer to join. They may have founded the cell long ago.
+    /// The hosts that an operator told this peer to join. They may have bootstrapped the cell long
+    /// ago.
     fn hailed(&self) -> BTreeSet<HostId> {
         BTreeSet::new()
     }
@@ -69,8 +70,8 @@ pub trait CatalogLink: Send + Sync + 'static {
 /// A request to a peer's catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CatalogCall {
-    /// Asks whether the host knows of a bootstrap. If not, it promises to begin none for a while,
-    /// and to give no other founder its promise.
+    /// Asks whether the host knows of a bootstrap. If not, the host promises, for a limited time,
+    /// neither to start one nor to support another founder.
     Promise {
         /// The host that is about to bootstrap the cell.
         founder: HostId,
@@ -100,7 +101,7 @@ pub(crate) enum CatalogCall {
     Get {
         /// The key.
         key: String,
-        /// Whether the result has to include every change acknowledged before.
+        /// Whether the result must include every change acknowledged before.
         fresh: bool,
     },
     /// Lists keys.
@@ -109,12 +110,12 @@ pub(crate) enum CatalogCall {
         prefix: String,
         /// The list begins after this key.
         after: Option<String>,
-        /// The largest number of keys.
+        /// The maximum number of keys.
         max: usize,
-        /// Whether the result has to include every change acknowledged before.
+        /// Whether the result must include every change acknowledged before.
         fresh: bool,
     },
-    /// Waits until a key has another version.
+    /// Waits until a key's version changes.
     Watch {
         /// The key.
         key: String,
@@ -142,7 +143,7 @@ pub(crate) enum CatalogCall {
 /// The reply to a [`CatalogCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CatalogReply {
-    /// To [`CatalogCall::Promise`].
+    /// The reply to [`CatalogCall::Promise`].
     Promised {
         /// The directory of the host that replies.
         store: StoreId,
@@ -151,15 +152,15 @@ pub(crate) enum CatalogReply {
         /// The host that has its promise.
         to: HostId,
     },
-    /// To [`CatalogCall::Change`] and [`CatalogCall::Bootstrap`].
+    /// The reply to [`CatalogCall::Change`] and [`CatalogCall::Bootstrap`].
     Changed(Result<Outcome, Refusal>),
     /// The newer state. `None` if there is none.
     State(Option<Arc<CatalogState>>),
-    /// To [`CatalogCall::Get`] and [`CatalogCall::Watch`].
+    /// The reply to [`CatalogCall::Get`] and [`CatalogCall::Watch`].
     Key(Option<KeyEntry>),
-    /// To [`CatalogCall::List`].
+    /// The reply to [`CatalogCall::List`].
     Keys(Vec<(String, KeyEntry)>),
-    /// To a report or a release. To [`CatalogCall::Learn`] once the state is known.
+    /// The reply to a report or a release, and to [`CatalogCall::Learn`] once the state is known.
     Done,
     /// This host does not lead the catalog. Nothing was done.
     Elsewhere {
@@ -170,7 +171,7 @@ pub(crate) enum CatalogReply {
     Failed(String),
     /// The change may have taken effect, or may do so later.
     Unknown(String),
-    /// To [`CatalogCall::Audit`]: the changes, the oldest first.
+    /// The reply to [`CatalogCall::Audit`]: the changes, oldest first.
     Audit(Vec<AuditRecord>),
 }
 

@@ -26,7 +26,7 @@ pub struct CatalogMachine {
     disk: Arc<dyn Disk>,
     now: Mutex<Now>,
     durable: AtomicU64,
-    /// Held while the file is written, so that an older content never replaces a newer one.
+    /// Held while the file is written, so that older content never replaces newer content.
     writing: Arc<tokio::sync::Mutex<()>>,
     state: watch::Sender<Arc<CatalogState>>,
     /// The number of applied entries. Watches of keys wait for it.
@@ -82,7 +82,7 @@ impl CatalogMachine {
         self.now().results.iter().rev().find(|(at, _)| *at == index).map(|(_, result)| result.clone())
     }
 
-    /// Publishes a new content.
+    /// Publishes the new content.
     fn publish(&self, state: Arc<CatalogState>, position: u64) {
         self.state.send_if_modified(|old| {
             let changes = !Arc::ptr_eq(old, &state);
@@ -138,7 +138,7 @@ impl Machine for CatalogMachine {
         let request = match &entry.command {
             Some(command) => Some(Request::decode(command).map_err(|fault| match fault {
                 // If a replica skipped an entry that it does not understand, it would differ from
-                // the others for good.
+                // the others permanently.
                 RequestFault::OtherVersion { .. } | RequestFault::Malformed(_) => {
                     MachineError::Damaged(fault.to_string())
                 }

@@ -12,14 +12,15 @@ use std::sync::Arc;
 /// are log indexes, and those that only lost replicas have seen must not be used again.
 const INDEX_GAP: u64 = 1_000_000;
 
-/// The order to make one replica the only member of the catalog's group.
+/// An instruction to make one replica the only member of the catalog's group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForcedCatalog {
     /// The term of the forced membership.
     pub term: u64,
     /// The newest state that any reachable peer has learned.
     pub newest: Arc<CatalogState>,
-    /// Whether `newest` is known to continue the replica's state. It may not after a conflict.
+    /// Whether `newest` is known to descend from the replica's state, which may not hold after a
+    /// conflict.
     pub continues: bool,
     /// The user who ordered the recovery.
     pub by: Requester,

@@ -25,7 +25,7 @@ pub struct ReplicaReport {
 /// The reports of all reachable peers. A reachable peer without replicas has an empty entry.
 pub type ReplicaReports = BTreeMap<HostId, BTreeMap<RaftGroupId, ReplicaReport>>;
 
-/// A group that has begun, according to the catalog that stays.
+/// An initialised Raft group, according to the surviving catalog.
 pub struct ExpectedGroup {
     /// The Raft group.
     pub group: RaftGroupId,
@@ -52,8 +52,9 @@ pub fn conflicting_with(
     replicas.filter(conflicts).collect()
 }
 
-/// Decides what to do with each group; the catalog's comes first. Where replicas conflict, those
-/// stay that agree with the first host in `keep` that has one. `members` are all hosts of the cell.
+/// Decides what to do with each Raft group, starting with the catalog's. Where replicas conflict,
+/// keeps those that agree with the first host in `keep` that has a replica. `members` lists all
+/// hosts of the cell.
 pub fn plan(
     expected: &[ExpectedGroup],
     members: &BTreeSet<HostId>,
@@ -80,7 +81,7 @@ pub fn plan(
     plan
 }
 
-/// The host whose catalog stays, if that of another host is discarded.
+/// The host whose catalog survives, if another host's catalog is discarded.
 pub fn kept_catalog(reports: &ReplicaReports, keep: &[HostId]) -> Option<HostId> {
     match decide(RaftGroupId::CATALOG, &readable_replicas(RaftGroupId::CATALOG, reports), keep)? {
         (RecoveryAction::Force { source }, discarded) if !discarded.is_empty() => Some(source),
@@ -102,7 +103,7 @@ impl ReadableReplica<'_> {
     }
 }
 
-/// Whether the sound ones of these replicas can elect a leader.
+/// Whether the sound replicas among these can elect a leader.
 fn can_elect(replicas: &[ReadableReplica<'_>]) -> bool {
     let sound = replicas.iter().filter(|it| it.condition == ReplicaCondition::Sound);
     let sound: Vec<&ReplicaSummary> = sound.map(|it| it.summary).collect();
@@ -124,7 +125,7 @@ fn plan_group(expected: &ExpectedGroup, reports: &ReplicaReports, keep: &[HostId
     Some(planned(expected, reports, action, &discarded))
 }
 
-/// The same for a group that the catalog which stays does not have.
+/// Like `plan_group`, for a group that is not in the surviving catalog.
 fn plan_former_group(
     expected: &ExpectedGroup,
     reports: &ReplicaReports,
@@ -185,7 +186,7 @@ fn decide(
 ) -> Option<(RecoveryAction, BTreeSet<HostId>)> {
     use ReplicaCondition::{Damaged, Discarded, Diverged};
     let keep = keep.iter().copied().find(|host| readable.iter().any(|it| it.host == *host));
-    // Replicas that were discarded before count again only if the group cannot do without them.
+    // Previously discarded replicas are considered only if the group cannot recover without them.
     let current: Vec<_> = readable.iter().copied().filter(|it| it.condition != Discarded).collect();
     let has_conflict = |replicas: &[ReadableReplica<'_>]| {
         let conflicts = |it: &ReadableReplica<'_>| replicas.iter().any(|other| it.conflicts_with(other));
@@ -207,7 +208,8 @@ fn decide(
             it.conflicts_with(chosen) || is_diverged && !ours.agrees_with(theirs)
         };
         kept.retain(|it| it.host == chosen.host || !is_other_side(it));
-        // A replica that ends before the fork agrees with both sides, which must not both stay.
+        // A replica that ends before the fork agrees with both sides, but only one side may be
+        // kept.
         if kept.iter().any(|it| kept.iter().any(|other| it.conflicts_with(other))) {
             return Some((RecoveryAction::Undecided, BTreeSet::new()));
         }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-/// The largest number of voters of the catalog's group. More would make every change slower and not
+/// The maximum number of voters in the catalog's group. More would make every change slower but no
 /// safer.
 pub const CATALOG_HOSTS_MAX: usize = 5;
 
@@ -47,12 +47,13 @@ impl fmt::Debug for BootstrapId {
 pub struct CohortFacts {
     /// Its Raft group.
     pub group: RaftGroupId,
-    /// The catalog version at which the cohort entered its present state. Reports of peers with an
+    /// The catalog version at which the cohort entered its current state. Reports of peers with an
     /// older catalog do not count for that state.
     pub since: u64,
-    /// The replicas that begin the group. Together they are its first membership.
+    /// The replicas that initialise the group and form its first membership.
     pub founders: BTreeMap<HostId, StoreId>,
-    /// Whether the group has begun. It must never begin again, even if a disk has lost it.
+    /// Whether the group has been initialised. It must never be initialised again, even if a disk
+    /// has lost it.
     pub opened: bool,
     /// Hosts that may still vote in the group although the atlas no longer names them: those of all
     /// moves that were cancelled since the cohort was last settled. None of them may be forgotten
@@ -60,16 +61,16 @@ pub struct CohortFacts {
     pub lingering_voters: BTreeSet<HostId>,
 }
 
-/// A group that exists or is about to begin.
+/// A Raft group that exists or is about to be initialised.
 #[derive(Debug, Clone)]
 pub struct KnownGroup<'a> {
     /// Its number.
     pub group: RaftGroupId,
     /// The hosts that keep its replicas.
     pub hosts: BTreeSet<HostId>,
-    /// The replicas that begin it.
+    /// The group's initial members.
     pub founders: &'a BTreeMap<HostId, StoreId>,
-    /// Whether the group has begun.
+    /// Whether the group has been initialised.
     pub begun: bool,
 }
 
@@ -82,9 +83,9 @@ pub struct CatalogState {
     pub bootstrap_id: Option<BootstrapId>,
     /// The log index of the last change; 0 before the bootstrap.
     pub version: u64,
-    /// The atlas in force.
+    /// The current atlas.
     pub atlas: Arc<Atlas>,
-    /// The facts of each cohort, in the order of the atlas.
+    /// The metadata of each cohort, in atlas order.
     pub cohorts: Vec<CohortFacts>,
     /// The number of cohorts that the administrator last asked for.
     pub cohorts_wanted: u32,
@@ -92,9 +93,9 @@ pub struct CatalogState {
     pub next_group: RaftGroupId,
     /// The number of changes of the schema.
     pub schema_version: u64,
-    /// The schema in force.
+    /// The current schema.
     pub schema: Arc<Schema>,
-    /// The users, their rights and their tokens.
+    /// The users, their permissions and their tokens.
     pub access: Arc<AccessState>,
     /// The IDs of the schema's tables, and of all tables that it ever had.
     pub table_ids: TableIds,
@@ -104,23 +105,23 @@ pub struct CatalogState {
     pub members: BTreeMap<HostId, StoreId>,
     /// The keys in the certificates of members, and those of forgotten hosts.
     pub peer_keys: PeerKeys,
-    /// The directories that a forced recovery has given up, and their hosts. They can never rejoin.
+    /// The directories that a forced recovery has excluded, and their hosts. They can never rejoin.
     pub excluded: BTreeMap<StoreId, HostId>,
     /// The version at which the catalog's own group was last forced; 0 if never.
     pub forced_at: u64,
     /// The groups that the latest reshardings have replaced, with the lineage of their committed
     /// entries once their leader has reported it. A replica is compared with it before its removal.
     pub ended: BTreeMap<RaftGroupId, Option<Lineage>>,
-    /// The resharding that is under way.
+    /// The resharding in progress.
     pub resharding: Option<Resharding>,
-    /// The target cohorts that follow once the present change is complete.
+    /// The target cohorts that follow once the current change is complete.
     pub then: Option<Vec<Cohort>>,
     /// The log index of the last change of which rows belong to which cohort; 0 before the first
     /// one. See [`Begin::division`](skein_cohort::two_phase::Begin::division).
     pub division: u64,
     /// The schedule of backups, and the history that they need.
     pub backups: BackupState,
-    /// The groups that copy tables between this cell and others.
+    /// The replication groups that this cell belongs to.
     pub geo: GeoState,
     /// The apps.
     pub apps: Arc<AppState>,
@@ -176,7 +177,7 @@ impl CatalogState {
         self.bootstrap_id.map_or(SiteId::UNKNOWN, |id| SiteId(id.0))
     }
 
-    /// The sites that this cell has and had.
+    /// This cell's current and former sites.
     pub fn home(&self) -> Home {
         // The name of a cell in a backup ends with its bootstrap ID.
         let former = self.backups.restored.as_ref().and_then(|restored| {
@@ -193,7 +194,7 @@ impl CatalogState {
         if has_groups { self.geo.admit(self.site(), ops) } else { Admission::Allowed }
     }
 
-    /// Whether the cell has been founded.
+    /// Whether the cell has been bootstrapped.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrap_id.is_some()
     }
@@ -209,9 +210,9 @@ impl CatalogState {
         self.excluded.values().copied().filter(|host| !self.members.contains_key(host)).collect()
     }
 
-    /// Whether a forced recovery has given up this directory, whose catalog has this version. A
-    /// catalog that was forced back to an older state does not know the directories that had joined
-    /// since, so it cannot list them.
+    /// Whether a forced recovery has excluded this directory, given the version of its catalog. A
+    /// catalog that was forced back to an older state does not know the directories that joined
+    /// later, so it cannot list them.
     pub(crate) fn excludes(&self, host: HostId, store: StoreId, version: u64) -> bool {
         let is_unknown = self.members.get(&host) != Some(&store);
         self.excluded.contains_key(&store) || is_unknown && (1..self.forced_at).contains(&version)
@@ -252,14 +253,14 @@ impl CatalogState {
         old.chain(new)
     }
 
-    /// All hosts that may lead a cohort. After a move got another target, a host that the atlas no
-    /// longer names may still have a vote, and lead.
+    /// All hosts that may lead a cohort. After a move is retargeted, a host that is no longer in
+    /// the atlas may still vote and lead.
     pub fn hosts_that_may_lead(&self) -> BTreeSet<HostId> {
         let lingering = self.cohorts.iter().flat_map(|facts| &facts.lingering_voters);
         self.known_groups().flat_map(|known| known.hosts).chain(lingering.copied()).collect()
     }
 
-    /// The groups that have begun, including the catalog's, with the hosts that keep them.
+    /// The initialised Raft groups, including the catalog's, with their hosts.
     pub fn begun_groups(&self) -> Vec<(RaftGroupId, BTreeSet<HostId>)> {
         let groups = self.known_groups().filter(|known| known.begun).map(|known| (known.group, known.hosts));
         let catalog = self.is_bootstrapped().then(|| (RaftGroupId::CATALOG, self.catalog_hosts()));
@@ -293,7 +294,7 @@ impl CatalogState {
         self.replicas(&self.catalog_hosts())
     }
 
-    /// Checks the rules of a state that comes from a disk or another peer.
+    /// Validates the invariants of a state read from disk or received from another peer.
     pub fn check(&self) -> Result<(), StateFault> {
         if self.bootstrap_id.is_some() != (0 < self.version) {
             return Err(StateFault("bootstrap ID and version contradict each other"));
@@ -368,12 +369,12 @@ pub fn wanted(cohort: &Cohort) -> &BTreeSet<HostId> {
     }
 }
 
-/// A catalog from a disk or another peer contradicts itself. Nothing was taken from it.
+/// A catalog read from disk or received from another peer is inconsistent, and was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the catalog contradicts itself: {0}")]
 pub struct StateFault(pub &'static str);
 
-/// The encoded form. It contains in full what is shared or parsed in memory.
+/// The serialised form, with full copies of the data that is shared or parsed in memory.
 #[derive(Serialize, Deserialize)]
 struct Body {
     bootstrap_id: Option<BootstrapId>,

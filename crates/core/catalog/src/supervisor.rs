@@ -3,7 +3,7 @@
 //!
 //! The rules are pure. [`Observed`] collects the reports, and a newer one is never replaced by an
 //! older one. [`next_command`] compares them with the catalog. The resulting command names the
-//! states that it was decided for. So if an administrator changes the atlas at the same moment,
+//! states that it was decided for, so if an administrator changes the atlas at the same moment,
 //! exactly the affected steps are ignored. A new leader starts without observations, because peers
 //! repeat their reports until the catalog shows them.
 
@@ -29,7 +29,7 @@ pub struct Report {
     pub settled_at: Option<BTreeMap<HostId, StoreId>>,
     /// For a cohort that a resharding creates: the parts that it has taken over.
     pub opened: Vec<u32>,
-    /// For such a cohort: the version of the cancellation after which it imports nothing more.
+    /// For such a cohort, the version of the cancellation after which it stopped importing.
     pub dropped: Option<u64>,
 }
 

@@ -86,25 +86,27 @@ impl Cell {
         self.peer.options.cell
     }
 
-    /// The present time of the cell. It is at or after every time that a replica on this peer has
-    /// issued, seen or promised.
+    /// The cell's current timestamp. It is at or after every timestamp that a replica on this peer
+    /// has issued, seen or promised.
     pub fn now(&self) -> TxClock {
         self.peer.now()
     }
 
-    /// The cell's current time for clients. It is always valid as a timestamp in a request, and at
-    /// or after the timestamps of the reads and writes that this peer has answered.
+    /// The cell's current time for clients. It is always valid as a timestamp in a request, and is
+    /// at or after the timestamps of the reads and writes that this peer has served.
     pub fn current_time(&self) -> TxClock {
         self.peer.current_time()
     }
 
-    /// Returns when a timestamp is not in the future, so that a cohort may advance its clock to it.
-    /// Every method that passes a timestamp to a cohort calls this first. The result is `deadline`,
-    /// extended by the time of the wait.
+    /// Waits until a timestamp is no longer in the future, so that a cohort may advance its clock
+    /// to it. Every method that passes a timestamp to a cohort calls this first. Returns
+    /// `deadline`, extended by the time spent waiting.
     ///
-    /// Errors: [`RequestError::FutureTime`] if the timestamp is more than two seconds ahead of the
-    /// wall clock and of all leaders. The error of a leader that may have issued it and does not
-    /// answer.
+    /// # Errors
+    ///
+    /// [`RequestError::FutureTime`] if the timestamp is more than two seconds ahead of the wall
+    /// clock and of all leaders. If a leader that may have issued the timestamp does not respond,
+    /// returns the error from that request.
     pub async fn await_timestamp(&self, time: TxClock, deadline: Instant) -> Result<Instant, RequestError> {
         if time.0 <= self.peer.wall() || time <= self.current_time() {
             return Ok(deadline);
@@ -155,7 +157,7 @@ impl Cell {
     }
 
     /// Changes the catalog, on behalf of this handle's user. Returns when the change is durable and
-    /// in force on this peer, and on the other peers that can be reached.
+    /// in effect on this peer, and on the other peers that can be reached.
     ///
     /// # Errors
     ///
@@ -172,12 +174,12 @@ impl Cell {
         })
     }
 
-    /// The schema in force.
+    /// The current schema.
     pub fn schema(&self) -> Arc<Schema> {
         self.peer.catalog_state().schema.clone()
     }
 
-    /// The atlas in force.
+    /// The current atlas.
     pub fn atlas(&self) -> Arc<Atlas> {
         self.peer.catalog_state().shown_atlas()
     }
@@ -187,15 +189,18 @@ impl Cell {
     ///
     /// Costs at most one request to the catalog's leader, which concurrent calls share.
     ///
-    /// Errors, within two seconds: [`RequestError::NoAtlas`] and [`RequestError::NotAdmitted`] if
-    /// no catalog is known here; [`RequestError::Catalog`] if the known one may be out of date.
+    /// # Errors
+    ///
+    /// Fails within two seconds: with [`RequestError::NoAtlas`] or [`RequestError::NotAdmitted`] if
+    /// this peer has no catalog, and with [`RequestError::Catalog`] if its catalog may be out of
+    /// date.
     pub async fn refresh(&self, deadline: Instant) -> Result<(), RequestError> {
         let peer = &self.peer;
         peer.catalog_refresh.refresh(&peer.catalog, &peer.router, deadline).await
     }
 
-    /// Pauses background work that has read bytes or written rows, for as long as this peer's
-    /// writers need it.
+    /// Throttles background work that has read `bytes` bytes or written `written` rows, to leave
+    /// capacity for this peer's writers.
     pub async fn throttle(&self, bytes: usize, written: usize) {
         let pause = self.pause_for_writers(bytes, written);
         if !pause.is_zero() {
@@ -232,7 +237,7 @@ impl Cell {
         if in_memory && at.is_some() {
             return Err(RequestError::MemoryTable { table });
         }
-        // The path of every read on the leader itself: no message, no copy.
+        // The fast path for reads on the leader itself: no message and no copy.
         if let Some(cohort) = routes.local(slice_index) {
             let read = match in_memory {
                 true => Box::pin(cohort.read_in_memory(router.memory_tables(), table, &key, deadline)).await,
@@ -261,9 +266,10 @@ impl Cell {
         }
     }
 
-    /// Counts a client's read as a use of its row: extends a sliding TTL, if that is due, and
-    /// returns the reply with the new TTL. If the row has changed or expired meanwhile, a read of
-    /// the present (`is_present`) gets the new state. While nothing can be written, the TTL stays.
+    /// Records a client's read as a use of the row: extends a sliding TTL if that is due, and
+    /// returns the reply with the new TTL. If the row has changed or expired in the meantime, a
+    /// current read (`is_present`) gets the new state. If writes are unavailable, the TTL is
+    /// unchanged.
     pub fn record_use(
         &self,
         (table, key): (TableId, Bytes),
@@ -292,8 +298,9 @@ impl Cell {
         })
     }
 
-    /// Decides what follows from a cohort's error. `Ok` if another replica may answer, with the
-    /// reason if the request may have been carried out already. Otherwise the error for the client.
+    /// Classifies a cohort's error. Returns `Ok` if another replica may serve the request, with the
+    /// reason if the request may already have been executed. Otherwise returns the error for the
+    /// client.
     fn unless_elsewhere(&self, error: RequestError, alone: bool) -> Result<Option<String>, RequestError> {
         let elsewhere = matches!(
             error,
@@ -306,15 +313,14 @@ impl Cell {
             return Err(error);
         }
         match attempt(error, self.host()) {
-            // The leader already used all the time that there was.
+            // The leader has already used up the available time.
             Attempt::Final(error) | Attempt::Busy(error) => Err(error),
             Attempt::Ambiguous(why) => Ok(Some(why)),
             Attempt::Done(_) | Attempt::Elsewhere(_) | Attempt::NotDone(_) | Attempt::Moved => Ok(None),
         }
     }
 
-    /// Runs one transaction. Repeating one with the same ID, given by the client, returns the
-    /// recorded outcome.
+    /// Runs one transaction. A retry with the same client-supplied ID returns the recorded outcome.
     ///
     /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
     /// Otherwise a coordinator runs it over several cohorts; see [`skein_cohort::coordinator`].
@@ -330,7 +336,7 @@ impl Cell {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
             let admission = routes.state.admit(&mut tx.ops);
-            // A transaction that may have run before needs the answer of its cohort.
+            // If the transaction may have run before, only its cohort can report the outcome.
             let is_new = !tx.id_from_client && ambiguous.is_none();
             match &admission {
                 Admission::Soon(_) if Instant::now() + OPENS_WITHIN < deadline => {
@@ -387,8 +393,8 @@ impl Cell {
         }
     }
 
-    /// Removes the obstacle that an attempt has met, on this peer or on another one, and returns
-    /// the transaction for the next attempt. Any other error is final.
+    /// Resolves whatever blocked an attempt, on this or another peer, and returns the transaction
+    /// for the next attempt. Any other error is final.
     async fn prepare_retry(
         &self,
         tx: Transaction,
@@ -444,8 +450,8 @@ impl Cell {
         Box::pin(self.read(table, key, at, deadline))
     }
 
-    /// Runs a transaction with one row of a table in memory, whose size is `size` bytes. Also
-    /// returns the result of a change, which no history keeps. Only the leader records the ID.
+    /// Runs a single-row transaction on an in-memory table of `size` bytes. Also returns the result
+    /// of a change, because no history retains it. Only the leader records the ID.
     pub async fn write_in_memory(
         &self,
         tx: Transaction,
@@ -480,8 +486,7 @@ impl Cell {
         }
     }
 
-    /// Returns the outcome of a transaction. An undecided transaction is aborted for good by this
-    /// call.
+    /// Returns the outcome of a transaction. This call permanently aborts an undecided transaction.
     pub async fn tx_status(&self, id: TxId, deadline: Instant) -> Result<TxStatus, RequestError> {
         self.peer.tx_status(&id, deadline).await
     }
@@ -493,7 +498,8 @@ impl Cell {
     }
 }
 
-/// The error for the client. If an earlier attempt is `ambiguous`, a later failure says nothing.
+/// The error for the client. If an earlier attempt was `ambiguous`, a later failure does not
+/// determine the outcome.
 fn after_attempt(error: RequestError, id: &TxId, ambiguous: &Option<String>) -> RequestError {
     ambiguous.clone().map_or(error, |why| RequestError::Unknown { id: id.clone(), why })
 }

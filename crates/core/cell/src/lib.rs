@@ -1,11 +1,11 @@
 //! A cell: the strongly consistent database that one or more peers form together.
 //!
-//! Requests go by the atlas to the cohort that owns the row. The [catalog](skein_catalog) holds the
-//! cell's facts about itself: atlas, schema, members. [`Cell`] is the handle on the cell that one
-//! of its peers has.
+//! Requests are routed by the atlas (shard map) to the cohort (shard) that owns the row. The
+//! [catalog](skein_catalog) holds the cell's metadata: the atlas, the schema and the members.
+//! [`Cell`] is a peer's handle on the cell.
 //!
-//! The folders are floors. A module imports only from its own floor and those below it; from the
-//! top:
+//! The directories are layers. A module imports only from its own layer and those below it. From
+//! the top:
 //!
 //! * `cell`: the handle: reads, writes, scans, watches, administration, startup and shutdown;
 //! * `tasks`: what a peer does in the background, and transactions over several cohorts;

@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// A handle on one replica of a cohort. Clones share it.
+/// A handle on one replica of a cohort. Clones share the same state.
 #[derive(Clone)]
 pub struct Cohort {
     pub(crate) inner: Arc<Inner>,
@@ -68,18 +68,18 @@ pub(crate) struct Submitted {
 /// The result of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Read {
-    /// The time of the read.
+    /// The timestamp of the read.
     pub read_time: TxClock,
-    /// The time of the version found; zero for a row that was never written.
+    /// The timestamp of the version found; zero for a row that was never written.
     pub time: TxClock,
     /// Its value; `None` for a tombstone or a row that was never written.
     pub value: Option<Value>,
-    /// What else is stored of that version.
+    /// The version's metadata.
     pub info: VersionInfo,
 }
 
 impl Read {
-    /// What a read finds at a time.
+    /// Builds the result of a read from its timestamp and the version found.
     pub(crate) fn found(read_time: TxClock, version: Option<Version>) -> Read {
         let never = Version { time: TxClock::ZERO, value: None, info: VersionInfo::default() };
         let Version { time, value, info } = version.unwrap_or(never);
@@ -87,13 +87,13 @@ impl Read {
     }
 }
 
-/// A time to read at, and its source.
+/// A read timestamp and its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum At {
-    /// The present.
+    /// The current time.
     Present,
-    /// A time that the wall clock or some leader has reached. That leader's clock may differ much
-    /// from this one.
+    /// A timestamp that the wall clock or some leader has reached. That leader's clock may differ
+    /// considerably from the local clock.
     Promised(TxClock),
 }
 
@@ -111,12 +111,13 @@ pub(crate) fn has_all(owned: &OwnedSlices, tx: &Transaction, is_anchor: bool) ->
 }
 
 impl Cohort {
-    /// The present: at or after every time that this replica has issued or promised.
+    /// The current timestamp, which is at or after every timestamp that this replica has issued or
+    /// promised.
     pub fn now(&self) -> TxClock {
         self.issued().max(TxClock(self.inner.shared.wall()))
     }
 
-    /// The latest time that this replica knows to be issued or promised.
+    /// The latest timestamp that this replica knows to have been issued or promised.
     pub fn issued(&self) -> TxClock {
         let shared = &self.inner.shared;
         let leader_state = shared.leader_state();
@@ -128,12 +129,13 @@ impl Cohort {
         last.max(shared.max_applied_time()).max(self.closed())
     }
 
-    /// Why this replica has stopped answering, if it has.
+    /// The error that stopped this replica from serving requests, if any.
     pub fn failure(&self) -> Option<RequestError> {
         self.inner.shared.failure()
     }
 
-    /// Stops this replica at once, because it is known to lack entries that it had acknowledged.
+    /// Stops this replica immediately, because it is known to lack entries that it had
+    /// acknowledged.
     pub fn distrust(&self, why: &str) {
         self.inner.group.distrust(why);
     }
@@ -143,14 +145,14 @@ impl Cohort {
         self.inner.shared.rows()
     }
 
-    /// What a look-up needs: the current leadership, the rows, and a position up to which they are
-    /// applied at least.
+    /// Returns the inputs of a lookup: the current leadership, the rows, and a lower bound on their
+    /// applied position.
     pub(crate) fn observe(&self) -> Result<(Leadership, Rows, Observed), RequestError> {
         let shared = &self.inner.shared;
         if let Some(refusal) = shared.refusal() {
             return Err(self.elsewhere(refusal));
         }
-        // The order matters: the look-ups may or may not see entries that are applied after this
+        // The order matters: the lookups may or may not see entries that are applied after this
         // line.
         let observed = Observed { sequence: shared.applied(), ..Observed::default() };
         let leader_state = shared.leader_state();
@@ -158,7 +160,7 @@ impl Cohort {
         Ok((leadership, leader_state.rows.clone(), observed))
     }
 
-    /// Like [`Cohort::observe`], if the cohort owns what the request concerns.
+    /// Like [`Cohort::observe`], but also checks that the cohort owns the requested data.
     pub(crate) fn observe_of(
         &self,
         has: impl FnOnce(&OwnedSlices) -> bool,
@@ -168,12 +170,12 @@ impl Cohort {
             return Ok(observed);
         }
         self.check_owned(has)?;
-        // The earlier rows may lack a slice that was opened a moment ago.
+        // The rows obtained earlier may lack a slice that has just been opened.
         self.observe()
     }
 
-    /// The check before a look-up on the leader. Its result is valid only for rows that the cohort
-    /// already owned. Afterwards the caller checks that the cohort still owns them.
+    /// Checks ownership before a lookup on the leader. The lookup's result is valid only for rows
+    /// that the cohort already owned. Afterwards the caller checks that the cohort still owns them.
     pub(crate) fn check_opened(&self, has: impl FnOnce(&OwnedSlices) -> bool) -> Result<(), RequestError> {
         let shared = &self.inner.shared;
         if shared.is_whole() || shared.leader_state().leadership().is_err() {
@@ -182,7 +184,7 @@ impl Cohort {
         self.check_owned(has)
     }
 
-    /// Returns the error, or refers to another member if that can do what this replica cannot.
+    /// Returns the error, or a redirect if another member can serve the request.
     fn elsewhere(&self, error: RequestError) -> RequestError {
         if !error.is_fatal() || reads_alone(&self.inner.shared, &self.inner.group) {
             return error;
@@ -201,12 +203,12 @@ impl Cohort {
         Ok(digest.map_err(|e| RequestError::DiskFailed { detail: e.to_string() })??)
     }
 
-    /// The bytes of the log that a restart would have to apply again.
+    /// The number of log bytes that a restart would replay.
     pub fn log_bytes_since_checkpoint(&self) -> u64 {
         self.inner.group.log_bytes_since_checkpoint()
     }
 
-    /// Checks that the cohort owns what a request concerns, according to the applied entries.
+    /// Checks that the cohort owns the requested data, according to the applied entries.
     pub(crate) fn check_owned(&self, has: impl FnOnce(&OwnedSlices) -> bool) -> Result<(), RequestError> {
         let shared = &self.inner.shared;
         if shared.is_whole() {

@@ -4,14 +4,14 @@
 //!
 //! 1. [`cohort`]: looks up the rows that the transaction depends on, and queues the transaction.
 //! 2. `proposer`: a single task takes all queued transactions and passes them to the sequencer.
-//! 3. [`sequencer`]: checks conditions against stored *and* proposed writes, assigns the time from
-//!    [`clock`], and adds the outcome to an [`entry`].
+//! 3. [`sequencer`]: checks conditions against stored *and* proposed writes, assigns the timestamp
+//!    from [`clock`], and adds the outcome to an [`entry`].
 //! 4. The `skein_raft` crate appends the entry to the durable log, commits it and applies it to the
 //!    rows.
 //! 5. `shared`: informs the readers that the entry is applied, and then the waiting writer.
 //!
 //! `shared` also states what a replica may read and return when the leadership changes. Entry,
-//! clock and sequencer are pure: they read no clock, use no random numbers and do no IO.
+//! clock and sequencer are pure: they read no clock, use no random numbers and do no I/O.
 #![forbid(unsafe_code)]
 
 mod cohort;

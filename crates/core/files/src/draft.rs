@@ -6,9 +6,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A file that takes the place of the one at `path` when it is complete. Until then the old one is
-/// there. An unfinished draft is removed when dropped, and what a crash leaves of it is overwritten
-/// by the next one.
+/// A temporary file that replaces the file at `path` when it is complete. Until then, the old file
+/// stays in place. An unfinished draft is removed when dropped, and one left behind by a crash is
+/// overwritten by the next draft.
 #[derive(Debug)]
 pub struct Draft {
     file: File,
@@ -38,7 +38,7 @@ impl Draft {
         Ok(Draft { file: File::create(&beside)?, beside, path: path.to_owned(), is_in_place: false })
     }
 
-    /// Puts the draft in its place, durably.
+    /// Durably replaces the target file with the draft.
     pub fn finish(mut self) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.beside, &self.path)?;
@@ -66,15 +66,15 @@ impl Drop for Draft {
     }
 }
 
-/// Puts a file with these bytes in place of the one at `path`, durably. For files whose format is
-/// not ours to choose; all others have a [`Kind`](crate::Kind).
+/// Durably replaces the file at `path` with these bytes. This is for files with an externally
+/// defined format; all others have a [`Kind`](crate::Kind).
 pub fn put(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut draft = Draft::begin(path)?;
     draft.write_all(bytes)?;
     draft.finish()
 }
 
-/// Makes a file that must not exist yet, durably. `mode` has the permissions on Unix.
+/// Durably creates a file, which must not exist yet. `mode` sets the permissions on Unix.
 pub fn create(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
@@ -82,14 +82,15 @@ pub fn create(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
     let mut file = options.open(path)?;
     if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
-        // Otherwise half a file would be in the way of the next attempt.
+        // Otherwise a partial file would block the next attempt.
         let _ = fs::remove_file(path);
         return Err(error);
     }
     sync_folder_of(path)
 }
 
-/// Makes the name of a file durable. Only Unix can, and needs it.
+/// Syncs the parent directory to make a file's name durable. This is possible, and necessary, only
+/// on Unix.
 fn sync_folder_of(path: &Path) -> io::Result<()> {
     if !cfg!(unix) {
         return Ok(());

@@ -9,9 +9,9 @@
 //! The checksum, in hexadecimal, is that of `KIND FORMAT` and the body; BYTES is the length of the
 //! body.
 //!
-//! This is a crate of its own because the client library keeps such a file, too, and an application
+//! This is a separate crate because the client library also keeps such a file, and an application
 //! should not have to build a storage engine for it. `skein_storage::small_file` reads and replaces
-//! the same files through the seam that lets tests keep them in memory.
+//! the same files through an abstraction that lets tests keep them in memory.
 #![forbid(unsafe_code)]
 
 mod draft;
@@ -28,20 +28,20 @@ const HEADER_BYTES_MAX: u64 = 128;
 /// Why a small file could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The system said no. If the file was being written, the old one is still there.
+    /// An I/O error. If the file was being written, the old file is still in place.
     #[error("{verb} {file}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         verb: &'static str,
-        /// To which file.
+        /// The affected file.
         file: String,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file is not what was once written.
+    /// The file is corrupt.
     #[error("{file} is damaged: {detail}")]
     Damaged {
-        /// Which.
+        /// The affected file.
         file: String,
         /// What was expected and found.
         detail: String,
@@ -49,11 +49,11 @@ pub enum FileError {
     /// The file was written by a newer release.
     #[error("{file} has format {found}; this release reads up to {known}; start the newer release")]
     Newer {
-        /// Which.
+        /// The affected file.
         file: String,
         /// Its format.
         found: u32,
-        /// The newest that can be read.
+        /// The newest format that this release can read.
         known: u32,
     },
 }
@@ -70,14 +70,14 @@ impl FileError {
     }
 }
 
-/// What a file holds.
+/// The type of a file: its name, format version and size limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
     /// The first word of the file.
     pub name: &'static str,
     /// The layout that this release writes, and the only one that it reads.
     pub format: u32,
-    /// The longest body.
+    /// The maximum size of the body.
     pub bytes_max: u64,
 }
 
@@ -88,7 +88,7 @@ impl Kind {
         format!("{known} {checksum:08x} {}\n", body.len())
     }
 
-    /// The whole file.
+    /// Encodes a complete file with this body.
     pub fn file(self, body: &[u8]) -> Vec<u8> {
         [self.first_line(self.format, body).as_bytes(), body].concat()
     }
@@ -107,7 +107,7 @@ impl Kind {
         words.next()?.parse().ok()
     }
 
-    /// Checks a whole file, and gives its body. `path` names it in errors.
+    /// Validates a complete file, and returns its body. `path` is used in error messages.
     pub fn body<'a>(self, file: &'a [u8], path: &str) -> Result<&'a [u8], FileError> {
         let damaged = |detail: String| FileError::Damaged { file: path.to_owned(), detail };
         if self.file_bytes_max() < file.len() as u64 {
@@ -118,7 +118,8 @@ impl Kind {
             return Err(damaged(format!("its first line names no format of {}", self.name)));
         };
         let (line, body) = file.split_at(end + 1);
-        // Before the format is believed: a flipped bit is no reason to start a newer release.
+        // Verify the checksum before trusting the format number, so that a flipped bit is not
+        // reported as a newer release.
         if line != self.first_line(format, body).as_bytes() {
             return Err(damaged("its length or checksum is not what its first line says".to_owned()));
         }
@@ -137,7 +138,7 @@ pub fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, FileError> {
     let name = path.display().to_string();
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| {
-        // One byte more than the longest file has shows that this one is too long.
+        // Read one byte more than the maximum, to detect a file that is too long.
         file.take(kind.file_bytes_max() + 1).read_to_end(&mut bytes)
     });
     match read {
@@ -147,8 +148,8 @@ pub fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, FileError> {
     }
 }
 
-/// Puts a file in place of the one at `path`, durably. Blocks. After an error the old one is still
-/// there, but for a failure to make the new name durable: then it is either.
+/// Durably replaces the file at `path`. Blocks. After an error the old file is still in place,
+/// unless the failure was in making the new name durable, in which case either file may be present.
 pub fn replace(path: &Path, kind: Kind, body: &[u8]) -> Result<(), FileError> {
     put(path, &kind.file(body)).map_err(|source| FileError::Io {
         verb: "write",

@@ -20,7 +20,7 @@ fn total(world: &World) -> Total {
     Total { messages: world.messages, bytes: world.bytes, payloads: world.payloads }
 }
 
-/// Prints the figures of the broadcasts `ids` since `before`.
+/// Prints statistics for the broadcasts `ids` since `before`.
 fn report(what: &str, world: &World, before: &Total, ids: &[(usize, MessageId)]) {
     let peers = world.nodes.len() as f64;
     let count = ids.len() as f64;

@@ -17,7 +17,7 @@ impl Addr {
     /// A placeholder that no peer can have.
     pub(crate) const NOWHERE: Self = Self { ip: [0; 16], port: [0; 2] };
 
-    /// The address with this IPv4 address, given as a number.
+    /// Creates an address from a numeric IPv4 address and a port.
     #[inline]
     pub(crate) fn of_v4(ip: u32, port: u16) -> Self {
         let [a, b, c, d] = ip.to_be_bytes();
@@ -86,7 +86,7 @@ impl fmt::Debug for Addr {
 pub struct Peer {
     /// The host's ID; it survives a change of address.
     pub id: HostId,
-    /// The address on which it accepts gossip.
+    /// The address on which the peer accepts gossip.
     pub addr: Addr,
 }
 

@@ -1,16 +1,17 @@
 //! Epidemic broadcast trees (Plumtree), with one tree per origin.
 //!
 //! Every peer has a place in the tree of each origin from which it recently received a broadcast: a
-//! parent link that brings the origin's messages, and child links to forward them. All other links
-//! carry short announcements, batched for some milliseconds. A peer uses them in three ways. If its
-//! parent fails to deliver, it grafts itself to an announcer. If another link is clearly quicker,
-//! it makes that one its parent. When a link comes up, the two sides exchange what each missed. A
-//! payload that arrives twice prunes the link on which it came.
+//! parent link that delivers the origin's messages, and child links to forward them. All other
+//! links carry short announcements, batched for a few milliseconds. A peer uses announcements in
+//! three ways. If its parent fails to deliver, it grafts itself to an announcer. If another link is
+//! clearly faster, the peer makes that link its parent. When a link comes up, the two sides
+//! exchange what each missed. A payload that arrives twice prunes the link on which the duplicate
+//! arrived.
 //!
 //! An origin has no tree if it is new, has restarted, or was evicted by more recent origins. Its
-//! first broadcast then does not flood the network but sends scouts ahead; see [`Start::Scout`].
-//! Trees are directed and never shared, so a slow leaf of one tree is not an inner node of all
-//! others.
+//! first broadcast then does not flood the network but sends short announcements (*scouts*) ahead;
+//! see [`Start::Scout`]. Trees are directed and never shared, so a slow leaf of one tree is not an
+//! inner node of all others.
 //!
 //! Sources: Leitão, Pereira, Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007), sections 3.3 to
 //! 3.8, for push, lazy push, graft and prune. Additions of this implementation: a tree per origin,
@@ -48,12 +49,13 @@ use wanted::{Want, Wanted};
 /// fit into a few packets.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// Added to the incarnation when broadcasts were forged under numbers that this peer has not
-/// reached, which forces a new run. Incarnations that are times, in microseconds, stay below this
-/// value until the year 2112.
+/// Added to the incarnation when broadcasts were forged with sequence numbers that this peer has
+/// not reached, which forces a new run. Incarnations that are timestamps, in microseconds, stay
+/// below this value until the year 2112.
 const NEXT_RUN: u64 = 1 << 52;
 
-/// When this many announcements wait, they are sent before [`BroadcastConfig::announce_after`].
+/// When this many announcements are queued, they are sent before
+/// [`BroadcastConfig::announce_after`].
 const ANNOUNCE_COUNT_MAX: usize = 256;
 
 /// The component that a broadcast is for.
@@ -89,7 +91,7 @@ impl Channel {
 pub struct MessageId {
     /// The peer that sent the broadcast.
     pub origin: HostId,
-    /// The run of the origin.
+    /// The origin's incarnation, which increases with each restart.
     pub incarnation: u64,
     /// The sequence number within the run, from 1.
     pub seq: u32,
@@ -126,9 +128,9 @@ pub enum BroadcastEvent {
         channel: Channel,
         /// Its content.
         payload: Bytes,
-        /// The number of links it passed; 0 for this peer's own.
+        /// The hop count; 0 for a local broadcast.
         hops: u8,
-        /// The link by which it came; `None` for this peer's own.
+        /// The link on which the broadcast arrived; `None` for a local broadcast.
         from: Option<Link>,
         /// The links along which it was forwarded.
         forwarded: LinkSet,
@@ -140,8 +142,8 @@ pub enum BroadcastEvent {
         /// The neighbour's link.
         link: Link,
     },
-    /// A broadcast came again, and the sender was not sent a prune: it had been asked for the
-    /// payload, or is the parent.
+    /// A duplicate arrived, but its sender was not pruned, because the sender had been asked for
+    /// the payload or is the parent.
     Again {
         /// The broadcast.
         id: MessageId,
@@ -157,7 +159,7 @@ pub enum BroadcastEvent {
     },
 }
 
-/// BroadcastCounters since the start. They wrap around after 2³² - 1, because four bytes each keep
+/// Broadcast counters since startup. They wrap around after 2³² - 1, because four bytes each keep
 /// the few dozen counters of a peer small.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BroadcastCounters {
@@ -165,21 +167,21 @@ pub struct BroadcastCounters {
     pub sent: [u32; KINDS],
     /// Valid messages received, by [`BroadcastMessage::kind`].
     pub received: [u32; KINDS],
-    /// Payloads received again.
+    /// Duplicate payloads received.
     pub duplicates: u32,
-    /// Times a quicker link replaced the parent.
+    /// The number of times that a faster link replaced the parent.
     pub turned: u32,
     /// Announced messages that never arrived.
     pub given_up: u32,
     /// Requests for payloads that are no longer retained.
     pub unavailable: u32,
-    /// Refused: the message does not decode.
+    /// Rejected: the message does not decode.
     pub malformed: u32,
-    /// Refused: the message contradicts itself or what is known.
+    /// Rejected: the message contradicts itself or what is known.
     pub implausible: u32,
-    /// Refused: a duplicate, or too late to matter.
+    /// Rejected: the message is a duplicate, or arrived too late to be useful.
     pub stale: u32,
-    /// Refused: the sender exceeds its rate limit.
+    /// Rejected: the sender exceeds its rate limit.
     pub flood: u32,
 }
 
@@ -219,7 +221,7 @@ pub fn next_event(out: &mut Outbox) -> Option<BroadcastEvent> {
 }
 
 impl Broadcast {
-    /// A peer that has not received anything yet.
+    /// Creates the state of a peer that has not received anything yet.
     /// * `incarnation`: greater than in every earlier run of this peer.
     pub fn new(config: Arc<BroadcastConfig>, me: HostId, incarnation: u64) -> Self {
         Self {
@@ -240,8 +242,11 @@ impl Broadcast {
 
     /// Sends a broadcast to all peers. The local copy is reported as [`BroadcastEvent::Delivered`]
     /// with no hops.
-    /// * Errors: [`Refused::TooLarge`] beyond [`PAYLOAD_BYTES_MAX`], [`Refused::Flood`] when a run
-    ///   has used up all its 2³² numbers; nothing was sent.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::TooLarge`] beyond [`PAYLOAD_BYTES_MAX`], [`Refused::Flood`] when a run
+    /// has used up all its 2³² numbers; nothing was sent.
     pub fn publish(
         &mut self,
         channel: Channel,
@@ -254,7 +259,7 @@ impl Broadcast {
         }
         self.seq = self.seq.checked_add(1).ok_or(Refused::Flood)?;
         if std::mem::take(&mut self.is_forged) {
-            // Peers that accepted the forged numbers would take this peer's next ones for
+            // Peers that accepted the forged numbers would treat this peer's next broadcasts as
             // duplicates. The sequence continues across runs, so no ID repeats even if the
             // incarnation wraps around.
             self.incarnation = self.incarnation.wrapping_add(NEXT_RUN);
@@ -268,7 +273,10 @@ impl Broadcast {
     }
 
     /// Handles a broadcast message (tags 0x20 to 0x2F) from a neighbour.
-    /// * Errors: why it was dropped; only the counters have changed then.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the message was dropped. In that case only the counters have changed.
     pub fn handle(&mut self, from: Link, tag: u8, reader: Reader, cx: &mut Cx<'_>) -> Result<(), Refused> {
         let done = BroadcastMessage::decode(tag, reader).map_err(Refused::from).and_then(|message| {
             bump(&mut self.counters.received[message.kind()]);
@@ -293,7 +301,7 @@ impl Broadcast {
         }
     }
 
-    /// Handles the end of a link: requests that were sent over it move to other links.
+    /// Handles the loss of a link: requests that were sent over it move to other links.
     pub fn link_down(&mut self, link: Link, cx: &mut Cx<'_>) {
         self.shared.remove(link);
         self.trees.cut(link);
@@ -309,7 +317,7 @@ impl Broadcast {
         [announce, self.wanted.due(), expire].into_iter().flatten().min()
     }
 
-    /// Does what is due.
+    /// Processes expired timers.
     pub fn deadline(&mut self, cx: &mut Cx<'_>) {
         if self.announcements.first().is_some_and(|first| first.at + self.config.announce_after <= cx.now) {
             self.announce(cx);
@@ -360,7 +368,7 @@ impl Broadcast {
         u64::from(counts) ^ lengths as u64 ^ u64::from(self.cache.is_empty())
     }
 
-    /// Reads what lies behind pointers; of the trees, the one of the origin with this tag.
+    /// Prefetches heap data. The only tree that is read is that of the origin with this tag.
     #[inline]
     pub(crate) fn touch_behind(&self, tag: Option<u32>) -> u64 {
         let announced = self.announcements.first().map_or(0, |first| first.at.0);
@@ -368,7 +376,7 @@ impl Broadcast {
         self.cache.touch() ^ announced ^ origin
     }
 
-    /// Reads what lies behind the data that [`Self::touch_behind`] reads.
+    /// Prefetches the data one pointer beyond what [`Self::touch_behind`] reads.
     #[inline]
     pub(crate) fn touch_farther(&self) -> u64 {
         self.cache.touch_newest()
@@ -390,8 +398,8 @@ impl Broadcast {
         }
     }
 
-    /// What is known of a broadcast, by its short ID. If a retained broadcast has the same number
-    /// but another hash, this one counts as new.
+    /// Looks up the status of a broadcast by its short ID. The broadcast counts as new if a
+    /// retained broadcast has the same sequence number but a different hash.
     fn sight(&self, short: Short) -> Sight {
         match self.seen.sight(short.tag, short.seq) {
             Sight::Seen if self.cache.has_only_others(short) => Sight::New,
@@ -413,7 +421,7 @@ impl Broadcast {
         }
     }
 
-    /// Repeats requests for announced broadcasts that did not arrive in time.
+    /// Retries requests for announced broadcasts that did not arrive in time.
     fn ask_again(&mut self, cx: &mut Cx<'_>) {
         let (config, trees, given_up) = (&self.config, &self.trees, &mut self.counters.given_up);
         let mut asks: Vec<(Link, bool, Short)> = Vec::new();

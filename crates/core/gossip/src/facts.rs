@@ -8,12 +8,13 @@
 //!
 //! Anti-entropy repairs what broadcasts miss. From time to time a peer sends a neighbour the sum of
 //! the fingerprints of all its records. If the sums differ, the two compare sums of ever narrower
-//! ranges and finally exchange the records that differ. Settings travel the same ways.
+//! ranges and finally exchange the records that differ. Settings are replicated by the same
+//! mechanisms.
 //!
-//! Only the owner can change its facts. A broadcast about another peer's facts is refused. An owner
-//! that receives its own facts at a version it never issued publishes the true ones again with a
-//! higher version. Facts relayed by anti-entropy cannot be verified, so the layers above must treat
-//! all facts as hints.
+//! Only the owner can change its facts. A broadcast about another peer's facts is rejected. An
+//! owner that receives its own facts at a version it never issued publishes the true ones again
+//! with a higher version. Facts relayed by anti-entropy cannot be verified, so the layers above
+//! must treat all facts as hints.
 //!
 //! In reading order: `version`, `record` (one owner), `own` (this peer's facts), `forest` (all
 //! records, and sums of ranges), `item` and `message` (the wire format), `receive` and `exchange`
@@ -62,7 +63,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An event of the facts, for the owner of the node.
+/// An event about node attributes or settings, reported to the owner of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FactsEvent {
@@ -92,7 +93,7 @@ pub enum FactsEvent {
     },
 }
 
-/// The facts of all peers as known to this one; see the module.
+/// This peer's copy of the node attributes (facts) of all peers; see the module documentation.
 #[derive(Debug)]
 pub struct Facts {
     config: Arc<FactsConfig>,
@@ -104,8 +105,8 @@ pub struct Facts {
     record_bytes: usize,
     settings: Settings,
     departed: Departed,
-    /// The place of the peer that was probed last. The next one in order follows, so that all are
-    /// probed.
+    /// The hash position of the peer that was probed last. Peers are probed in this order, so that
+    /// none is skipped.
     asked_last: Option<u64>,
     pace: Pace,
     spread: Rare<Spread>,
@@ -134,8 +135,11 @@ impl Facts {
     }
 
     /// Sets a setting, or deletes it with `None`. The cell's catalog assigns the version.
-    /// * Errors: [`Refused::Stale`] when this or a higher version is known, [`Refused::TooLarge`]
-    ///   and [`Refused::TooMany`] when it does not fit; nothing is changed then.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Stale`] when this or a higher version is known, [`Refused::TooLarge`] and
+    /// [`Refused::TooMany`] when it does not fit; in that case nothing is changed.
     pub fn set(
         &mut self,
         key: &str,
@@ -242,7 +246,10 @@ impl Facts {
 
     /// Handles the payload of a broadcast by `origin` that came over `from` (`None` for this peer's
     /// own).
-    /// * Errors: [`Refused`] says why it was dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`] describes why the payload was dropped.
     pub fn delivered(
         &mut self,
         payload: &Bytes,
@@ -265,7 +272,7 @@ impl Facts {
         [self.spread.due(), self.pace.next(), self.departed.next()].into_iter().flatten().min()
     }
 
-    /// Does what is due at the time that [`Facts::next_deadline`] returned.
+    /// Processes the timers that are due at the time that [`Facts::next_deadline`] returned.
     pub fn deadline(&mut self, cx: &mut Cx<'_>) {
         self.flush(cx.now);
         while let Some(link) = self.pace.take_due(cx.now) {

@@ -4,22 +4,22 @@
 //! ([`Health::report`]). A peer broadcasts which others it cannot reach; this is an *accusation*.
 //! When [`HealthConfig::quorum`] different peers accuse the same one within
 //! [`HealthConfig::window`], all peers *suspect* it. A little later it is *avoided* for a while,
-//! and then *tried* again. If it is accused again, it is avoided for twice as long. So neither one
-//! slow link nor one malicious peer suffices, however often it accuses.
+//! and then *tried* again. If it is accused again, it is avoided for twice as long. As a result,
+//! neither one slow link nor one malicious peer suffices, however often it accuses.
 //!
 //! A peer that is accused by a quorum refutes with a number greater than in any earlier refutation,
 //! which voids all accusations under lower numbers. These are the incarnation numbers of SWIM (Das,
 //! Gupta, Motivala, DSN 2002, section 4.2). A peer that can send but cannot be reached would refute
-//! for ever, which [`HealthConfig::refutations_max`] prevents.
+//! forever, which [`HealthConfig::refutations_max`] prevents.
 //!
 //! When a well-known peer dies, thousands of others could accuse it at once. Each waits for a
 //! random time, mostly long and rarely short, and stays silent if a quorum has accused the peer by
 //! then (Nonnenmacher, Biersack, "Scalable Feedback for Large Groups", ToN 1999; their exponential
-//! timers, in steps of powers of two). So the number of broadcasts is about the quorum plus a few,
-//! however many peers notice the death.
+//! timers, in steps of powers of two). As a result, the number of broadcasts is about the quorum
+//! plus a few, however many peers notice the death.
 //!
-//! Every peer judges by the accusations it has received. The judgements agree as far as the
-//! broadcasts reached all peers.
+//! Each peer decides from the accusations that it has received. The decisions agree to the extent
+//! that the broadcasts reached all peers.
 
 mod case;
 mod config;
@@ -57,14 +57,16 @@ pub enum State {
     /// No quorum of accusations.
     #[default]
     Healthy,
-    /// A quorum of peers cannot reach it; it has [`HealthConfig::suspected_for`] to refute.
+    /// A quorum of peers cannot reach the peer, which has [`HealthConfig::suspected_for`] to refute
+    /// the suspicion.
     Suspected,
     /// The peer should get no requests for a while.
     Avoided {
-        /// The end of that time.
+        /// The end of the avoidance period.
         until: Time,
     },
-    /// It was avoided long enough. The owner should send it a request and report the result.
+    /// The avoidance period has ended. The owner should send the peer a trial request and report
+    /// the result.
     Trying,
 }
 
@@ -156,7 +158,10 @@ impl Health {
     /// Records whether the owner could reach a host.
     /// * `peers`: the approximate number of peers. With more peers, each waits longer for
     ///   accusations of others.
-    /// * Errors: [`Refused::Flood`] when there is no room for another case.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Flood`] when there is no room to track another host.
     pub fn report(
         &mut self,
         host: HostId,
@@ -225,9 +230,12 @@ impl Health {
     }
 
     /// Handles a broadcast on the health channel.
-    /// * Errors: [`Refused::Malformed`]; [`Refused::Implausible`] when it refutes for another peer;
-    ///   [`Refused::Flood`] or [`Refused::Stale`] when an item did not count. The other items take
-    ///   effect.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Malformed`]; [`Refused::Implausible`] when the sender refutes on behalf
+    /// of another peer; [`Refused::Flood`] or [`Refused::Stale`] when an item did not count. The
+    /// other items take effect.
     pub fn delivered(&mut self, origin: HostId, payload: &Bytes, now: Time) -> Result<(), Refused> {
         if origin == self.me {
             return Ok(());
@@ -359,7 +367,7 @@ impl Health {
         pending.chain(self.cases.iter().map(|case| case.next(&self.config))).min()
     }
 
-    /// Does what is due at the time that [`Health::next_deadline`] returned.
+    /// Processes the timers that are due at the time that [`Health::next_deadline`] returned.
     pub fn deadline(&mut self, now: Time, rng: &mut dyn Rng) {
         for at in (0..self.cases.len()).rev() {
             if self.cases[at].next(&self.config) <= now {
@@ -384,7 +392,7 @@ impl Health {
             }
             State::Suspected if !enough => self.enter(at, State::Healthy, now),
             State::Suspected if now.since(case.since) >= config.suspected_for => self.avoid(at, now),
-            // The host was on trial and is accused again.
+            // The host was on probation and is accused again.
             State::Trying if enough => self.avoid(at, now),
             State::Trying if now.since(case.since) >= config.try_for => self.enter(at, State::Healthy, now),
             State::Avoided { until } if until <= now => {

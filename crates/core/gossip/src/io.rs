@@ -15,10 +15,10 @@ use rand::Rng;
 use skein_model::HostId;
 use std::collections::VecDeque;
 
-/// Why a peer could not be reached.
+/// The reason why a peer could not be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Unreachable {
-    /// It refused the connection: no process listens there.
+    /// The connection was refused because no process listens at the address.
     Refused,
     /// It did not reply in time.
     TimedOut,
@@ -49,7 +49,7 @@ pub enum Effect {
         origin: HostId,
         /// Its content.
         payload: Bytes,
-        /// The number of links it passed.
+        /// The hop count.
         hops: u8,
     },
     /// The address book or the passive view changed enough to be saved; see `GossipNode::remember`.
@@ -71,7 +71,7 @@ pub enum GossipEvent {
         /// The reason.
         why: Down,
     },
-    /// A query of this peer has an answer, complete or partial.
+    /// A query that this peer started has a result, which may be partial.
     Answered(Box<crate::query::Answer>),
     /// The health of a peer changed.
     Health(crate::health::Changed),
@@ -79,7 +79,7 @@ pub enum GossipEvent {
     Facts(crate::facts::FactsEvent),
 }
 
-/// Why a link went down.
+/// The reason why a link went down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Down {
     /// No message came from the neighbour for too long.
@@ -90,12 +90,13 @@ pub enum Down {
     Dropped,
 }
 
-/// Something that happened; see `GossipNode::handle`.
+/// An input event for the state machine; see `GossipNode::handle`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Input {
     /// The peer starts and looks for others at the addresses in its
-    /// [`Remembered`](crate::node::Remembered) state. Exactly once, before any other input.
+    /// [`Remembered`](crate::node::Remembered) state. Must be sent exactly once, before any other
+    /// input.
     Start,
     /// A whole message arrived from a peer.
     Received {
@@ -139,10 +140,10 @@ pub enum Input {
         /// The value; `None` deletes the setting.
         value: Option<Bytes>,
     },
-    /// Query all peers; the answer comes as [`GossipEvent::Answered`]. See
+    /// Query all peers; the result is reported as [`GossipEvent::Answered`]. See
     /// [`Queries::ask`](crate::query::Queries::ask).
     Ask {
-        /// Returned with the answer.
+        /// An opaque value that is returned with the result.
         ticket: u64,
         /// The query.
         question: crate::query::Question,
@@ -163,7 +164,8 @@ pub enum Input {
     Leave,
 }
 
-/// Why an input was refused. The state is then unchanged, except for the counter of the reason.
+/// The reason why an input was rejected. The state is then unchanged, except for the counter of the
+/// reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
@@ -192,10 +194,10 @@ pub enum Refused {
         /// The limit in bytes.
         max: usize,
     },
-    /// The limit on the number of these is reached; nothing was sent.
+    /// A limit on the number of items was reached; nothing was sent.
     #[error("there are {max} {what} already, and no more fit")]
     TooMany {
-        /// What there is too much of.
+        /// The kind of item.
         what: &'static str,
         /// The limit.
         max: usize,
@@ -205,10 +207,10 @@ pub enum Refused {
 /// The effects of one step, in order.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// For the owner to carry out, in this order.
+    /// The effects that the owner must carry out, in this order.
     pub effects: Vec<Effect>,
-    /// Events that the broadcast passes to the other components within a step. The queue lies here
-    /// and is lent to each node, so that the peers of one process share its memory.
+    /// Events that the broadcast passes to the other components within a step. The queue is stored
+    /// here and is lent to each node, so that the peers of one process share its memory.
     pub(crate) broadcast: VecDeque<crate::broadcast::BroadcastEvent>,
 }
 

@@ -8,7 +8,8 @@
 //! * [`membership`]: HyParView. A few symmetric active [`links`], a larger passive view, an address
 //!   book.
 //! * [`broadcast`]: Plumtree over those links, with one tree per origin.
-//! * [`facts`]: small versioned facts about each peer, and settings, kept equal by anti-entropy.
+//! * [`facts`]: small versioned node attributes (*facts*), and settings, kept in sync by
+//!   anti-entropy.
 //! * [`health`]: which peers are suspected, by which others, and for how long.
 //! * [`query`]: queries whose results are aggregated up the asking peer's tree.
 //!

@@ -14,7 +14,7 @@ pub const LINKS_MAX: usize = 16;
 pub struct Link(u8);
 
 impl Link {
-    /// As an index below [`LINKS_MAX`].
+    /// Returns the link's index, which is below [`LINKS_MAX`].
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -65,7 +65,7 @@ impl LinkSet {
         LinkSet(self.0 & !other.0)
     }
 
-    /// In ascending order.
+    /// Iterates over the links in ascending order.
     pub fn iter(self) -> impl Iterator<Item = Link> {
         let mut left = self.0;
         std::iter::from_fn(move || {
@@ -235,7 +235,7 @@ impl Links {
         self.up.iter().filter_map(|link| self.place(link).map(|place| (link, place)))
     }
 
-    /// Adds a neighbour; `None` when all places are taken.
+    /// Adds a neighbour; `None` when all slots are taken.
     pub fn insert(&mut self, peer: Peer, now: Time) -> Option<Link> {
         let link = Link::from_index((!self.up.0).trailing_zeros() as usize)?;
         let neighbour = Neighbour { peer, since: now };

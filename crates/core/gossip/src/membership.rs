@@ -1,25 +1,24 @@
-//! Which peers are connected: HyParView (Leitão, Pereira, Rodrigues, DSN 2007), with newcomers
+//! Overlay membership with HyParView (Leitão, Pereira, Rodrigues, DSN 2007), with newcomers
 //! inserted into existing links.
 //!
 //! As in the paper, a peer keeps a small symmetric active view, here [`Links`], and a larger
 //! passive view that shuffles mix. The differences are:
 //!
-//! * **A newcomer gets two links by entering the middle of an existing one** (Law and Siu,
-//!   "Distributed construction of random expander networks", INFOCOM 2003). A random walk that
-//!   looks for two links ends at some peer. That peer drops a random neighbour, points it at the
-//!   newcomer, and becomes a neighbour of the newcomer itself. All other peers keep their number of
-//!   links, so none has to find a substitute. The result is a random regular graph, independent of
-//!   the newcomer's contact.
+//! * **A newcomer gets two links by splitting an existing link** (Law and Siu, "Distributed
+//!   construction of random expander networks", INFOCOM 2003). A random walk that looks for two
+//!   links ends at some peer. That peer drops a random neighbour, points it at the newcomer, and
+//!   becomes a neighbour of the newcomer itself. All other peers keep their number of links, so
+//!   none needs to find a substitute. The result is a random regular graph, independent of the
+//!   newcomer's contact.
 //! * **A single link** is found by a walk that stops at the first peer with too few links, or with
 //!   one too many, which hands one over. If the walk meets neither, the peer where it ends accepts
-//!   one link too many. So the number of peers with a surplus link settles where about half of such
-//!   walks succeed, and no peer stays below its target.
+//!   one link too many. As a result, the number of peers with a surplus link settles where about
+//!   half of such walks succeed, and no peer stays below its target.
 //! * **A surplus of two links** is removed by introducing two neighbours to each other. A peer that
-//!   enters the middle of a link elsewhere and then sheds the surplus has moved within the overlay.
+//!   inserts itself into a link elsewhere and then sheds the surplus has moved within the overlay.
 //!   Such moves merge the halves of a healed partition, and mix peers that started at the same
 //!   moment and linked to the nearest ones.
-//! * **The passive view is the front of an address book** of some hundreds of contacts; see
-//!   [`book`].
+//! * **The passive view is the front of an address book** of a few hundred contacts; see [`book`].
 #![allow(clippy::module_name_repetitions)]
 
 use crate::addr::{Addr, Peer};
@@ -48,7 +47,7 @@ mod tests;
 /// The number of recent former neighbours that are remembered.
 const PAST: usize = 6;
 
-/// MembershipCounters of the membership since the start of the process.
+/// Membership counters since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipCounters {
     /// Links that came up.
@@ -61,7 +60,7 @@ pub struct MembershipCounters {
     pub lost: u32,
     /// Contacts asked for a link.
     pub dials: u32,
-    /// Links dropped so that another peer could enter in their middle.
+    /// Links dropped so that another peer could be inserted between their ends.
     pub entered: u32,
     /// Pairs of neighbours introduced to each other to remove surplus links.
     pub introduced: u32,
@@ -152,9 +151,9 @@ fn past(peer: Peer, at: Time) -> (u32, u32) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     New,
-    /// No link yet since the start.
+    /// The peer has had no link since it started.
     Outside,
-    /// Has links, but never had the target number.
+    /// The peer has links, but has never reached the target number.
     Inside,
     Settled,
     Left,
@@ -203,7 +202,7 @@ impl Membership {
         self.book.passive()
     }
 
-    /// All contacts: first the passive view, last the doubtful ones.
+    /// All contacts, starting with the passive view and ending with the doubtful contacts.
     pub fn contacts(&self) -> impl Iterator<Item = Addr> {
         self.book.iter()
     }
@@ -283,8 +282,8 @@ impl Membership {
         }
     }
 
-    /// Does what is due. The first messages it sends are already recorded in the links' clocks;
-    /// returns their number, so that the caller skips [`Self::sent`] for them.
+    /// Processes expired timers. The first messages it sends are already recorded in the links'
+    /// clocks; returns their number, so that the caller skips [`Self::sent`] for them.
     pub(crate) fn deadline(&mut self, step: &mut Step<'_>) -> usize {
         let emitted = if self.beat_due <= step.now { self.look_at_links(step) } else { 0 };
         if self.shuffle.due() <= step.now {
@@ -331,7 +330,7 @@ impl Membership {
         result
     }
 
-    /// Counts a refused message by its reason.
+    /// Counts a rejected message by its reason.
     pub(crate) fn note(&mut self, refused: &Refused) {
         let counters = &mut self.counters;
         match refused {
@@ -351,16 +350,16 @@ impl Membership {
                 self.counters.lost += 1;
                 self.mourn(link, Down::Lost, step);
             }
-            // A connection without a link is closed when its exchange is over; that is no sign of a
-            // failure.
+            // A connection without a link is closed when its exchange is over; this does not
+            // indicate a failure.
             None if why == Unreachable::Lost => {}
             None => self.dial_failed(addr, why),
         }
         self.tend(step);
     }
 
-    /// Handles a neighbour-only message from a peer that is not a neighbour. The reply
-    /// that there is no link keeps the sender from holding on to its end for ever.
+    /// Handles a neighbour-only message from a peer that is not a neighbour. The reply that there
+    /// is no link keeps the sender from holding on to its end forever.
     pub(crate) fn disown(&mut self, from: Peer, step: &mut Step<'_>) -> Refused {
         if self.is_past(from, step.now) {
             return Refused::Stale;
@@ -382,11 +381,11 @@ impl Membership {
     }
 
     /// Fast path for a heartbeat, by far the most frequent message: records that the sender is
-    /// alive and changes no deadline. Returns `false` if the message needs the full path; nothing
-    /// has been done then.
+    /// alive and changes no deadline. Returns `false` if the message needs the full path; in that
+    /// case nothing has changed.
     #[inline]
     pub(crate) fn take_beat(&mut self, from: Peer, bytes: &Frame, now: Time) -> bool {
-        // With this many links, the peer looks for none.
+        // With this many links, the peer does not look for more.
         let settled = self.phase == Phase::Settled && self.links.len() >= self.config.active;
         settled && MembershipMessage::is_beat(bytes) && self.heard(from, now).is_some()
     }
@@ -403,7 +402,7 @@ impl Membership {
         self.beat_due.0 ^ self.me.id.0 ^ self.changes.len() as u64
     }
 
-    /// Reads what lies behind pointers.
+    /// Prefetches heap data.
     #[inline]
     pub(crate) fn touch_behind(&self, tag: Option<u8>) -> u64 {
         if tag.is_some_and(MembershipMessage::names_others) { self.book.touch() } else { 0 }
@@ -433,7 +432,7 @@ impl Membership {
     /// Adds a neighbour and reports the new link.
     fn bring_up(&mut self, peer: Peer, step: &mut Step<'_>) -> Option<Link> {
         // A walk can name any peer at any address. A second link to a known ID or address, or one
-        // to this peer itself, is refused.
+        // to this peer itself, is rejected.
         let same = |other: Peer| other.id == peer.id || other.addr == peer.addr;
         if same(step.me) || self.links.iter().any(|(_, neighbour)| same(neighbour.peer)) {
             return None;
@@ -501,8 +500,8 @@ impl Membership {
     /// Applies the rate limit to a request from the neighbour at `from`, or from a peer that is not
     /// a neighbour (`None`).
     ///
-    /// A sender of more than half of this second's requests is refused at the limit. All others are
-    /// served up to twice the limit.
+    /// A sender of more than half of this second's requests is rejected at the limit. All others
+    /// are served up to twice the limit.
     fn serve(&mut self, from: Option<Link>, now: Time) -> Result<(), Refused> {
         self.count_by_the_second(now);
         // A majority vote with a single counter (Boyer and Moore, 1981) finds a sender of more than

@@ -26,7 +26,7 @@ pub struct GossipConfig {
     pub broadcast: Arc<broadcast::BroadcastConfig>,
     /// Size limits of facts and settings, and anti-entropy.
     pub facts: Arc<facts::FactsConfig>,
-    /// Queries asked and answered.
+    /// Limits and timeouts of distributed queries.
     pub query: Arc<query::QueryConfig>,
     /// When peers are suspected, and for how long.
     pub health: Arc<health::HealthConfig>,
@@ -96,8 +96,11 @@ impl GossipNode {
 
     /// Handles one input and appends its effects to `out`, to be carried out in order.
     /// * `now`: never earlier than in a previous call.
-    /// * Errors: [`Refused`] says why the input was dropped. The state is then unchanged, except
-    ///   that the sender counts as alive if it is a neighbour.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`] describes why the input was dropped. The state is then unchanged, except that
+    /// the sender counts as alive if it is a neighbour.
     #[inline]
     pub fn handle(
         &mut self,
@@ -157,8 +160,8 @@ impl GossipNode {
             Input::Leave => {
                 if let Some(payload) = self.facts.leave() {
                     let mut cx = lend(&mut step, self.membership.links());
-                    // If the broadcast refuses it, the others learn of the departure through
-                    // anti-entropy.
+                    // If the broadcast rejects the payload, the others learn of the departure
+                    // through anti-entropy.
                     let _ = self.broadcast.publish(Channel::Facts, payload, &mut cx);
                 }
                 self.membership.leave(&mut step);
@@ -238,10 +241,10 @@ impl GossipNode {
         parts.into_iter().flatten().min().unwrap_or(NEVER)
     }
 
-    /// Prefetches state into the processor's caches by reading parts of it; the result is
-    /// meaningless. This serves a simulator of many peers, which knows the next peer to act. It
-    /// takes four steps, each of which needs what the previous one has read: the state itself, then
-    /// what its pointers refer to, and so on.
+    /// Prefetches state into the CPU caches by reading parts of it; the result is meaningless. This
+    /// serves a simulator of many peers, which knows the next peer to act. It takes four steps,
+    /// each of which needs what the previous one has read: the state itself, then what its pointers
+    /// refer to, and so on.
     /// * `message`: the message about to arrive; `None` for a deadline.
     /// * `step`: 0 to 3.
     #[inline(always)]
@@ -289,7 +292,7 @@ impl GossipNode {
         &self.queries
     }
 
-    /// Which peers are suspected, avoided or on trial.
+    /// Which peers are suspected, avoided or on probation.
     pub fn health(&self) -> &Health {
         &self.health
     }
@@ -333,8 +336,8 @@ impl GossipNode {
             return self.facts.handle(from, link, tag, reader, &mut lend(step, self.membership.links()));
         }
         if tag >> 4 == 4 {
-            // Accepted from any peer: one that has lost its path up the tree answers the asking
-            // peer directly.
+            // Accepted from any peer: a peer that has lost its path up the tree responds to the
+            // query's initiator directly.
             let local =
                 View { facts: &self.facts, me: self.membership.me.id, links: self.membership.links() };
             let mut cx = lend(step, self.membership.links());
@@ -404,7 +407,7 @@ impl GossipNode {
                 break;
             };
             let mut cx = lend(step, self.membership.links());
-            // If the broadcast refuses it, neighbours find differing facts at their next
+            // If the broadcast rejects the payload, neighbours find differing facts at their next
             // comparison, and the next failure report repeats the health update.
             let _ = self.broadcast.publish(channel, payload, &mut cx);
         }
@@ -430,7 +433,7 @@ impl GossipNode {
     fn routed(&mut self, event: BroadcastEvent, step: &mut Step<'_>) {
         let mut cx = lend(step, self.membership.links());
         let local = View { facts: &self.facts, me: self.membership.me.id, links: self.membership.links() };
-        // A component counts the payloads that it refuses. The broadcast that carried them was
+        // A component counts the payloads that it rejects. The broadcast that carried them was
         // valid.
         match event {
             BroadcastEvent::Delivered { id, channel: Channel::App, payload, hops, .. } => {
@@ -456,7 +459,7 @@ impl GossipNode {
         }
     }
 
-    /// Queries all peers; the answer comes as [`GossipEvent::Answered`].
+    /// Queries all peers; the result is reported as [`GossipEvent::Answered`].
     fn ask(&mut self, ticket: u64, question: query::Question, step: &mut Step<'_>) -> Result<(), Refused> {
         let payload = self.queries.ask(&question, self.membership.me)?;
         let mut cx = lend(step, self.membership.links());

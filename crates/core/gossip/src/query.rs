@@ -1,31 +1,31 @@
-//! Distributed queries over the facts of all peers, with in-network aggregation up the asker's
-//! broadcast tree.
+//! Distributed queries over the node attributes of all peers, with in-network aggregation up the
+//! initiator's broadcast tree.
 //!
-//! The question travels as a broadcast ([`Channel::Query`](crate::broadcast::Channel)). The
-//! neighbour that forwarded it to a peer is the peer's parent. The neighbours to which the peer
-//! forwards it are its children, except those that decline because they had it already; a neighbour
-//! that requests it later becomes a child too. A peer merges the partial answers of its children
-//! with its own and sends the result to its parent, once: when all children have answered, declined
-//! or disconnected, or when its share of the time is used up (as in TAG: Madden et al., OSDI 2002,
-//! where deeper nodes also answer earlier). In a stable tree that is one message down and one up
-//! per peer.
+//! The query travels as a broadcast ([`Channel::Query`](crate::broadcast::Channel)). The neighbour
+//! that forwarded it to a peer is the peer's parent. The neighbours to which the peer forwards it
+//! are its children, except those that decline because they had it already; a neighbour that
+//! requests it later becomes a child too. A peer merges the partial results of its children with
+//! its own and sends the merged result to its parent, once: when all children have responded,
+//! declined or disconnected, or when its share of the time is used up (as in TAG: Madden et al.,
+//! OSDI 2002, where deeper nodes also respond earlier). In a stable tree that is one message down
+//! and one up per peer.
 //!
-//! **No peer is counted twice.** A partial answer lists the IDs of the peers that it counts, so
-//! overlaps are detected. This allows a simple recovery when the way up breaks: a peer whose parent
-//! has disconnected or has already answered sends its partial answer directly to the asker, as a
-//! *stray*. The asker sets strays aside until the tree has answered. Then it merges those that
-//! overlap with nothing counted so far, the largest first. The sets of honest peers are nested or
-//! disjoint (a peer's set contains those of its children completely), so this counts as many peers
-//! as possible. The price is about 8 bytes per peer and hop. Another benefit is that an answer can
-//! name the missing peers.
+//! **No peer is counted twice.** A partial result lists the IDs of the peers that it counts, so
+//! overlaps are detected. This allows a simple recovery when the path to the root breaks: a peer
+//! whose parent has disconnected or has already responded sends its partial result directly to the
+//! initiator (a *direct response*). The initiator sets direct responses aside until the tree has
+//! responded. Then it merges those that overlap with nothing counted so far, the largest first. The
+//! sets of honest peers are nested or disjoint (a peer's set contains those of its children
+//! completely), so this counts as many peers as possible. The price is about 8 bytes per peer and
+//! hop. Another benefit is that a result can name the missing peers.
 //!
-//! **No peer is omitted silently.** A partial answer also lists the peers that were asked in vain.
-//! The asker reports as missing all of these, and all peers that it knows from facts, unless they
-//! are counted in the end; see [`Coverage`].
+//! **No peer is omitted silently.** A partial result also lists the peers that were queried but did
+//! not respond. The initiator reports as missing all of these, and all peers that it knows from
+//! node attributes, unless they are counted in the end; see [`Coverage`].
 //!
-//! Limits: a peer can lie about its facts and about the peers for which it claims to answer, as
-//! long as the numbers are possible ones. Peers that it claims falsely are not counted when they
-//! answer themselves.
+//! Limits: a peer can lie about its node attributes and about the peers for which it claims to
+//! respond, as long as the numbers are plausible. Peers that it claims falsely are not counted when
+//! they respond themselves.
 
 pub mod aggregate;
 pub mod answer;
@@ -70,19 +70,19 @@ pub trait Local {
     /// The value that this peer publishes under a key.
     fn value(&self, key: &str) -> Option<Value>;
 
-    /// Calls `each` for every peer that has facts here, in any order; this peer may or may not be
-    /// included.
+    /// Calls `each` for every peer that has node attributes here, in any order; this peer may or
+    /// may not be included.
     fn known(&self, each: &mut dyn FnMut(HostId));
 }
 
 /// An event for the owner of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A query of this peer has its answer.
+    /// A query that this peer started has finished.
     Answered(Box<Answer>),
 }
 
-/// All queries of one peer: those it asks and those it helps to answer.
+/// All queries at one peer: those that it started and those in which it takes part.
 #[derive(Debug)]
 pub struct Queries {
     config: Arc<QueryConfig>,
@@ -132,9 +132,12 @@ impl Queries {
         self.running.iter().map(Running::next).min()
     }
 
-    /// The payload to broadcast for a question; the caller then calls [`Queries::begin`].
-    /// * Errors: [`Refused::Implausible`] for a question beyond the limits, [`Refused::Flood`] when
-    ///   this peer has too many queries open.
+    /// The payload to broadcast for a query; the caller then calls [`Queries::begin`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Implausible`] for a query beyond the limits, [`Refused::Flood`] when this
+    /// peer has too many queries open.
     pub fn ask(&mut self, question: &Question, me: Peer) -> Result<Bytes, Refused> {
         let fault = question.filter.fault().or_else(|| question.aggregate.fault());
         let within = self.config.within_min..=self.config.within_max;
@@ -151,8 +154,8 @@ impl Queries {
         Ok(Asked { asker: me, depth: self.config.depth, question: question.clone() }.encode())
     }
 
-    /// Starts a query of this peer, whose question was published as broadcast `id`. The delivery of
-    /// that broadcast to this peer must follow, by [`Queries::delivered`].
+    /// Starts a query of this peer that was published as broadcast `id`. The delivery of that
+    /// broadcast to this peer must follow, by [`Queries::delivered`].
     pub fn begin(&mut self, id: QueryId, ticket: u64, question: Question, local: &dyn Local, cx: &Cx) {
         let deadline = cx.now + question.within;
         let asked = Arc::new(Asked { asker: cx.me, depth: self.config.depth, question });
@@ -169,11 +172,15 @@ impl Queries {
         });
     }
 
-    /// Handles a question that arrived by broadcast: over the link `from` (`None` for this peer's
+    /// Handles a query that arrived by broadcast: over the link `from` (`None` for this peer's
     /// own), and `forwarded` over others.
-    /// * Errors: [`Refused::Malformed`]; [`Refused::Implausible`] when the asker is not the origin
-    ///   of the broadcast or the time is out of range; [`Refused::Stale`] when the query runs
-    ///   already. When too many queries run, the question is answered at once with an empty result.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Malformed`]; [`Refused::Implausible`] when the initiator is not the
+    /// origin of the broadcast or the time is out of range; [`Refused::Stale`] when the query is
+    /// already running. When too many queries are running, this peer responds at once with an empty
+    /// result.
     #[expect(clippy::too_many_arguments, reason = "it is what the broadcast tells of a delivery")]
     pub fn delivered(
         &mut self,
@@ -219,7 +226,7 @@ impl Queries {
             asked: Arc::new(asked),
         };
         let of_origin = self.running.iter().filter(|other| other.id.origin == id.origin).count();
-        // A neighbour that forges questions leaves room for those that come by other links.
+        // A neighbour that forges querys leaves room for those that come by other links.
         let by_parent = self.running.iter().filter(|other| other.up == up).count();
         if self.running.len() >= self.config.running_max
             || of_origin >= self.config.asking_max
@@ -237,8 +244,7 @@ impl Queries {
         Ok(())
     }
 
-    /// Handles the refusal of a neighbour that the question was forwarded to: it had the question
-    /// already.
+    /// Handles a neighbour that declined a forwarded query because it had already received it.
     pub fn declined(&mut self, id: QueryId, link: Link, local: &dyn Local, cx: &mut Cx) {
         let Some(at) = self.find(id) else { return };
         let waits = |child: &&mut Child| child.link == link && child.standing == ChildState::Waiting;
@@ -248,8 +254,8 @@ impl Queries {
         }
     }
 
-    /// Handles a duplicate of the question. The sender believes that it is the parent and would
-    /// wait for an answer; the reply informs it that this peer has another one.
+    /// Handles a duplicate of the query. The sender believes that it is the parent and would wait
+    /// for a result; the reply informs it that this peer has a different parent.
     pub fn again(&mut self, id: QueryId, link: Link, cx: &mut Cx) {
         let (Some(at), Some(neighbour)) = (self.find(id), cx.links.get(link)) else { return };
         if self.running[at].up != Up::Parent(neighbour.peer) {
@@ -259,7 +265,7 @@ impl Queries {
         }
     }
 
-    /// Adds a neighbour as a child, because it requested the question although it was not forwarded
+    /// Adds a neighbour as a child, because it requested the query although it was not forwarded
     /// there.
     pub fn grafted(&mut self, id: QueryId, link: Link, cx: &Cx) {
         let (Some(at), Some(neighbour)) = (self.find(id), cx.links.get(link)) else { return };
@@ -273,14 +279,14 @@ impl Queries {
         }
     }
 
-    /// Handles the end of a link to a neighbour.
+    /// Handles the loss of a link to a neighbour.
     pub fn link_down(&mut self, link: Link, neighbour: Peer, local: &dyn Local, cx: &mut Cx) {
         for at in (0..self.running.len()).rev() {
             let run = &mut self.running[at];
             if run.up == Up::Parent(neighbour) {
                 run.up = Up::Orphan;
                 if run.answered {
-                    // This peer cannot know whether the parent forwarded the answer. The asker
+                    // This peer cannot know whether the parent forwarded the result. The initiator
                     // detects duplicates.
                     run.send_up(&mut self.counters, cx);
                     continue;
@@ -296,9 +302,12 @@ impl Queries {
     }
 
     /// Handles a query message from any peer.
-    /// * Errors: [`Refused::Malformed`]; [`Refused::Stale`] for a duplicate or a query that is
-    ///   over; [`Refused::Stranger`] when the sender is not a child; [`Refused::Implausible`];
-    ///   [`Refused::Flood`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Malformed`]; [`Refused::Stale`] for a duplicate or a query that is over;
+    /// [`Refused::Stranger`] when the sender is not a child; [`Refused::Implausible`];
+    /// [`Refused::Flood`].
     pub fn handle(
         &mut self,
         from: Peer,
@@ -360,7 +369,7 @@ impl Queries {
         self.counters.partials_in += 1;
         let full = run.partial.peers.len() + partial.peers.len() > PEERS_MAX && run.up != Up::Asker;
         if run.answered || full {
-            // Too late or too large for this peer's answer, so it goes directly to the asker.
+            // Too late or too large for this peer's result, so it goes directly to the initiator.
             let bytes = QueryMessage::Stray { id, body }.encode();
             let asker = run.asked.asker;
             self.counters.sent(&bytes, true);
@@ -390,9 +399,9 @@ impl Queries {
         let asking = self.asking.iter_mut().find(|asking| asking.id == id).ok_or(Refused::Stale)?;
         asking.keep(from.id, partial, &self.config)?;
         self.counters.strays_in += 1;
-        // A child that sends a stray has lost its link to this peer and will not answer over it.
-        // Its partial answer is set aside like any other stray, because it may also have reached
-        // another parent.
+        // A child that sends a direct response has lost its link to this peer and will not respond
+        // over it. Its partial result is set aside like any other direct response, because it may
+        // also have reached another parent.
         let run = &mut self.running[at];
         let waits = |child: &&mut Child| child.host == from.id && child.standing == ChildState::Waiting;
         if let Some(child) = run.children.iter_mut().find(waits).filter(|_| own) {
@@ -403,7 +412,7 @@ impl Queries {
         Ok(())
     }
 
-    /// Does what is due at the time that [`Queries::next_deadline`] returned.
+    /// Processes the timers that are due at the time that [`Queries::next_deadline`] returned.
     pub fn deadline(&mut self, local: &dyn Local, cx: &mut Cx) {
         for at in (0..self.running.len()).rev() {
             let run = &mut self.running[at];
@@ -424,7 +433,7 @@ impl Queries {
         }
     }
 
-    /// Answers if no child is awaited any more.
+    /// Responds if no children are outstanding.
     fn proceed(&mut self, at: usize, local: &dyn Local, cx: &mut Cx) {
         let run = &self.running[at];
         if run.is_waiting() || run.answered {
@@ -447,7 +456,7 @@ impl Queries {
         run.send_up(&mut self.counters, cx);
     }
 
-    /// Ends a query of this peer and reports the answer.
+    /// Ends a query of this peer and reports the result.
     fn finish(&mut self, at: usize, local: &dyn Local, now: Time) {
         let run = self.running.swap_remove(at);
         let Some(place) = self.asking.iter().position(|asking| asking.id == run.id) else { return };
@@ -463,7 +472,7 @@ impl Queries {
     }
 }
 
-/// The partial answer of this peer alone.
+/// The partial result of this peer alone.
 fn own(question: &Question, me: HostId, local: &dyn Local) -> Partial {
     let matches = question.filter.holds(&|key| local.value(key));
     let tally = if matches {
@@ -475,7 +484,7 @@ fn own(question: &Question, me: HostId, local: &dyn Local) -> Partial {
     Partial { peers: PeerSet::of(me), lost: PeerSet::default(), tally }
 }
 
-/// Decodes a partial answer and checks that it is possible.
+/// Decodes a partial result and checks that it is plausible.
 fn sound(body: &Bytes, asked: &Asked) -> Result<Partial, Refused> {
     let aggregate = &asked.question.aggregate;
     let partial = Partial::decode(body, aggregate)?;

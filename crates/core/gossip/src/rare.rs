@@ -14,7 +14,7 @@ pub(crate) trait Empty: Default + 'static {
 pub(crate) struct Rare<T>(Option<Box<T>>);
 
 impl<T> Rare<T> {
-    /// The value for changing, if it has been allocated; never allocates.
+    /// Returns a mutable reference to the value, if it has been allocated; never allocates.
     pub(crate) fn get_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }

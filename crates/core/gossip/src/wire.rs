@@ -1,4 +1,4 @@
-//! Encoding and decoding of messages. Decoding is total: any bytes give a message or a
+//! Encoding and decoding of messages. Decoding is total: any input yields a message or a
 //! [`DecodeError`]. Allocations are bounded by the number of bytes received.
 //!
 //! A message is `| tag: u8 | fields |`; the upper half of the tag names the component it belongs
@@ -17,13 +17,13 @@ use skein_model::HostId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Version of the wire format; the handshake refuses peers of another version.
+/// Version of the wire format; the handshake rejects peers of another version.
 pub const VERSION: u8 = 2;
 
 /// The maximum length of a message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Why bytes do not decode.
+/// An error in decoding a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
@@ -116,7 +116,7 @@ impl Writer {
         self.addr(peer.addr);
     }
 
-    /// Raw bytes without a length; the reader has to know it.
+    /// Raw bytes without a length; the reader must know it.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         if self.long.is_empty() && self.head.push(bytes) {
@@ -198,7 +198,7 @@ impl Reader {
         Ok(byte)
     }
 
-    /// A varint; refuses a value that does not fit in 64 bits.
+    /// A varint; rejects a value that does not fit in 64 bits.
     pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
@@ -369,7 +369,7 @@ mod tests {
                     5 => prop_assert_eq!(one.tail(), two.tail()),
                     _ => prop_assert_eq!(one.varint("it"), two.varint("it")),
                 }
-                // A refused read may have consumed some bytes, but the same number in both.
+                // A rejected read may have consumed some bytes, but the same number in both.
                 prop_assert_eq!(one.remaining(), two.remaining());
             }
             prop_assert_eq!(one.rest(), two.rest());

@@ -12,9 +12,9 @@
 //! };
 //! ```
 //!
-//! The list is one text, like the schema, and has its white space and comments. A user has the
-//! rights of its roles and its own. A prefix is made of bytes; `\"`, `\\` and `\xFF` write those
-//! that a quoted text cannot contain.
+//! The list is a single text, with the same white space and comment syntax as the schema. A user
+//! has its own permissions and those of its roles. A prefix is a byte string; the escapes `\"`,
+//! `\\` and `\xFF` denote bytes that a quoted string cannot contain.
 //!
 //! | right | allows |
 //! | --- | --- |
@@ -27,7 +27,7 @@
 //! | `access`, `all` | everything, because a user who can change the list can take any right |
 //!
 //! A user can also be identified by a client certificate, which `cert` names. An `issuer` signs
-//! tokens of its own (JWT). Their claim `roles` lists roles of this list. The public keys of an
+//! tokens of its own (JWT). Their `roles` claim lists roles of this list. The public keys of an
 //! issuer are in a file on each peer.
 //!
 //! `T` is a table, a table and a prefix, or `*` for all tables. The keys under `/catalog` are a
@@ -65,22 +65,22 @@ pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdErr
 /// Prints in one canonical form, which parses to the same list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AccessList {
-    /// The rights of each role.
+    /// The permissions of each role.
     pub roles: BTreeMap<String, BTreeSet<Right>>,
     /// The users.
     pub users: BTreeMap<String, UserRules>,
-    /// Others who identify users.
+    /// The external identity providers.
     pub issuers: BTreeMap<String, IssuerRules>,
 }
 
-/// What the access list says about one user.
+/// One user's definition in the access list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct UserRules {
     /// The roles, all of which are in [`AccessList::roles`].
     pub roles: BTreeSet<String>,
-    /// The rights besides those of the roles.
+    /// The permissions granted in addition to those of the roles.
     pub rights: BTreeSet<Right>,
-    /// The most requests in a second on one peer.
+    /// The rate limit, in requests per second on each peer.
     pub limit: Option<NonZeroU32>,
     /// The names in client certificates that identify the user.
     pub certificates: BTreeSet<String>,
@@ -89,9 +89,9 @@ pub struct UserRules {
 /// A service that signs tokens of its own, such as a company's login page.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IssuerRules {
-    /// The claim `iss` of its tokens.
+    /// The `iss` claim of the issuer's tokens.
     pub url: String,
-    /// What the claim `aud` has to contain.
+    /// The value that the `aud` claim must contain.
     pub audience: String,
     /// The name of the claim that lists the user's roles.
     pub roles: String,
@@ -102,7 +102,7 @@ pub struct IssuerRules {
 impl AccessList {
     /// Parses an access list; an empty text is the empty list. The error lists all problems.
     ///
-    /// Takes time and memory in proportion to the text, whatever it contains.
+    /// Time and memory are linear in the length of the text, for any input.
     pub fn parse(text: &str) -> Result<AccessList, AccessError> {
         parse::parse(text, &mut |_| true)
     }
@@ -142,13 +142,16 @@ impl fmt::Display for AccessList {
     }
 }
 
-/// Appends a user to the text of an access list. `rules` is what stands between the user's braces,
+/// Appends a user to the text of an access list. `rules` is the text between the user's braces,
 /// such as `read orders; limit: 100/s`.
 ///
-/// Errors: a fault in `name` or `rules`, with its position there, or in the new text.
+/// # Errors
+///
+/// Fails if `name` or `rules` is invalid (the error gives the position in that argument), or if the
+/// resulting list is invalid.
 pub fn with_user(text: &str, name: &str, rules: &str) -> Result<String, AccessError> {
     let mut cursor = Cursor::new(name)?;
-    // A name of more than one word could add users of its own.
+    // A name of more than one word could inject additional users.
     if cursor.word() != name {
         cursor.fault_here(AccessFault::Name);
     }
@@ -156,7 +159,7 @@ pub fn with_user(text: &str, name: &str, rules: &str) -> Result<String, AccessEr
     let mut cursor = Cursor::new(rules)?;
     let mut is_open = false;
     while cursor.token != Token::End {
-        // A brace could end the user and begin another one.
+        // A brace could close this user's definition and begin another.
         if matches!(cursor.token, Token::Mark(b'{' | b'}')) {
             cursor.fault_here(AccessFault::Field);
         }

@@ -1,16 +1,16 @@
-//! The age of timestamps, measured on a monotonic clock, and how far back history has to be
-//! readable.
+//! The age of timestamps, measured on a monotonic clock, and how far back history must be readable.
 //!
 //! A wrong clock must not erase history, so retention uses two kinds of evidence:
 //! * *Age*: a write that was made while this process ran is as old as the time that the process has
 //!   run since. No wall clock can be wrong about that.
 //! * *The clock*, for older writes: a time on which the clocks have agreed for an hour
-//!   (`cell/src/peer/clocks.rs`). It may say that even the last write before this process began has
-//!   passed the table's retention. Then either the server was off for long, or the clock is ahead.
-//!   These cannot be told apart, so the time between the last write and the start does not count.
+//!   (`cell/src/peer/clocks.rs`). It may indicate that even the last write before this process
+//!   began has passed the table's retention. Then either the server was down for a long time, or
+//!   the clock is ahead. The two cases cannot be distinguished, so the time between the last write
+//!   and the start does not count.
 //!
-//! If a cohort's clock was ahead, its times stay ahead for long. Its history is still removed by
-//! age.
+//! If a cohort's clock was ahead, its timestamps stay ahead for a long time. Its history is still
+//! removed by age.
 
 use crate::{Retain, TxClock};
 use serde::{Deserialize, Serialize};
@@ -18,11 +18,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Ages are known to one part in so many, and to one second.
+/// Ages are accurate to one part in this number, and to one second.
 const PRECISION: u32 = 16;
 
-/// When certain times of a cohort had passed. Every write at or before such a time is at least that
-/// old.
+/// Records when a cohort passed certain timestamps. Every write at or before such a timestamp is at
+/// least as old as the record.
 ///
 /// Each `now` is the reading of one monotonic clock, from any origin.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub struct Ages {
 }
 
 impl Ages {
-    /// Every write from now on gets a time after this one. Zero says nothing.
+    /// Records that every future write gets a timestamp after `time`. Zero is ignored.
     pub fn pass(&mut self, time: TxClock, now: Duration) {
         if time == TxClock::ZERO {
             return;
@@ -50,14 +50,14 @@ impl Ages {
         }
     }
 
-    /// The latest time that had passed `age` ago. Zero if none is known.
+    /// The latest timestamp that had passed `age` ago. Zero if none is known.
     pub fn before(&self, age: Duration, now: Duration) -> TxClock {
         let older = self.passed.partition_point(|(at, _)| *at + age <= now);
         older.checked_sub(1).map_or(TxClock::ZERO, |last| self.passed[last].1)
     }
 
-    /// The oldest time at which a table has to be readable. `clock` is the time on which the clocks
-    /// have agreed for long, if there is one.
+    /// The oldest timestamp at which a table must be readable. `clock` is the time on which the
+    /// clocks have agreed for a long period, if there is one.
     pub fn oldest_readable(&self, retain: Retain, clock: Option<TxClock>, now: Duration) -> TxClock {
         let by_clock = clock.map_or(TxClock::ZERO, |clock| retain.oldest_readable(clock));
         let length = match (retain, clock) {
@@ -84,14 +84,15 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    /// Some midnight.
+    /// An arbitrary midnight.
     const EPOCH: u64 = 1_767_225_600_000_000;
 
     fn micros(length: Duration) -> u64 {
         length.as_micros() as u64
     }
 
-    /// A cohort that is looked at for so long, with its clock by so many microseconds ahead.
+    /// A simulated cohort: how long it has been observed, and how many microseconds its clock is
+    /// ahead.
     struct World {
         ages: Ages,
         now: Duration,
@@ -159,12 +160,12 @@ mod tests {
     #[test]
     fn a_start_with_a_clock_that_is_ahead_costs_no_history_however_long_it_stays_so() {
         let mut world = World::new();
-        // The last time that was known before; from then on the clock is ten days ahead.
+        // Record a last timestamp before the clock jumps ten days ahead.
         world.run(Duration::from_secs(60), Duration::from_secs(60));
         world.ahead = micros(10 * DAY);
         world.run(20 * HOUR, Duration::from_secs(60));
         assert!(world.oldest(Retain::default(), Some(world.truth + world.ahead)) < EPOCH);
-        // Had the server been off for ten days, what was there before would go now.
+        // If the server had been down for ten days, the earlier history would be removed now.
         world.run(30 * HOUR, Duration::from_secs(60));
         assert!(EPOCH < world.oldest(Retain::default(), Some(world.truth + world.ahead)));
     }

@@ -72,8 +72,8 @@ fn split(id: &TxId) -> (u32, u32, u32) {
     (before, word(words - 1), 4 * words as u32)
 }
 
-/// Fills a key up with zeros to a multiple of four bytes, and appends four more bytes that give the
-/// row this [`row_hash`](crate::row_hash).
+/// Pads a key with zeros to a multiple of four bytes, and appends four more bytes that give the row
+/// this [`row_hash`](crate::row_hash).
 pub fn place(table: TableId, mut key: Vec<u8>, hash: u32) -> Bytes {
     key.resize(key.len().next_multiple_of(4), 0);
     let length = key.len() as u32 + 4;
@@ -96,7 +96,7 @@ impl TxId {
         TxId::draw(wall, random).with_anchor(anchor)
     }
 
-    /// The same ID with other last four bytes, so that its [`TxId::anchor`] is `anchor`.
+    /// The same ID with its last four bytes replaced, so that its [`TxId::anchor`] is `anchor`.
     pub fn with_anchor(&self, anchor: u32) -> TxId {
         let (before, _, bytes) = split(self);
         let last = unmix(before, unfinish(anchor, bytes)).to_be_bytes();

@@ -1,4 +1,4 @@
-//! The metadata of apps in the catalog. `docs/internals/apps.md` tells how they run.
+//! The metadata of apps in the catalog. `docs/internals/apps.md` describes how they run.
 
 mod event;
 
@@ -15,21 +15,21 @@ pub const APP_TABLES: [TableId; 5] = [APP_EVENTS, APP_RUNS, APP_RUN_EXPIRY, DEAD
 /// The key in [`APP_CODE`] of the copy of the [`AppState`].
 pub const STATE_KEY: &[u8] = b"apps";
 
-/// The most apps of a cell.
+/// The maximum number of apps in a cell.
 const APPS_MAX: usize = 256;
-/// The most names that the handlers of one app ever have.
+/// The maximum number of distinct handler names over the lifetime of one app.
 const QUEUES_MAX: usize = 1024;
 /// How many versions of an app are kept for rollbacks. Workflows keep their own.
 const VERSIONS_KEPT: usize = 10;
 
-/// Names the events of one handler. No ID is used twice.
+/// Identifies the event queue of one handler. IDs are never reused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct QueueId(pub u32);
 
-/// What an app says about itself.
+/// The declarations that an app makes about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The table whose rows the keys of calls name.
+    /// The table to which the keys of calls refer.
     pub table: Option<String>,
     /// The handlers by name.
     pub handlers: BTreeMap<String, Handler>,
@@ -41,16 +41,16 @@ pub struct Manifest {
     pub limits: AppLimits,
 }
 
-/// One function of an app, and what starts it besides calls.
+/// One function of an app, and what triggers it apart from direct calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handler {
-    /// Whether it is a workflow, and not one transaction.
+    /// Whether the handler is a workflow rather than a single transaction.
     pub is_workflow: bool,
     /// The events that it listens to, as `app@name`.
     pub events: BTreeSet<String>,
     /// The tables whose writes trigger it.
     pub tables: BTreeSet<String>,
-    /// If present, it gets lists of up to this many changes.
+    /// If set, the handler receives batches of up to this many changes.
     pub batch: Option<u16>,
     /// The text of its schedule.
     pub schedule: Option<String>,
@@ -60,15 +60,15 @@ pub struct Handler {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct AppLimits {
-    /// The processor time of a transaction in a built-in worker.
+    /// The CPU time limit of a transaction in a built-in worker.
     pub cpu_millis: u32,
-    /// The memory of a built-in worker.
+    /// The memory limit of a built-in worker.
     pub memory_bytes: u64,
     /// How long an external worker may be silent during an event.
     pub worker_seconds: u32,
-    /// The most events of one run.
+    /// The maximum number of events in one run.
     pub run_events: u32,
-    /// Clients cannot add events for a handler while this many wait in the cohort.
+    /// Clients cannot add events for a handler while this many are queued in the cohort.
     pub waiting_events: u32,
 }
 
@@ -84,26 +84,26 @@ impl Default for AppLimits {
     }
 }
 
-/// Uploaded code.
+/// Deployed code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Code {
-    /// Names its row in [`APP_CODE`]. Each upload has a new ID, so deleting old code harms no
-    /// upload.
+    /// Identifies the code's row in [`APP_CODE`]. Each deployment has a new ID, so deleting old
+    /// code cannot affect another deployment.
     pub id: u64,
     /// The SHA-256 of the code.
     pub digest: [u8; 32],
 }
 
-/// One upload.
+/// One deployment of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppVersion {
-    /// Counts the uploads and rollbacks of the app, from 1.
+    /// Counts the deployments and rollbacks of the app, from 1.
     pub number: u64,
     /// `None` if external workers run the handlers.
     pub code: Option<Code>,
-    /// What the app says about itself.
+    /// The app's manifest.
     pub manifest: Manifest,
-    /// When it was put in force.
+    /// The timestamp at which this version was activated.
     pub time: TxClock,
 }
 
@@ -112,15 +112,15 @@ pub struct AppVersion {
 pub struct App {
     /// Its name, which is also that of its user.
     pub name: String,
-    /// The version in force.
+    /// The active version.
     pub version: Arc<AppVersion>,
     /// Some earlier versions, the oldest first.
     pub earlier: Vec<Arc<AppVersion>>,
-    /// The queues of all handlers that it has or had.
+    /// The queues of all current and former handlers.
     pub queues: BTreeMap<String, QueueId>,
-    /// For each handler with a schedule, the [`AppState::version`] that brought the schedule.
+    /// For each handler with a schedule, the [`AppState::version`] that introduced the schedule.
     pub schedules: BTreeMap<String, u32>,
-    /// Whether its calls are rejected, and its events wait.
+    /// Whether the app is paused. Calls to a paused app are rejected, and its events stay queued.
     pub is_paused: bool,
 }
 
@@ -147,13 +147,13 @@ pub struct Trigger {
 /// The apps of a cell.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppState {
-    /// Rises with each change. Zero if the cell never had an app.
+    /// Increases with each change. Zero if the cell never had an app.
     pub version: u32,
-    /// The cohorts have the triggers and the schedules of this version.
+    /// The version whose triggers and schedules the cohorts have installed.
     pub settled: u32,
     /// The apps by name.
     pub apps: BTreeMap<String, Arc<App>>,
-    /// All triggers, with removed ones that some cohort may still have.
+    /// All triggers, including removed triggers that some cohort may still have.
     pub triggers: Vec<Trigger>,
     queues: u32,
 }
@@ -161,11 +161,11 @@ pub struct AppState {
 /// A change of the [`AppState`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppChange {
-    /// Puts a version in force, if its number follows that of the present one.
+    /// Activates a version, if its number follows that of the active version.
     Put(String, AppVersion),
     /// Removes an app. Its events are dropped when they are due.
     Remove(String),
-    /// The cohorts have the triggers and the schedules of this version.
+    /// Records that the cohorts have installed the triggers and schedules of this version.
     Settled(u32),
     /// Gives a restored cell its apps, all paused.
     Restored(AppState),
@@ -174,19 +174,24 @@ pub enum AppChange {
 }
 
 impl AppState {
-    /// The app and the name of the handler that have a queue.
+    /// The app and the name of the handler that own a queue.
     pub fn owner(&self, queue: QueueId) -> Option<(&Arc<App>, &str)> {
         self.apps.values().find_map(|app| Some((app, &app.queues.iter().find(|it| *it.1 == queue)?.0[..])))
     }
 
-    /// The operations that tell the cohorts of these slices of the triggers that are not settled.
+    /// The operations that notify the cohorts of these slices about the triggers that are not yet
+    /// settled.
     pub fn markers(&self, slices: &[Slice]) -> Vec<RowOp> {
         let triggers = self.triggers.iter().filter(|it| self.settled < it.since);
         let markers = triggers.flat_map(|it| slices.iter().map(move |slice| Marker::of_trigger(it, *slice)));
         markers.map(|it| RowOp::new(MARKERS, it.key(), WriteOp::Update(Marker::value()))).collect()
     }
 
-    /// Applies a change. The error is for the user; the state is then of no use.
+    /// Applies a change.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message for the user. The state must then be discarded.
     pub fn change(&mut self, change: &AppChange, schema: &Schema) -> Result<(), String> {
         match change {
             AppChange::Put(name, version) => self.put(name, version, schema)?,
@@ -213,7 +218,7 @@ impl AppState {
         Ok(())
     }
 
-    /// Moves the triggers to the tables that have their names in a new schema.
+    /// Rebinds the triggers, by table name, to the tables of a new schema.
     pub fn follow(&mut self, schema: &Schema) {
         self.version += u32::from(self.bind_triggers(schema, self.version + 1));
     }

@@ -3,7 +3,7 @@
 //!
 //! The atlas is an array of cohorts whose length is a power of two. The cohort at index `row_hash &
 //! (length - 1)` owns the row. An administrator submits the target cohorts, and [`Atlas::next`]
-//! turns them into states. A cohort that has to change goes from *settled* to *issuing* (its peers
+//! turns them into states. A cohort that must change goes from *settled* to *issuing* (its peers
 //! receive the new atlas), to *moving* (its rows are copied), to *settled* again. When a move is
 //! cancelled, the cohort is *returning* until it is certain that the move's target neither holds
 //! rows nor votes.
@@ -26,7 +26,7 @@ static NOBODY: BTreeSet<HostId> = BTreeSet::new();
 pub enum Cohort {
     /// No peers: the only cohort of a server without an atlas. It never has a quorum.
     Empty,
-    /// These peers hold the rows, and no change is under way.
+    /// These peers hold the rows, and no change is in progress.
     Settled {
         /// The peers; an odd number.
         hosts: BTreeSet<HostId>,
@@ -56,7 +56,7 @@ pub enum Cohort {
     },
 }
 
-/// Why a cohort is not valid in an atlas.
+/// The reason why a cohort is not valid in an atlas.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CohortFault {
@@ -81,13 +81,13 @@ pub enum CohortFault {
     /// Origin and target are the same, so there is nothing to issue or move.
     #[error("This cohort appears settled.")]
     AppearsSettled,
-    /// A settled cohort lacks hosts, or has an origin or target besides.
+    /// A settled cohort lacks hosts, or also has an origin or target.
     #[error("A settled cohort should have only hosts")]
     NotSettled,
-    /// An issuing cohort lacks its origin or target, or has hosts besides.
+    /// An issuing cohort lacks its origin or target, or also has hosts.
     #[error("An issuing cohort should have only an origin and target")]
     NotIssuing,
-    /// A moving cohort lacks its origin or target, or has hosts besides.
+    /// A moving cohort lacks its origin or target, or also has hosts.
     #[error("A moving cohort should have only an origin and target")]
     NotMoving,
     /// An empty cohort names peers.
@@ -135,14 +135,14 @@ impl Cohort {
         some.union(others).copied()
     }
 
-    /// Whether the cohort has peers and no change is under way.
+    /// Whether the cohort has peers and no change is in progress.
     pub fn is_settled(&self) -> bool {
         matches!(self, Cohort::Settled { .. })
     }
 
     /// Whether the peers in `answered` form a quorum: a majority of the hosts or, while the cohort
     /// is issuing or moving, a majority of the origin and a majority of the target. Peers outside
-    /// of the cohort do not count.
+    /// the cohort do not count.
     pub fn has_quorum(&self, answered: &BTreeSet<HostId>) -> bool {
         is_majority(self.origin(), answered) && is_majority(self.target(), answered)
     }
@@ -194,8 +194,8 @@ fn is_majority(hosts: &BTreeSet<HostId>, answered: &BTreeSet<HostId>) -> bool {
     hosts.len() < 2 * hosts.intersection(answered).count()
 }
 
-/// The versioned array of cohorts; its length is a power of two. The binary form is for peers, and
-/// people use that of [`Atlas::to_json`]. Decoding checks no rules.
+/// The versioned array of cohorts; its length is a power of two. The binary form is for peers; the
+/// human-readable form is [`Atlas::to_json`]. Decoding performs no validation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Atlas {
     /// The number of changes so far; 0 before the first one.
@@ -215,7 +215,7 @@ impl Atlas {
         self.cohorts.iter().all(|c| *c == Cohort::Empty)
     }
 
-    /// Whether no change is under way in any cohort.
+    /// Whether no change is in progress in any cohort.
     pub fn is_settled(&self) -> bool {
         self.cohorts.iter().all(Cohort::is_settled)
     }
@@ -244,18 +244,20 @@ impl Atlas {
     /// changes, or if they break the rules, which [`Atlas::parse_targets`] reports.
     ///
     /// The first atlas is taken as submitted. After that only the targets of the submitted cohorts
-    /// count. Each cohort then continues (the target is unchanged), returns (the target is the
+    /// matter. Each cohort then continues (the target is unchanged), returns (the target is the
     /// origin, which cancels the move) or starts a move from where its rows are.
     ///
-    /// If the number of cohorts changes, the array has the larger of both lengths until everything
-    /// is settled, with the shorter side repeated to fill it. Then [`Atlas::shrunk_to`] cuts it to
-    /// the submitted number; this happens here if no rows have to move. An `Atlas` does not store
-    /// that number: its owner keeps `submitted.len()` beside it, even if the result is `None`.
+    /// If the number of cohorts changes, the array has the larger of the two lengths until
+    /// everything is settled, with the shorter side repeated to fill it. Then [`Atlas::shrunk_to`]
+    /// truncates it to the submitted number; this happens here if no rows have to move. An `Atlas`
+    /// does not store that number: its owner keeps `submitted.len()` beside it, even if the result
+    /// is `None`.
     ///
-    /// Two differences from the original design: There, a cancelled move is settled at once,
-    /// although peers that are no longer in the atlas may still have votes. And there, cohorts that
-    /// become equal are merged. Here several cohorts on the same peers are useful, because each is
-    /// its own sequence of writes, so the number stays as submitted.
+    /// This differs from the original design in two ways. First, in the original a cancelled move
+    /// is settled at once, although peers that are no longer in the atlas may still have votes.
+    /// Second, in the original cohorts that become equal are merged. Here several cohorts on the
+    /// same peers are useful, because each is its own sequence of writes, so the number stays as
+    /// submitted.
     pub fn next(&self, submitted: &[Cohort]) -> Option<Atlas> {
         if check_targets(submitted).is_err() {
             return None;
@@ -271,9 +273,9 @@ impl Atlas {
         (next.cohorts != self.cohorts).then_some(next)
     }
 
-    /// Cuts the atlas to `count` cohorts, if it has more, is settled, and repeats itself with that
-    /// period. This is the end of a change to fewer cohorts. Otherwise returns the atlas unchanged.
-    /// The version stays.
+    /// Truncates the atlas to `count` cohorts, if it has more, is settled, and repeats itself with
+    /// that period. This is the end of a change to fewer cohorts. Otherwise returns the atlas
+    /// unchanged. The version does not change.
     pub fn shrunk_to(mut self, count: usize) -> Atlas {
         if count.is_power_of_two()
             && count < self.cohorts.len()

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The pauses between the attempts of an operation. Each is twice as long as the one before.
+/// The delays between the attempts of an operation. Each is twice as long as the one before.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -11,29 +11,29 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Pauses that grow from `first` to `longest`.
+    /// Creates a backoff whose delays grow from `first` to `longest`.
     pub const fn new(first: Duration, longest: Duration) -> Backoff {
         Backoff { first, next: first, longest }
     }
 
-    /// Returns the pause before the next attempt.
+    /// Returns the delay before the next attempt.
     pub fn pause(&mut self) -> Duration {
         let pause = self.next;
         self.next = self.longest.min(pause.saturating_mul(2));
         pause
     }
 
-    /// The pause that [`Backoff::pause`] returns next.
+    /// The delay that [`Backoff::pause`] returns next.
     pub fn peek(&self) -> Duration {
         self.next
     }
 
-    /// The pause after so many failures in a row, for a caller that counts them itself.
+    /// The delay after this many consecutive failures, for a caller that counts them itself.
     pub fn after(&self, failures: u32) -> Duration {
         self.first.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(self.longest)
     }
 
-    /// Starts again with the first pause, after an attempt has succeeded.
+    /// Starts again with the first delay, after an attempt has succeeded.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

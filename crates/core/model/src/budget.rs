@@ -1,9 +1,9 @@
 //! Metering of the work and memory that a transaction causes.
 //!
 //! The size of a request says little about its cost: a patch of a few bytes can rewrite a large
-//! value, or double it in each step. So the code charges a [`Budget`] before it parses, copies or
-//! allocates, and stops when the budget is exhausted. Costs are counted, not timed, so they are the
-//! same on every machine.
+//! value, or double it in each step. The code therefore charges a [`Budget`] before it parses,
+//! copies or allocates, and stops when the budget is exhausted. Costs are counted, not timed, so
+//! they are the same on every machine.
 
 /// An amount of work and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -53,7 +53,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// A budget of which nothing is used.
+    /// Creates an unused budget with this limit.
     pub fn new(limit: Cost) -> Budget {
         Budget { used: Cost::default(), limit }
     }

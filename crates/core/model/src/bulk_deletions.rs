@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 /// The record of a truncation, a range deletion, a rewind or an in-place restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BulkDeletion {
-    /// The keys that it applied to.
+    /// The key ranges to which the deletion applied.
     pub ranges: Vec<KeyRange>,
-    /// It kept the versions up to this timestamp. Zero unless it was a rewind.
+    /// The deletion kept the versions up to this timestamp. Zero unless it was a rewind.
     pub kept_until: TxClock,
 }
 
@@ -37,7 +37,7 @@ impl BulkDeletion {
         RowOp::new(BULK_DELETIONS, BulkDeletion::key(table), WriteOp::Update(value))
     }
 
-    /// Whether it would have deleted the version with this key and timestamp.
+    /// Whether the deletion would have removed the version with this key and timestamp.
     pub fn covers(&self, key: &[u8], version: TxClock) -> bool {
         self.kept_until < version && self.ranges.iter().any(|range| range.contains(key))
     }

@@ -12,17 +12,17 @@ use std::str::FromStr;
 pub struct TxClock(pub u64);
 
 impl TxClock {
-    /// Before every version: the time of a row never written.
+    /// Precedes every version; the timestamp of a row that was never written.
     pub const ZERO: TxClock = TxClock(0);
-    /// After every version.
+    /// Follows every version.
     pub const MAX: TxClock = TxClock(u64::MAX);
 
-    /// The next time; saturates at [`TxClock::MAX`].
+    /// The next timestamp; saturates at [`TxClock::MAX`].
     pub fn next(self) -> TxClock {
         TxClock(self.0.saturating_add(1))
     }
 
-    /// The time before; saturates at [`TxClock::ZERO`].
+    /// The previous timestamp; saturates at [`TxClock::ZERO`].
     pub fn prev(self) -> TxClock {
         TxClock(self.0.saturating_sub(1))
     }
@@ -93,8 +93,8 @@ impl FutureTime {
     }
 }
 
-/// A clock that never issues the same time twice, and never a time at or before a promised one,
-/// whatever the wall clock does.
+/// A clock that never issues the same timestamp twice, and never issues one at or before a promised
+/// timestamp, regardless of the wall clock.
 ///
 /// It reads no clock itself: `wall` is always the caller's reading, in microseconds since the
 /// epoch. Source: Kulkarni et al., "Logical Physical Clocks" (2014), with the logical part folded
@@ -105,30 +105,30 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// A clock whose next time is later than `floor`.
+    /// Creates a clock whose next timestamp is later than `floor`.
     pub fn starting_after(floor: TxClock) -> Self {
         Self { last: floor }
     }
 
-    /// The latest time issued, seen or promised.
+    /// The latest timestamp issued, seen or promised.
     pub fn last(&self) -> TxClock {
         self.last
     }
 
-    /// The current time, without issuing it: the wall clock, or the latest time issued, seen or
-    /// promised if that is later.
+    /// The current timestamp, without issuing it: the wall clock, or the latest timestamp issued,
+    /// seen or promised if that is later.
     pub fn now(&self, wall: u64) -> TxClock {
         self.last.max(TxClock(wall))
     }
 
-    /// Issues a time that is later than every earlier issue and promise, later than `after`, and
-    /// later than `wall`.
+    /// Issues a timestamp that is later than `after`, `wall`, and every timestamp issued or
+    /// promised before.
     pub fn issue(&mut self, wall: u64, after: TxClock) -> TxClock {
         self.last = self.last.max(after).max(TxClock(wall)).next();
         self.last
     }
 
-    /// Promises that every later issue is after `read`.
+    /// Promises that every timestamp issued from now on is after `read`.
     pub fn promise(&mut self, read: TxClock) {
         self.last = self.last.max(read);
     }
@@ -223,7 +223,7 @@ mod tests {
                         let issued = clock.issue(wall, TxClock(after));
                         prop_assert!(forbidden < issued);
                         prop_assert!(wall < issued.0 && after < issued.0);
-                        // The clock issues the earliest time that satisfies these bounds.
+                        // The clock issues the earliest timestamp that satisfies these bounds.
                         prop_assert_eq!(issued, forbidden.max(TxClock(wall)).max(TxClock(after)).next());
                         forbidden = issued;
                     }

@@ -1,4 +1,4 @@
-//! Arbitrary-precision decimal numbers: the one definition of equality for JSON numbers, which
+//! Arbitrary-precision decimal numbers: the single definition of equality for JSON numbers, which
 //! patches and indexes share.
 
 /// The exact value of a JSON number, `±0.digits × 10^exponent`. Equal numbers have equal fields.

@@ -1,14 +1,14 @@
-//! The one grammar of durations, for flags, headers, parameters, the schema and apps.
+//! The shared duration syntax, for flags, headers, parameters, the schema and apps.
 
 use std::time::Duration;
 
-/// Why a text is not a duration.
+/// An error in parsing a duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// It does not follow the grammar.
+    /// The text does not follow the grammar.
     #[error("a duration is a whole number with the unit ms, s, m, h, d or w, as in 500ms or 1h 30m")]
     Malformed,
-    /// It does not fit into 64 bits of seconds.
+    /// The number of seconds does not fit in 64 bits.
     #[error("the duration is too long")]
     TooLong,
 }
@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     }
 }
 
-/// Like [`parse`], where HTTP has the custom that a number alone means seconds.
+/// Like [`parse`], but a bare number means seconds, as is customary in HTTP.
 pub fn parse_or_seconds(text: &str) -> Result<Duration, DurationError> {
     match text.parse() {
         Ok(seconds) if !text.starts_with('+') => Ok(Duration::from_secs(seconds)),

@@ -1,5 +1,5 @@
-//! Failpoints: steps at which the simulator stops a task for good, so that it can kill the process
-//! at exactly that moment. The tasks are coordinators of transactions over several cohorts,
+//! Failpoints: steps at which the simulator stops a task permanently, so that it can kill the
+//! process at exactly that moment. The tasks are coordinators of transactions over several cohorts,
 //! leaders that change their cohort's voters or import rows, and moves between drives. Failpoints
 //! exist only in builds with the feature `planted`, like the bugs in [`planted`](crate::planted).
 
@@ -8,11 +8,11 @@ use crate::ids::HostId;
 named! {
     /// A step at which a task can stop.
     Step {
-        /// Some participants have answered, others have not.
+        /// Some participants have responded, and others have not.
         PartlyAnswered = "coordinators lost when partly answered",
         /// The transaction is committed, and neither the client nor a participant knows.
         Committed = "coordinators lost when committed",
-        /// The client has its answer, and no participant knows the outcome.
+        /// The client has its response, and no participant knows the outcome.
         Answered = "coordinators lost when the client was told",
         /// The anchor has recorded the outcome; the other participants do not know it.
         Recorded = "coordinators lost when the end was recorded",
@@ -64,7 +64,7 @@ mod set {
         failpoint().step = step;
     }
 
-    /// Returns once where a task has stopped.
+    /// Takes the host and step at which a task has stopped. Each stop is reported once.
     pub fn caught() -> Option<(HostId, Step)> {
         failpoint().caught.take()
     }

@@ -1,9 +1,9 @@
 //! Request multiplexing on a shared connection: numbered, length-prefixed frames, each with a whole
 //! HTTP/1.1 message.
 //!
-//! HTTP/1.1 answers requests in order, so a client with many concurrent requests needs as many
-//! connections, and each message costs both sides a system call. Frames travel together, and
-//! responses arrive in the order in which they are ready. `docs/HTTP.md` describes how a client
+//! HTTP/1.1 responds to requests in order, so a client with many concurrent requests needs as many
+//! connections, and each message costs both sides a system call. Frames are batched, and responses
+//! arrive in the order in which they are ready. `docs/http/connections.md` describes how a client
 //! switches a connection to frames.
 //!
 //! ```text
@@ -14,12 +14,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The value of the `Upgrade` header that switches a connection to frames.
 pub const PROTOCOL: &str = "skein-shared";
-/// A header of the refusal that takes the place of a streamed answer.
+/// A header of the error response that is sent instead of a streamed response.
 pub const OWN_CONNECTION: &str = "own-connection";
 /// Longest request in a frame, in bytes. Longer requests need a connection of their own.
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
-/// Takes the place of a request number, with an empty message: the server accepts no further
-/// requests, and still answers those that it accepted.
+/// Sent instead of a request number, with an empty message: the server accepts no more requests,
+/// but still responds to those that it has accepted.
 pub const CLOSING: u32 = u32::MAX;
 /// Length of a frame's header in bytes.
 const HEAD_BYTES: usize = 8;
@@ -59,7 +59,9 @@ pub fn end(out: &mut BytesMut, at: usize, more: usize) -> Result<(), TooLong> {
 
 /// Takes the first frame out of the received bytes, if it is complete: its number and its message.
 ///
-/// Errors: a message longer than `max`.
+/// # Errors
+///
+/// Fails if the message is longer than `max` bytes.
 pub fn take(buffer: &mut BytesMut, max: usize) -> Result<Option<(u32, Bytes)>, TooLong> {
     let mut head = &buffer[..];
     let (Ok(length), Ok(number)) = (head.try_get_u32_le(), head.try_get_u32_le()) else { return Ok(None) };

@@ -89,8 +89,8 @@ id!(
 );
 
 id!(
-    /// One life of a cell, as other cells of a group know it: the ID of its bootstrap. A cell that
-    /// is restored from a backup has a new one.
+    /// One incarnation of a cell, as other cells of a replication group know it: the ID of its
+    /// bootstrap. A cell that is restored from a backup has a new site ID.
     SiteId
 );
 
@@ -116,7 +116,7 @@ impl RaftGroupId {
 }
 
 /// Identifies the key pair of a peer's certificate: the first half of the SHA-256 of the public
-/// key. A certificate that is renewed with the same key has the same one.
+/// key. A certificate that is renewed with the same key has the same identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PeerKey(pub [u8; 16]);
 

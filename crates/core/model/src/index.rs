@@ -1,5 +1,5 @@
 //! Secondary indexes: the index keys that a value has, and the hidden rows that store them.
-//! `docs/internals/indexes.md` has the whole picture.
+//! `docs/internals/indexes.md` describes the design.
 
 use crate::anchor::place;
 use crate::decimal::Decimal;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The most indexes of a table.
+/// The maximum number of indexes per table.
 pub const INDEXES_MAX: usize = 16;
 /// The first byte of an index key.
 const BOOLEAN: u8 = 1;
@@ -23,16 +23,16 @@ const STRING: u8 = 3;
 /// An index, as the cohorts know it. Its name is only in the schema.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Index {
-    /// The hidden table with its rows.
+    /// The hidden table that stores the index entries.
     pub rows: TableId,
-    /// The JSON Pointer of the indexed member.
+    /// The JSON Pointer of the indexed field.
     pub pointer: String,
     /// Whether no two rows may have the same index key.
     pub is_unique: bool,
 }
 
 impl Index {
-    /// The index of a table on a member.
+    /// Creates an index on a field of a table.
     pub fn new(table: TableId, pointer: String, is_unique: bool) -> Index {
         let number = u64::from(row_hash(table, pointer.as_bytes())) % (u64::MAX - FIRST_INDEX.0);
         Index { rows: TableId(FIRST_INDEX.0 + number), pointer, is_unique }
@@ -44,8 +44,8 @@ impl Index {
         self.rows.0.wrapping_sub(FIRST_INDEX.0) as u32
     }
 
-    /// Whether the index is unique, and would have an index key of the value if its media type said
-    /// that it is JSON.
+    /// Whether the index is unique and would contain a key for the value if the value's media type
+    /// were JSON.
     pub fn misses(&self, value: &Value, budget: &mut Budget) -> Result<bool, OverBudget> {
         let text = value.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&value.bytes);
         let begins_like_json = matches!(text.trim_ascii_start().first(), Some(b'{' | b'['));
@@ -95,8 +95,8 @@ impl Index {
         }
     }
 
-    /// The key of the hidden row that says that the row with this key and hash has an index key. It
-    /// has the same hash, so both lie in one cohort.
+    /// The key of the hidden row (index entry) that maps an index key to the row with this key and
+    /// hash. The entry has the same hash as the row, so both are in the same cohort.
     ///
     /// `| term | key | 00, and more up to a multiple of 4 | their lengths, u16 be | placement |`
     pub fn key(&self, index_key: &IndexKey, key: &[u8], hash: u32) -> Bytes {
@@ -110,7 +110,7 @@ impl Index {
     }
 }
 
-/// The index key and the row's key in an [`Index::key`].
+/// Extracts the index key and the row key from an [`Index::key`].
 pub fn split_key(key: &Bytes) -> Option<(IndexKey, Bytes)> {
     let (rest, [a, b, c, d, ..]) = key.split_last_chunk::<8>()?;
     let index_key = usize::from(u16::from_be_bytes([*a, *b]));
@@ -124,7 +124,8 @@ pub fn split_key(key: &Bytes) -> Option<(IndexKey, Bytes)> {
 pub struct IndexKey(Bytes);
 
 impl IndexKey {
-    /// The index key of valid JSON without blanks around it. `None` for `null`, arrays and objects.
+    /// The index key of valid JSON without white space around it. `None` for `null`, arrays and
+    /// objects.
     pub fn of(json: &str) -> Option<IndexKey> {
         match json.as_bytes().first()? {
             b'f' => Some(IndexKey(Bytes::from_static(&[BOOLEAN, 0]))),
@@ -199,7 +200,8 @@ impl IndexKey {
         }
     }
 
-    /// The key of its [reservation](UniqueReservation) in an index. It does not show the index key.
+    /// The key of its [reservation](UniqueReservation) in an index. It does not reveal the index
+    /// key.
     pub fn reservation_key(&self, index: &Index) -> Bytes {
         [&index.rows.0.to_be_bytes()[..], &xxh3_128(&self.0).to_be_bytes()].concat().into()
     }
@@ -219,8 +221,8 @@ fn put_ordered(out: &mut Vec<u8>, bytes: &[u8]) {
     }
 }
 
-/// An index key that an operation would add to a unique index, and that it has no valid
-/// [`UniqueReservation`] on.
+/// An index key that an operation would add to a unique index, but for which it has no valid
+/// [`UniqueReservation`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unreserved {
     /// The row's table.
@@ -233,16 +235,17 @@ pub struct Unreserved {
     pub index_key: IndexKey,
 }
 
-/// Says that no other transaction can add an index key to a unique index until this one is decided.
+/// Guarantees that no other transaction can add an index key to a unique index until this
+/// transaction is decided.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UniqueReservation {
     /// The hidden table of the index.
     pub rows: TableId,
     /// The index key.
     pub index_key: IndexKey,
-    /// The time at which the index was searched for the index key.
+    /// The timestamp at which the index was searched for the index key.
     pub searched: TxClock,
-    /// Whether another row has it, so that the operation has to be refused.
+    /// Whether another row has the index key, so that the operation must be rejected.
     pub is_taken: bool,
 }
 

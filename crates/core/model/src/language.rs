@@ -14,11 +14,11 @@ pub(crate) use cursor::{Cursor, Token};
 pub use error::{PROBLEMS_MAX, TextError, TextProblem};
 pub use statements::statements;
 
-/// The faults of one language, and what the shared parts need to know about the language.
+/// The error kinds of one language, and what the shared parts need to know about the language.
 pub trait LanguageFault: std::fmt::Display + Sized {
-    /// The name of a text at the beginning of a sentence, such as `The schema`.
+    /// How error messages refer to the text at the start of a sentence, such as `The schema`.
     const SUBJECT: &'static str;
-    /// The longest text in bytes.
+    /// The maximum length of a text, in bytes.
     const BYTES_MAX: usize;
     /// The words that begin a clause.
     const CLAUSES: &'static [&'static str];
@@ -28,7 +28,7 @@ pub trait LanguageFault: std::fmt::Display + Sized {
     const NAME: Self;
     /// A closing brace lacks its semicolon.
     const SEMICOLON: Self;
-    /// A quoted text is not closed on its line.
+    /// A quoted string is not closed on its line.
     const UNCLOSED: Self;
     /// The whole text is one line, and a comment in it hides a definition.
     const HIDDEN_DEFINITION: Self;

@@ -1,5 +1,5 @@
 //! Large values: a manifest in the row, and chunks in a hidden table.
-//! `docs/internals/large-values.md` has the whole picture.
+//! `docs/internals/large-values.md` describes the design.
 
 use crate::system_tables::FIRST_CHUNKS;
 use crate::{ContentType, TableId, Value};
@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// The size of each chunk of an upload but the last one.
 pub const CHUNK_BYTES: usize = 1 << 20;
-/// The size of the largest value.
+/// The maximum size of a large value.
 pub const LARGE_BYTES_MAX: u64 = 16 << 30;
 /// Only tables with lower IDs can have large values.
 pub const TABLE_IDS_END: u64 = 1 << 30;
@@ -28,7 +28,7 @@ impl TableId {
     }
 }
 
-/// Names the chunks that were written together. It begins with the time.
+/// Identifies the chunks that were written together. It begins with a timestamp.
 pub type UploadId = u128;
 
 /// Consecutive bytes of one upload.
@@ -36,23 +36,23 @@ pub type UploadId = u128;
 pub struct Extent {
     /// The upload.
     pub upload: UploadId,
-    /// The offsets in the upload. The range is not empty.
+    /// The byte offsets in the upload. The range is not empty.
     pub bytes: Range<u64>,
 }
 
 impl Extent {
-    /// The number of its bytes.
+    /// The size of the extent, in bytes.
     pub fn size(&self) -> u64 {
         self.bytes.end - self.bytes.start
     }
 
-    /// The numbers of the chunks with its bytes.
+    /// The numbers of the chunks that contain the extent.
     pub fn chunks(&self) -> Range<u32> {
         (self.bytes.start / CHUNK_BYTES as u64) as u32..self.bytes.end.div_ceil(CHUNK_BYTES as u64) as u32
     }
 }
 
-/// Where the bytes of a large value are, in their order.
+/// The ordered list of extents that make up a large value.
 ///
 /// `| { upload u128 be | start u64 be | end u64 be } … |`
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,7 +74,7 @@ impl LargeManifest {
         Some(LargeManifest(extents)).filter(|manifest| (1..=LARGE_BYTES_MAX).contains(&manifest.size()))
     }
 
-    /// The value that its row stores.
+    /// Encodes the manifest as the value to store in the row.
     pub fn into_value(self, media_type: Arc<str>) -> Value {
         let mut out = Vec::with_capacity(32 * self.0.len());
         for Extent { upload, bytes } in self.0 {
@@ -90,7 +90,7 @@ impl LargeManifest {
         self.0.iter().map(Extent::size).sum()
     }
 
-    /// The manifest of a range of the value. What lies beyond the end is left out.
+    /// The manifest of a byte range of the value. The range is truncated at the end of the value.
     pub fn slice(&self, range: Range<u64>) -> LargeManifest {
         let mut offset = 0;
         let within = |extent: &Extent| {
@@ -111,7 +111,7 @@ impl LargeManifest {
 }
 
 impl Value {
-    /// The size of a large value in bytes; `None` for a value whose row has its bytes.
+    /// The size of a large value in bytes; `None` for a value that is stored inline in its row.
     pub fn large_size(&self) -> Option<u64> {
         let is_large = matches!(self.content_type, ContentType::Large(_));
         is_large.then(|| LargeManifest::of(self).map_or(0, |manifest| manifest.size()))

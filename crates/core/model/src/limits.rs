@@ -1,12 +1,14 @@
-//! Limits that all layers share. A request that exceeds one is refused as a whole.
+//! Limits that all layers share. A request that exceeds one is rejected as a whole.
 
 /// Longest row key in bytes.
 pub const KEY_BYTES_MAX: usize = 16 << 10;
-/// Longest key of any stored row in bytes. The key of an index row contains that of its row.
+/// Longest key of any stored row in bytes. The key of an index row contains the key of the indexed
+/// row.
 pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + KEY_OVERHEAD_MAX;
-/// Longest value that its row holds, in bytes. Longer ones are [large](crate::large).
+/// The maximum size of a value that is stored inline in its row, in bytes. Longer values are stored
+/// as [large values](crate::large).
 pub const VALUE_BYTES_MAX: usize = 16 << 20;
-/// Most operations in one batch.
+/// The maximum number of operations in one batch.
 pub const BATCH_OPS_MAX: usize = 10_000;
 /// Longest body of a batch in bytes.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
@@ -14,9 +16,9 @@ pub const BATCH_BYTES_MAX: usize = 32 << 20;
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// Longest transaction ID in hexadecimal digits, leading zeros not counted.
 pub const TX_ID_DIGITS_MAX: usize = 512;
-/// Most ETags in one condition of a batch operation.
+/// The maximum number of ETags in one condition of a batch operation.
 pub const BATCH_ETAGS_MAX: usize = 100;
-/// Most ETags in all conditions of a batch.
+/// The maximum number of ETags in all conditions of a batch.
 pub const BATCH_ETAGS_TOTAL_MAX: usize = 4 * BATCH_OPS_MAX;
 /// How far ahead of the cell's clock a timestamp in a request may be, in microseconds. The request
 /// waits until the clock has reached the timestamp.
@@ -29,25 +31,26 @@ pub const SCHEMA_BYTES_MAX: usize = 1 << 20;
 pub const ACCESS_BYTES_MAX: usize = 1 << 20;
 /// Longest name of a user or role in bytes.
 pub const ACCESS_NAME_BYTES_MAX: usize = 64;
-/// Most users in an access list.
+/// The maximum number of users in an access list.
 pub const USERS_MAX: usize = 4_096;
-/// Most users that a cell ever numbers, with those that its access list no longer names.
+/// The maximum number of user numbers that a cell ever assigns, including those of users who are no
+/// longer in its access list.
 pub const USER_NUMBERS_MAX: usize = 1 << 16;
-/// The size of the names of these users together, in bytes.
+/// The maximum total size of the names of all numbered users, in bytes.
 pub const USER_NAMES_BYTES_MAX: usize = 4 << 20;
-/// Most tokens of one user.
+/// The maximum number of tokens per user.
 pub const TOKENS_PER_USER_MAX: usize = 8;
 /// Longest atlas in JSON, in bytes: about thirty thousand cohorts of three peers.
 pub const ATLAS_BYTES_MAX: usize = 4 << 20;
 
 const _: () = assert!(VALUE_BYTES_MAX < BATCH_BYTES_MAX, "a full value has to fit in one batch");
 
-/// Strings, and the digits of numbers, are ordered by this many bytes. A hash tells longer ones
-/// apart.
+/// Strings, and the digits of numbers, are ordered by this many bytes. A hash distinguishes longer
+/// values.
 pub const ORDERED_BYTES_MAX: usize = 256;
 
-/// The most bytes that the key of an index row has besides the key of its row.
+/// The maximum number of bytes that an index entry's key adds to the key of the indexed row.
 pub const KEY_OVERHEAD_MAX: usize = 2 * ORDERED_BYTES_MAX + 64;
 
-/// The most distinct index keys of one row in one index.
+/// The maximum number of distinct index keys of one row in one index.
 pub const INDEX_KEYS_MAX: usize = 1000;

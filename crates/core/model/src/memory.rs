@@ -17,7 +17,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// How many responses may overdraw the budget at the same time: of administrators, and of others.
+/// How many responses may overdraw the budget at the same time: for administrators, and for other
+/// users.
 const OVERDRAFTS_MAX: [usize; 2] = [1, 2];
 
 /// A shared budget of bytes. Clones share it.
@@ -27,7 +28,7 @@ pub struct MemoryBudget {
     share: Option<Arc<ShareState>>,
 }
 
-/// Whom a share of a [`MemoryBudget`] is for.
+/// The kind of client to which a share of a [`MemoryBudget`] belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShareKind {
     /// All unauthenticated clients together. They get at most a sixteenth of the budget.
@@ -63,7 +64,7 @@ impl ShareState {
 #[derive(Debug)]
 struct BudgetState {
     used: AtomicUsize,
-    /// The part that is reserved for answers.
+    /// The part that is reserved for responses.
     answers: AtomicUsize,
     limit: AtomicUsize,
     /// Whether a permit without a share has an overdraft.
@@ -93,7 +94,7 @@ impl MemoryBudget {
         self.reserve(bytes, false)
     }
 
-    /// As [`MemoryBudget::try_reserve`], for an answer that waits until the client reads it.
+    /// As [`MemoryBudget::try_reserve`], for a response that waits until the client reads it.
     pub fn try_reserve_for_answer(&self, bytes: usize) -> Option<Permit> {
         self.reserve(bytes, true)
     }
@@ -134,7 +135,7 @@ impl MemoryBudget {
         self.shared.limit.load(Ordering::Relaxed)
     }
 
-    /// Sets the limit. If more is reserved already, that stays reserved.
+    /// Sets the limit. Existing reservations remain, even if they exceed it.
     pub fn set_limit(&self, bytes: usize) {
         self.shared.limit.store(bytes, Ordering::Relaxed);
     }
@@ -181,9 +182,9 @@ impl Permit {
         true
     }
 
-    /// Makes the permit of a response cover `bytes` in total, more or less than before. Returns
-    /// `false`, and changes nothing, if they do not fit. A response that could not succeed
-    /// otherwise gets an overdraft instead, if one is free.
+    /// Grows or shrinks the permit of a response to `bytes` in total. Returns `false`, and changes
+    /// nothing, if they do not fit. A response that could not succeed otherwise gets an overdraft
+    /// instead, if one is free.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             self.release(self.bytes - bytes);

@@ -1,6 +1,6 @@
-//! The number grammar that IDs and timestamps share on the wire (`docs/HTTP.md`).
+//! The number grammar that IDs and timestamps share on the wire (`docs/http/index.md`).
 
-/// Why a text is not an unsigned 64-bit number of the shared grammar.
+/// The reason why a text is not an unsigned 64-bit number of the shared grammar.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NumberError {
     /// The text is empty, or only a prefix such as `0x`.

@@ -1,8 +1,9 @@
 //! Last-writer-wins conflict resolution between cells, by a version's origin: the timestamp and the
 //! site at which a client wrote it.
 //!
-//! A copy gets a new time in each cell, and keeps its *origin*. Of two versions of a row, the one
-//! with the greater origin wins everywhere. `docs/internals/groups.md` has the whole picture.
+//! A replicated version gets a new timestamp in each cell, and keeps its *origin*. Of two versions
+//! of a row, the one with the greater origin wins everywhere. `docs/internals/groups.md` describes
+//! the design.
 
 use crate::anchor::place;
 use crate::system_tables::CONFLICTS;
@@ -12,24 +13,26 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The time and the cell of a client's write. The order decides conflicts.
+/// The timestamp and the cell of a client's write. Conflicts are resolved by the ordering of
+/// origins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
-    /// The time of the version in the cell that accepted the write.
+    /// The timestamp of the version in the cell that accepted the write.
     pub time: TxClock,
-    /// That cell.
+    /// The cell that accepted the write.
     pub site: SiteId,
 }
 
 impl Origin {
-    /// What is stored for a version that a client of this cell writes. Its time is not known yet,
-    /// so zero stands for it.
+    /// The origin to store for a version that a client of this cell writes. The timestamp is not
+    /// known yet, so zero is used as a placeholder.
     pub fn here(site: SiteId) -> Origin {
         Origin { time: TxClock::ZERO, site }
     }
 
-    /// The origin of a version of this time, given what is stored with it. A version from before
-    /// its table joined a group names no site; `home` tells the site that the cell had at a time.
+    /// The origin of the version with this timestamp, given the origin stored with it. A version
+    /// written before its table joined a replication group has no site; `home` returns the site
+    /// that the cell had at a timestamp.
     pub fn of(stored: Option<Origin>, time: TxClock, home: impl FnOnce(TxClock) -> SiteId) -> Origin {
         let time = stored.map(|it| it.time).filter(|it| *it != TxClock::ZERO).unwrap_or(time);
         let site = stored.map(|it| it.site).filter(|it| *it != SiteId::UNKNOWN);
@@ -49,7 +52,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A text is not an [`Origin`].
+/// An error in parsing an [`Origin`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("an origin timestamp is TIME@SITE, as in the header Origin-TxClock")]
 pub struct OriginError;
@@ -62,19 +65,21 @@ impl FromStr for Origin {
     }
 }
 
-/// The condition of a copied write: the row's version has a lesser origin than the write. At equal
-/// origins a deletion wins over a value.
+/// The condition of a replicated write: the row's version has a lesser origin than the write. If
+/// the origins are equal, a deletion wins over a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Precedes {
-    /// The site of a version that names none, if it has the same time as the write.
+    /// The site to assume for a version that has none, if the version has the same timestamp as the
+    /// write.
     pub home: SiteId,
     /// Whether to record a [`Conflict`] if the write loses to a local one.
     pub lists_conflict: bool,
-    /// Whether to fail if the row may have had a later deletion that is forgotten by now.
+    /// Whether to fail if the row may have had a later deletion whose tombstone has since been
+    /// removed.
     pub needs_history: bool,
 }
 
-/// Two cells wrote a row before either had heard of the other's write.
+/// Two cells wrote a row before either had received the other's write.
 ///
 /// ```text
 /// key:   | winner's time u64 be | table u64 be | loser's site u64 be | row hash u32 be | placement |
@@ -86,19 +91,21 @@ pub struct Conflict {
     pub table: TableId,
     /// The row's key.
     pub key: Bytes,
-    /// The write that counts.
+    /// The winning write.
     pub winner: Origin,
-    /// The other write. Its value can be read at its time in the cell that accepted it.
+    /// The losing write. Its value can be read at its timestamp in the cell that accepted it.
     pub loser: Origin,
 }
 
 impl Conflict {
     /// For how long a conflict is listed.
     pub const LISTED: Ttl = Ttl::fixed(7 * 86_400);
-    /// The most bytes that its row takes in a log entry, besides the key of the row in conflict.
+    /// The maximum number of bytes that a conflict record takes in a log entry, excluding the key
+    /// of the conflicting row.
     pub const BYTES_MAX: usize = 128;
 
-    /// Its row in [`CONFLICTS`], which lies in the cohort of the row in conflict.
+    /// Encodes the conflict as a row of [`CONFLICTS`], which is stored in the cohort of the
+    /// conflicting row.
     pub fn encode(&self) -> (Bytes, Value) {
         let hash = row_hash(self.table, &self.key);
         let mut key = [self.winner.time.0, self.table.0, self.loser.site.0].map(u64::to_be_bytes).concat();

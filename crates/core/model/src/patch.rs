@@ -1,8 +1,8 @@
 //! Atomic read-modify-write operations, which the leader computes from a row's current value:
 //! counters, JSON merge patch (RFC 7396), JSON Patch (RFC 6902), and appended bytes.
 //!
-//! What a change does not name keeps its bytes, including white space, escapes and repeated names.
-//! Of repeated names, the last one counts.
+//! Parts of the value that a patch does not touch are preserved byte for byte, including white
+//! space, escapes and duplicate field names. If a name is duplicated, the last occurrence is used.
 //!
 //! Every pass over JSON text and every allocation that depends on it is charged to a [`Budget`].
 
@@ -30,7 +30,7 @@ pub const JSON_DEPTH_MAX: usize = 128;
 pub enum Patch {
     /// Adds to an integer. A missing field counts as 0, and so does a missing row if `at` is empty.
     Add {
-        /// What to add.
+        /// The amount to add.
         by: i64,
         /// The smallest allowed result.
         min: Option<i64>,
@@ -52,22 +52,22 @@ pub enum Patch {
     MergeOrCreate(Bytes),
 }
 
-/// Why a change was refused. The value stays as it was.
+/// The reason why a change was rejected. The value is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum PatchFault {
-    /// Only JSON has members and numbers.
+    /// The patch requires a JSON value.
     #[error("its value is not JSON")]
     NotJson,
-    /// Bytes are appended to other values only.
+    /// Bytes cannot be appended to a JSON value.
     #[error("its value is JSON, and only other values can be changed as bytes")]
     IsJson,
-    /// The place of the number has something else.
+    /// The target of the addition is not a 64-bit integer.
     #[error("it has no whole number of 64 bits there")]
     NotANumber,
     /// The result is below the smallest or above the largest allowed number.
     #[error("the result would be out of bounds")]
     OutOfBounds,
-    /// A path leads to nothing.
+    /// A path does not exist in the value.
     #[error("it has no such member")]
     NoMember,
     /// A `test` of a JSON Patch failed.
@@ -154,8 +154,8 @@ impl Patch {
     ///
     /// # Errors
     ///
-    /// The outer error if the budget is exhausted, and the inner one if the change does not fit the
-    /// value.
+    /// Returns the outer error if the budget is exhausted, and the inner error if the patch cannot
+    /// be applied to the value.
     pub fn apply(
         &self,
         old: Option<&Value>,
@@ -200,7 +200,7 @@ impl Patch {
         Ok(Value { content_type: ContentType::Json, bytes: Bytes::from(new) })
     }
 
-    /// The bytes of the change itself.
+    /// The size of the patch itself, in bytes.
     pub fn len(&self) -> usize {
         match self {
             Patch::Add { at, .. } => 32 + at.len(),
@@ -209,13 +209,14 @@ impl Patch {
         }
     }
 
-    /// Whether the change is without content.
+    /// Whether the patch is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// Checks the form of a JSON Patch. The error says what is wrong with which step, counted from 1.
+/// Validates the syntax of a JSON Patch. The error describes the problem and names the step,
+/// counted from 1.
 pub fn check_json_patch(patch: &str) -> Result<(), String> {
     let (mut number, mut error) = (0, None);
     let checked = for_each_element(patch, &mut Budget::new(Cost::UNLIMITED), |step, _| {
@@ -229,7 +230,7 @@ pub fn check_json_patch(patch: &str) -> Result<(), String> {
 }
 
 /// Whether JSON text may be meant as a JSON Patch or as a whole value, and not as a merge patch: it
-/// is no object, or it is one valid operation of a JSON Patch.
+/// is not an object, or it is one valid operation of a JSON Patch.
 pub fn is_doubtful_merge_patch(json: &str) -> bool {
     shape(json) != Shape::Object || Step::parse(json).is_ok()
 }
@@ -240,12 +241,12 @@ pub fn is_pointer(text: &str) -> bool {
     (text.is_empty() || text.starts_with('/')) && text.split('~').skip(1).all(is_escape)
 }
 
-/// The member of a JSON value that a pointer names.
+/// The field of a JSON value that a pointer names.
 pub fn member<'a>(json: &'a str, pointer: &str) -> Option<&'a str> {
     get(json, pointer, &mut Budget::new(Cost::UNLIMITED)).ok()
 }
 
-/// The byte at which JSON nests more deeply than [`JSON_DEPTH_MAX`], if it does.
+/// The byte offset at which JSON nests more deeply than [`JSON_DEPTH_MAX`], if it does.
 pub fn too_deep_at(json: &[u8]) -> Option<usize> {
     // A value with fewer opening brackets than this cannot nest too deeply, even if strings count.
     json.iter().filter(|byte| matches!(byte, b'[' | b'{')).nth(JSON_DEPTH_MAX)?;
@@ -385,7 +386,7 @@ fn separated(lead: &str, is_first: bool) -> [&str; 2] {
     }
 }
 
-/// The fields of an object, in their order. Of repeated names, only the last value counts.
+/// The fields of an object, in their order. For duplicate names, only the last value is used.
 #[derive(Default)]
 struct UniqueFields<'a> {
     list: Vec<Child<'a>>,
@@ -491,24 +492,24 @@ fn apply_steps(old: &str, patch: &str, budget: &mut Budget) -> Result<String, Pa
     tree.print(budget)
 }
 
-/// A change of one member.
+/// A change of one field.
 enum Edit<'a> {
-    /// Sets a member, or inserts an element.
+    /// Sets a field, or inserts an element.
     Add(Cow<'a, str>),
-    /// Sets a member or an element.
+    /// Sets a field or an element.
     Set(Cow<'a, str>),
-    /// Sets what exists.
+    /// Replaces an existing field or element.
     Replace(Cow<'a, str>),
     Remove,
 }
 
-/// A JSON value of which only the levels that a patch has entered are taken apart.
+/// A lazily parsed JSON value: only the levels that a patch has entered are parsed.
 enum Tree<'a> {
     Text(Cow<'a, str>),
     Open(Box<Level<'a>>),
 }
 
-/// An object or an array that has been taken apart.
+/// An object or an array that has been parsed into its children.
 struct Level<'a> {
     is_object: bool,
     brackets: [Cow<'a, str>; 2],
@@ -555,7 +556,7 @@ impl<'a> Level<'a> {
 }
 
 impl<'a> Tree<'a> {
-    /// Takes one level apart, unless that has been done.
+    /// Parses one level, unless it is already parsed.
     fn open(&mut self, budget: &mut Budget) -> Result<&mut Level<'a>, PatchFault> {
         let level = match self {
             Tree::Text(Cow::Borrowed(text)) => Level::parse(text, Cow::Borrowed, budget)?,
@@ -570,7 +571,7 @@ impl<'a> Tree<'a> {
     }
 
     fn at(&mut self, path: &[String], budget: &mut Budget) -> Result<&mut Tree<'a>, PatchFault> {
-        // Each level is one call when the tree is printed.
+        // Printing the tree recurses once per level.
         if JSON_DEPTH_MAX < path.len() {
             return Err(PatchFault::TooLarge);
         }
@@ -608,7 +609,7 @@ impl<'a> Tree<'a> {
             Edit::Add(value) | Edit::Set(value) if *is_object && position == nodes.len() => {
                 // An escape takes six bytes.
                 budget.allocate(NODE_BYTES + 13 * token.len())?;
-                // Text always has a JSON form.
+                // Serialising a string cannot fail.
                 let lead = (serde_json::to_string(token).unwrap_or_default() + ":").into();
                 nodes.push(Node { lead, name: token.as_bytes().to_vec().into(), value: Tree::Text(value) });
             }
@@ -661,12 +662,12 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// The work of comparing a name with the names of so many fields.
+/// The work of comparing a name with the names of this many fields.
 fn search_work(fields: usize, name: &str) -> usize {
     fields.saturating_mul(4 + name.len() / 8)
 }
 
-/// Whether two JSON values mean the same.
+/// Whether two JSON values are semantically equal.
 fn is_same(a: &str, b: &str, budget: &mut Budget) -> Result<bool, PatchFault> {
     budget.temporarily(|budget| match (shape(a), shape(b)) {
         (Shape::Object, Shape::Object) => {

@@ -5,7 +5,7 @@
 named! {
     /// A planted bug.
     Bug {
-        /// The leader does not promise the time of a read, so a later write may get that time.
+        /// The leader does not promise a read's timestamp, so a later write may get that timestamp.
         ForgottenPromise = "forgotten-promise",
         /// Entries count as durable before they are synced.
         AckBeforeSync = "ack-before-sync",
@@ -15,30 +15,32 @@ named! {
         IgnoredCondition = "ignored-condition",
         /// A held row is not checked for changes.
         IgnoredHold = "ignored-hold",
-        /// In a transaction over several cohorts, a row is written with its own cohort's time
+        /// In a transaction over several cohorts, a row is written with its own cohort's timestamp
         /// instead of the latest of all.
         WrongTime = "wrong-time",
         /// A new leader starts its clock at its own wall clock instead of the old leader's ceiling.
         LostCeiling = "lost-ceiling",
-        /// The leader answers reads of the present without checking its lease.
+        /// The leader serves reads of the latest version without checking its lease.
         SkippedLease = "skipped-lease",
         /// Reads do not wait for undecided transactions.
         ReadPastUndecided = "read-past-undecided",
-        /// A scan over several cohorts uses the latest of their times instead of a consistent cut.
+        /// A scan over several cohorts uses the latest of their timestamps instead of a consistent
+        /// cut.
         SkippedCut = "skipped-cut",
         /// A request for the status of a running transaction aborts it.
         HastyAbort = "hasty-abort",
-        /// A transaction that the client sends again is executed again.
+        /// A transaction that the client retries is executed again.
         ForgottenOutcome = "forgotten-outcome",
-        /// Each chunk of a scan reads the present instead of the scan's time.
+        /// Each chunk of a scan reads at the current timestamp instead of the scan's timestamp.
         TornScan = "torn-scan",
         /// A read with a maximum age returns older rows.
         StaleShown = "stale-shown",
-        /// A watcher receives a time as closed when only one of several cohorts has closed it.
+        /// A watcher is told that a timestamp is closed when only one of several cohorts has closed
+        /// it.
         HastyClose = "hasty-close",
         /// A change starts from the value that was looked up, although a newer one is proposed.
         LostChange = "lost-change",
-        /// A value is shown after it has expired.
+        /// A value is returned after it has expired.
         ExpiredShown = "expired-shown",
         /// A value expires half a second early.
         EarlyExpiry = "early-expiry",
@@ -50,17 +52,18 @@ named! {
         LostTableEvent = "lost-table-event",
         /// A scan of recent changes skips entries that it needs.
         SkippedChanges = "skipped-changes",
-        /// An increment of a backup lacks the deletions.
+        /// An incremental backup omits deletions.
         ForgottenDeletion = "forgotten-deletion",
-        /// Each peer trusts its own wall clock, also for retention.
+        /// Each peer trusts its own wall clock, even for retention.
         TrustedClock = "trusted-clock",
         /// A replica that moves to another drive leaves its newest entries behind.
         LostLogTail = "lost-log-tail",
-        /// A copy from another cell gets a time that may lie before its origin.
+        /// A write replicated from another cell gets a timestamp that may precede its origin.
         ClockNotRaised = "clock-not-raised",
         /// A link stores its watermark before the rows.
         EarlyWatermark = "early-watermark",
-        /// Deletions are forgotten, and links go on, although another cell has not seen them.
+        /// Tombstones are removed, and replication continues, although another cell has not seen
+        /// them.
         EarlyTombstone = "early-tombstone",
         /// A cell does not notice that it has lost writes which it has sent to another cell.
         UnnoticedRollback = "unnoticed-rollback",
@@ -68,7 +71,7 @@ named! {
         OwnWritesAgain = "own-writes-again",
         /// A link applies an interval in two transactions.
         TornInterval = "torn-interval",
-        /// An interval ends at the time of the slowest leader instead of a consistent cut.
+        /// An interval ends at the timestamp of the slowest leader instead of a consistent cut.
         IntervalWithoutCut = "interval-without-cut",
         /// Cohorts accept writes that a change of the writer has forbidden.
         IgnoredFence = "ignored-fence",
@@ -76,7 +79,7 @@ named! {
         LostHold = "lost-hold",
         /// The transaction of a handler does not require that its event is still there.
         EventTwice = "event-twice",
-        /// A call that has met a conflict answers with the reply of that attempt.
+        /// A call that hit a conflict returns the reply of the failed attempt.
         StaleReply = "stale-reply",
         /// An event without a delay is ordered by the clock of the peer that has received it.
         PeerDueTime = "peer-due-time",
@@ -84,7 +87,7 @@ named! {
         LostTrigger = "lost-trigger",
         /// An index follows the version that was looked up, although a newer one is proposed.
         LostIndexRow = "lost-index-row",
-        /// The row of an index lies in another cohort than its row.
+        /// An index entry is stored in a different cohort from the indexed row.
         MisplacedIndexRow = "misplaced-index-row",
         /// A write adds a key to a unique index without a reservation.
         UnreservedKey = "unreserved-key",
@@ -111,22 +114,22 @@ named! {
 }
 
 impl Bug {
-    /// Whether the bug shows only in a group of several cells.
+    /// Whether the bug appears only in a replication group of several cells.
     pub const fn is_in_groups(self) -> bool {
         Bug::ClockNotRaised as u8 <= self as u8 && self as u8 <= Bug::IgnoredFence as u8
     }
 
-    /// Whether the bug shows only in a cell with apps.
+    /// Whether the bug appears only in a cell with apps.
     pub const fn is_in_apps(self) -> bool {
         Bug::LostHold as u8 <= self as u8 && self as u8 <= Bug::LostTrigger as u8
     }
 
-    /// Whether only indexes or large values can show it.
+    /// Whether the bug appears only with indexes or large values.
     pub const fn is_in_data(self) -> bool {
         Bug::LostIndexRow as u8 <= self as u8 && self as u8 <= Bug::LostPart as u8
     }
 
-    /// Whether it shows only when peers return from snapshots of their machines.
+    /// Whether the bug appears only when peers are restored from snapshots of their machines.
     pub const fn is_in_rollbacks(self) -> bool {
         matches!(self, Bug::TimedTrust | Bug::DivergedRebuilt)
     }
@@ -145,7 +148,8 @@ pub const VARIABLE: &str = "SKEIN_PLANTED";
 pub const GUIDE_VARIABLE: &str = "SKEIN_GUIDE";
 
 /// The bug that this process should provoke with suitable faults and requests, whether or not it is
-/// planted. The simulator asks only this, and never [`is`], so a search without a guide is blind.
+/// planted. The simulator calls only this function, and never [`is`], so a search without a guide
+/// is blind.
 pub fn guide() -> Option<Bug> {
     static GUIDE: std::sync::OnceLock<Option<Bug>> = std::sync::OnceLock::new();
     *GUIDE.get_or_init(|| Bug::by_name(&std::env::var(GUIDE_VARIABLE).ok()?))
@@ -160,7 +164,7 @@ thread_local! {
 /// Runs a function with the bug planted in this thread only.
 #[cfg(feature = "planted")]
 pub fn with<T>(bug: Bug, run: impl FnOnce() -> T) -> T {
-    /// Removes the bug when dropped, also if a test panics.
+    /// Removes the bug when dropped, even if a test panics.
     struct Removed;
     impl Drop for Removed {
         fn drop(&mut self) {

@@ -21,13 +21,14 @@ named! {
         LeadershipResumed = "a leader lost an entry, and led on",
         /// A transaction timed out while it waited for locked rows.
         LockedOut = "a transaction waited too long for locked rows",
-        /// A write was refused because earlier writes wait for room in the store.
+        /// A write was rejected because earlier writes wait for room in the store.
         StoreFull = "a write was refused as the store had no room",
         /// A crash during a checkpoint left a store ahead of its recorded position in the log.
         Replayed = "a version was applied a second time",
-        /// A read of the present used a time just before an undecided write.
+        /// A read of the latest version used a timestamp just before an undecided write.
         ReadBefore = "a read went just before an undecided write",
-        /// A read of the present waited for an undecided write, because a scan may have shown it.
+        /// A read of the latest version waited for an undecided write, because a scan may have
+        /// returned it.
         ReadWaited = "a read waited for an undecided write that a scan may have shown",
         /// The change log at an old cohort overflowed while its rows were copied.
         ChangeLogLost = "an old cohort gave up what it kept for a new one",
@@ -45,7 +46,7 @@ named! {
         PlannedAnew = "a transaction over cohorts was planned anew",
         /// A transaction was sent twice, and another coordinator runs it.
         Followed = "a coordinator waited for another one of the same transaction",
-        /// That other coordinator gave up.
+        /// A coordinator took over a transaction after its other coordinator gave up.
         TakenOver = "a coordinator went on for another one of the same transaction",
         /// The recovery of an orphaned transaction found it committed.
         FoundCommitted = "an orphaned transaction was found to be committed",
@@ -61,7 +62,7 @@ named! {
         BootstrapsMet = "two peers were about to found the cell",
         /// The process that bootstrapped the cell crashed, and the next one resumed.
         BootstrapResumed = "a founding was gone on with after a crash",
-        /// A watcher fell behind the remembered changes.
+        /// A watcher fell behind the retained changes.
         WatcherBehind = "a watcher fell behind what is remembered",
         /// After a crash, complete records followed the first missing one in the log.
         TornTail = "a torn tail was cut off a log",

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// In microseconds, as the times of the cell are.
+/// One second in microseconds, the unit of timestamps.
 const SECOND: u64 = 1_000_000;
 /// A day, in microseconds.
 pub const DAY: u64 = 86_400 * SECOND;
@@ -62,7 +62,7 @@ impl From<TimeOfDay> for String {
 }
 
 /// How long backups are kept. Only days, weeks and months that have backups count, so neither a
-/// pause nor a wrong clock makes them all old.
+/// pause nor a wrong clock can expire all backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Keep {

@@ -11,9 +11,9 @@
 //! table users { id : 0x8; index : city "/address/city"; unique : email; compress : zstd; };
 //! ```
 //!
-//! The retention can also be `yesterday`, the default. White space is free. `resource "regex";` is
-//! accepted and has no effect. A schema text replaces the previous one as a whole: a table that it
-//! leaves out keeps its rows and loses its name.
+//! The retention can also be `yesterday`, the default. White space is insignificant. `resource
+//! "regex";` is accepted and has no effect. A schema text replaces the previous one as a whole: a
+//! table that it leaves out keeps its rows and loses its name.
 
 mod edit;
 mod error;
@@ -63,8 +63,8 @@ pub enum Retain {
 }
 
 impl Retain {
-    /// The oldest time at which a table with this retention is still readable, given the current
-    /// time `now`.
+    /// The oldest timestamp at which a table with this retention is still readable, given the
+    /// current time `now`.
     pub fn oldest_readable(self, now: TxClock) -> TxClock {
         match self {
             Retain::SinceYesterday => TxClock((now.0 / DAY_MICROS).saturating_sub(1) * DAY_MICROS),
@@ -73,7 +73,7 @@ impl Retain {
         }
     }
 
-    /// When a version that was superseded at this time stops being readable; `None` for never.
+    /// When a version that was superseded at this timestamp stops being readable; `None` for never.
     pub fn readable_until(self, superseded_at: TxClock) -> Option<TxClock> {
         match self {
             Retain::SinceYesterday => Some(TxClock((superseded_at.0.div_ceil(DAY_MICROS) + 1) * DAY_MICROS)),
@@ -82,9 +82,9 @@ impl Retain {
         }
     }
 
-    /// The smallest step, in microseconds, by which to raise the oldest readable time: a hundredth
-    /// of the duration, between a second and an hour. Larger steps keep the cost of an idle table
-    /// low.
+    /// The smallest step, in microseconds, by which to raise the oldest readable timestamp: a
+    /// hundredth of the duration, between a second and an hour. Larger steps keep the cost of an
+    /// idle table low.
     pub fn step_micros(self) -> u64 {
         match self {
             Retain::SinceYesterday | Retain::Forever => 1,
@@ -99,7 +99,7 @@ const NAME_BYTES_MAX: usize = 200;
 /// Whether this is a valid table name: letters, digits, `_` and `$`, no digit first, and not in
 /// [`RESERVED_NAMES`].
 pub fn is_table_name(name: &str) -> bool {
-    // A name that is more than one word could add clauses of its own.
+    // A name that is more than one word could inject additional clauses.
     name.len() <= NAME_BYTES_MAX
         && Schema::parse(&clause(name, TableId(1)))
             .is_ok_and(|schema| schema.by_name.len() == 1 && schema.by_name.contains_key(name))
@@ -116,15 +116,15 @@ pub struct TableSchema {
     pub id: TableId,
     /// How long superseded versions stay readable.
     pub retain: Retain,
-    /// Whether the log names the readers of each row.
+    /// Whether reads of the table's rows are recorded in the audit log.
     pub audits_reads: bool,
-    /// How long new values last, unless their write says something else.
+    /// The default TTL of new values, which a write can override.
     pub expire: Option<Ttl>,
-    /// For a table that is kept in memory only: the most bytes that one peer keeps of it.
+    /// For an in-memory table, the maximum number of bytes that each peer stores.
     pub memory: Option<u64>,
-    /// Whether clients must not write its rows.
+    /// Whether the table is read-only for clients.
     pub read_only: bool,
-    /// Whether backups have its rows.
+    /// Whether backups include the table's rows.
     pub backed_up: bool,
 }
 
@@ -134,7 +134,7 @@ pub struct Schema {
     text: String,
     by_name: HashMap<String, TableSchema>,
     by_id: HashMap<TableId, TableSchema>,
-    /// The tables with settings that concern single requests. Mostly there are none, and then a
+    /// The tables with settings that affect individual requests. Usually there are none, and then a
     /// look-up costs nothing.
     special: BTreeMap<TableId, TableSchema>,
     /// The tables with indexes or compression.
@@ -146,7 +146,7 @@ impl Schema {
     /// Parses a schema text; an empty text is the empty schema. The error lists all problems, not
     /// only the first one.
     ///
-    /// Takes time and memory in proportion to the text, whatever it contains.
+    /// Time and memory are linear in the length of the text, for any input.
     pub fn parse(text: &str) -> Result<Schema, SchemaError> {
         let parse::Parsed { tables: by_name, configs, indexes } = parse::parse(text)?;
         let by_id = by_name.values().map(|table| (table.id, *table)).collect();
@@ -177,7 +177,7 @@ impl Schema {
         &self.text
     }
 
-    /// The table with this name; letter case matters.
+    /// The table with this name; names are case-sensitive.
     pub fn table(&self, name: &str) -> Option<&TableSchema> {
         self.by_name.get(name)
     }
@@ -194,7 +194,7 @@ impl Schema {
         self.by_id.get(&id).map_or_else(Retain::default, |table| table.retain)
     }
 
-    /// How long new values of a table last.
+    /// The default TTL of a table's new values.
     pub fn expire(&self, id: TableId) -> Option<Ttl> {
         self.special.get(&id)?.expire
     }
@@ -204,12 +204,12 @@ impl Schema {
         self.special.get(&id)?.memory
     }
 
-    /// Whether clients must not write a table's rows.
+    /// Whether a table is read-only for clients.
     pub fn is_read_only(&self, id: TableId) -> bool {
         self.special.get(&id).is_some_and(|table| table.read_only)
     }
 
-    /// Whether backups have a table's rows.
+    /// Whether backups include a table's rows.
     pub fn is_backed_up(&self, id: TableId) -> bool {
         self.by_id.get(&id).is_none_or(|table| table.backed_up)
     }
@@ -232,7 +232,7 @@ impl Schema {
         self.tables().find(|(_, table)| moved(table)).map(|(name, _)| name)
     }
 
-    /// Whether the log names the readers of a table's rows.
+    /// Whether reads of a table's rows are recorded in the audit log.
     pub fn audits_reads(&self, id: TableId) -> bool {
         self.special.get(&id).is_some_and(|table| table.audits_reads)
     }

@@ -1,5 +1,5 @@
 //! SplitMix64, after Steele, Lea and Flood, "Fast Splittable Pseudorandom Number Generators"
-//! (2014). It gives the same sequence on every machine, and is not fit for secrets.
+//! (2014). It gives the same sequence on every machine, and is not cryptographically secure.
 
 const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 

@@ -1,7 +1,7 @@
 //! The system tables: all table IDs that the server reserves for itself.
 //!
-//! `docs/FORMAT.md` describes their rows. The IDs are stored on disk and in backups, so they never
-//! change and are never reused.
+//! The pages in `docs/format/` describe their rows. The IDs are stored on disk and in backups, so
+//! they never change and are never reused.
 
 use crate::TableId;
 
@@ -63,12 +63,12 @@ system_tables! {
     BULK_DELETIONS = 18,
     /// The chunks of the large values of table 0. Those of the other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
-    /// The first table of index entries. They reach to the last reserved ID.
+    /// The first table of index entries. Index tables extend to the last reserved ID.
     FIRST_INDEX = 0x8000_0000,
 }
 
 impl TableId {
-    /// Whether the ID belongs to the server. The very highest ID does not.
+    /// Whether the ID is reserved for the server. The highest ID is not reserved.
     pub fn is_reserved(self) -> bool {
         FIRST <= self.0 && self.0 != u64::MAX
     }

@@ -2,8 +2,9 @@
 //! triggers or its configuration change.
 //!
 //! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
-//! commit time. A marker locks the whole table in its cohort. The store keeps no row for it, but
-//! adds the event to the table's [`TableState`]. `docs/internals/tables.md` has the whole picture.
+//! commit timestamp. A marker locks the whole table in its cohort. The store keeps no row for it,
+//! but adds the event to the table's [`TableState`]. `docs/internals/tables.md` describes the
+//! design.
 
 use crate::apps::{QueueId, Trigger};
 use crate::index::Index;
@@ -16,15 +17,16 @@ use std::collections::BTreeMap;
 named! {
     /// What happens to a table. The order is part of the format of markers.
     TableEvent {
-        /// All rows are deleted. The past stays readable.
+        /// All rows are deleted. Their history stays readable.
         Emptied = "emptied",
-        /// The table refuses reads and writes. Its rows stay.
+        /// The table rejects reads and writes. Its rows stay.
         Dropped = "dropped",
         /// A dropped table accepts requests again.
         Restored = "restored",
         /// All rows are deleted together with their history. The ID can be used again.
         Purged = "purged",
-        /// The table refuses writes that an earlier version of the cell's groups has allowed.
+        /// The table rejects writes that an earlier version of the cell's replication groups has
+        /// allowed.
         Fenced = "fenced",
         /// A trigger of the table is added or removed.
         Triggered = "triggered",
@@ -33,7 +35,7 @@ named! {
     }
 }
 
-/// The settings of a table that its cohorts have to know.
+/// The settings of a table that its cohorts must know.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableConfig {
     /// The indexes that writes maintain, in ascending order.
@@ -93,7 +95,7 @@ impl Marker {
         crate::anchor::place(MARKERS, key, self.slice.slice())
     }
 
-    /// The value of a marker that carries nothing.
+    /// The value of a marker without a payload.
     pub fn value() -> Value {
         Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"null") }
     }
@@ -115,7 +117,7 @@ impl Marker {
 /// order, gives the same state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableState {
-    /// The times of the latest events of these kinds; zero if there was none.
+    /// The timestamps of the latest events of these kinds; zero if there was none.
     dropped: TxClock,
     restored: TxClock,
     purged: TxClock,
@@ -124,12 +126,12 @@ pub struct TableState {
     fence: u64,
     /// For each queue, the greatest lower half of the markers of its trigger.
     triggers: BTreeMap<u32, u32>,
-    /// The latest configuration, and its time.
+    /// The latest configuration, and its timestamp.
     config: (TxClock, TableConfig),
 }
 
 impl TableState {
-    /// Adds the event of a marker that was committed at this time.
+    /// Adds the event of a marker that was committed at this timestamp.
     pub fn mark(&mut self, marker: &Marker, time: TxClock) {
         self.record(marker.event, marker.fence, time);
     }
@@ -144,7 +146,7 @@ impl TableState {
         Some(rest)
     }
 
-    /// The configuration in force.
+    /// The configuration in effect.
     pub fn config(&self) -> &TableConfig {
         &self.config.1
     }
@@ -159,7 +161,7 @@ impl TableState {
         if marker.event == TableEvent::Configured { self.config().value() } else { Marker::value() }
     }
 
-    /// Markers that lead to this state, with their times.
+    /// Markers that lead to this state, with their timestamps.
     pub fn markers(&self, table: TableId) -> impl Iterator<Item = (Marker, TxClock)> {
         let marker = move |event| Marker::new(table, event, Slice::ALL);
         let fenced = (Marker { fence: self.fence, ..marker(TableEvent::Fenced) }, TxClock::ZERO);
@@ -178,8 +180,8 @@ impl TableState {
         self.triggers.iter().filter(|(_, state)| *state & 1 == 1).map(|(queue, _)| QueueId(*queue))
     }
 
-    /// The least [`RowOp::fence`](crate::RowOp::fence) of writes. Zero unless the table has been in
-    /// a group.
+    /// The minimum [`RowOp::fence`](crate::RowOp::fence) of writes. Zero unless the table has been
+    /// in a replication group.
     pub fn fence(&self) -> u64 {
         self.fence
     }
@@ -222,22 +224,22 @@ impl TableState {
         (self.restored.max(self.purged) < self.dropped).then_some(self.dropped)
     }
 
-    /// When the table was last purged; zero if never. No earlier time is readable.
+    /// When the table was last purged; zero if never. No earlier timestamp is readable.
     pub fn purged(&self) -> TxClock {
         self.purged
     }
 
-    /// The first time after `time` at which the table was emptied.
+    /// The first timestamp after `time` at which the table was emptied.
     pub fn emptied_after(&self, time: TxClock) -> Option<TxClock> {
         self.emptied.get(self.emptied.partition_point(|it| *it <= time)).copied()
     }
 
-    /// The last time up to `time` at which the table was emptied; zero if there is none.
+    /// The last timestamp up to `time` at which the table was emptied; zero if there is none.
     pub fn emptied_by(&self, time: TxClock) -> TxClock {
         self.emptied[..self.emptied.partition_point(|it| *it <= time)].last().copied().unwrap_or_default()
     }
 
-    /// Forgets events that change no read at or after `horizon`. Returns whether there were any.
+    /// Discards events that affect no read at or after `horizon`. Returns whether there were any.
     pub fn forget_before(&mut self, horizon: TxClock) -> bool {
         let passed = self.emptied.partition_point(|it| *it <= horizon);
         self.emptied.drain(..passed.saturating_sub(1));

@@ -7,12 +7,12 @@ use crate::TxClock;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The TTL of a version. From its [end](Ttl::end) on, the value counts as deleted.
+/// The TTL of a version. From its [expiry time](Ttl::end) on, the value counts as deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ttl {
     /// The duration that the client has asked for, up to [`Ttl::SECONDS_MAX`].
     pub seconds: u32,
-    /// Whether reads extend it.
+    /// Whether reads extend the TTL.
     pub sliding: bool,
     /// The expiry time, if it does not follow from the version's timestamp; otherwise zero. A
     /// version has one if its TTL was extended, or was carried over from another version.
@@ -54,7 +54,7 @@ impl Ttl {
     }
 
     /// How far a write or an extension puts the expiry ahead, in microseconds. A sliding TTL gets
-    /// half as much again, so that reads extend it at most twice per TTL.
+    /// an extra 50%, so that reads extend it at most twice per TTL.
     fn period_micros(self) -> u64 {
         u64::from(self.seconds) * if self.sliding { 1_500_000 } else { 1_000_000 }
     }
@@ -72,7 +72,7 @@ impl Ttl {
         Ttl { deadline: TxClock::ZERO, ..self }
     }
 
-    /// Whether a read at `read_time` has to extend the TTL of the version written at `time`.
+    /// Whether a read at `read_time` must extend the TTL of the version written at `time`.
     pub fn needs_extension(self, time: TxClock, read_time: TxClock) -> bool {
         let left = self.end(time).0.saturating_sub(read_time.0);
         self.sliding && (1..u64::from(self.seconds) * 1_000_000).contains(&left)

@@ -33,7 +33,7 @@ impl ContentType {
         }
     }
 
-    /// The type of bytes that have no other one.
+    /// The default media type for binary data.
     pub fn binary() -> ContentType {
         ContentType::Other("application/octet-stream".into())
     }
@@ -48,20 +48,20 @@ pub struct Value {
     pub bytes: Bytes,
 }
 
-/// What is stored of a version besides its time and its value.
+/// The metadata that is stored with a version, apart from its timestamp and value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VersionInfo {
     /// The user that wrote it. `None` if the cell had no users.
     pub author: Option<UserNumber>,
-    /// How long the value lasts. `None`: until it is replaced or deleted.
+    /// The value's TTL. With `None`, the value remains until it is replaced or deleted.
     pub ttl: Option<Ttl>,
-    /// Present for the versions of rows in a group. [`Origin::of`] completes it.
+    /// Present for the versions of rows in a replication group. [`Origin::of`] completes it.
     pub origin: Option<Origin>,
 }
 
 impl VersionInfo {
-    /// When a version that was written at `time` expires, if ever. A copy expires together with
-    /// its original, or on arrival.
+    /// When a version that was written at `time` expires, if ever. A replicated version expires
+    /// together with its original, or on arrival.
     pub fn ends(&self, time: TxClock) -> Option<TxClock> {
         let written = || Origin::of(self.origin, time, |_| Default::default()).time;
         // A deadline may have passed during the commit. The writer can still read its result.
@@ -81,13 +81,13 @@ impl VersionInfo {
 pub enum WriteOp {
     /// Writes the value if the row has none; otherwise the transaction fails with a collision.
     Create(Value),
-    /// Writes nothing, and requires that the row has not changed since the condition time.
+    /// Writes nothing, and requires that the row has not changed since the condition timestamp.
     Hold,
     /// Writes the value.
     Update(Value),
     /// Writes a tombstone, even if the row has no value.
     Delete,
-    /// Writes what the change makes of the present value.
+    /// Applies a patch to the current value and writes the result.
     Change(Patch),
 }
 
@@ -98,8 +98,8 @@ impl WriteOp {
     }
 }
 
-/// A precondition on one row, in addition to the transaction's condition time. If it fails, the
-/// transaction is stale. The `If-…` headers of HTTP map to these.
+/// A precondition on one row, in addition to the transaction's condition timestamp. If it fails,
+/// the transaction is stale. The `If-…` headers of HTTP map to these.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expect {
     /// The row has a value.
@@ -110,7 +110,7 @@ pub enum Expect {
     VersionIn(Vec<TxClock>),
     /// The row has no value, or its version is none of these.
     VersionNotIn(Vec<TxClock>),
-    /// The row's latest version, value or tombstone, is at or before this time.
+    /// The row's latest version, value or tombstone, is at or before this timestamp.
     NotAfter(TxClock),
     /// The row's latest version is this one, and its value has expired.
     Expired(TxClock),
@@ -120,16 +120,18 @@ pub enum Expect {
     /// index.
     Reserved(Box<UniqueReservation>),
     /// Always holds. On the first operation, it gives the digest of a request whose operations
-    /// differ between repetitions. Transactions with the same ID are compared by it alone.
+    /// differ between retries. Transactions with the same ID are compared by this digest alone.
     StandsFor(u64),
-    /// The row's latest version, value or tombstone, is at or after this time. The server adds it.
+    /// The row's latest version, value or tombstone, is at or after this timestamp. The server adds
+    /// it.
     NotBefore(TxClock),
     /// Always holds. The operation repairs a row, and fires no trigger.
     NoTriggers,
 }
 
 impl Expect {
-    /// The row is as a read has found it: with the value of this version, or without a value.
+    /// Requires that the row is unchanged since a read: it still has the value of this version, or
+    /// still has no value.
     pub fn unchanged(version: Option<TxClock>) -> Expect {
         version.map_or(Expect::Absent, |time| Expect::VersionIn(vec![time]))
     }
@@ -145,7 +147,7 @@ impl Expect {
             Expect::NotAfter(limit) => time <= *limit,
             Expect::NotBefore(limit) => *limit <= time,
             Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers => true,
-            // The caller knows the end of the value, and its origin.
+            // Only the caller knows the value's expiry time and origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,
         }
     }
@@ -160,10 +162,10 @@ pub struct RowOp {
     pub key: Bytes,
     /// The operation.
     pub op: WriteOp,
-    /// Further preconditions on the row; all must hold.
+    /// Additional preconditions on the row; all must hold.
     pub expect: Vec<Expect>,
     /// Whether a condition that does not hold skips this operation. Otherwise the transaction is
-    /// refused.
+    /// rejected.
     pub or_skip: bool,
     /// The TTL of the new value.
     pub ttl: Option<Ttl>,
@@ -171,8 +173,8 @@ pub struct RowOp {
     pub keeps_ttl: bool,
     /// The [origin](VersionInfo::origin) of the new version.
     pub origin: Option<Origin>,
-    /// The version of the cell's groups that allows this write. A cohort refuses the write if its
-    /// table has a greater [fence](crate::TableState::fence).
+    /// The version of the cell's replication groups that allows this write. A cohort rejects the
+    /// write if its table has a greater [fence](crate::TableState::fence).
     pub fence: u64,
 }
 
@@ -203,7 +205,7 @@ impl RowOp {
     /// Checks the key and the value against their limits.
     ///
     /// # Errors
-    /// Names the size and the limit.
+    /// The error message states the size and the limit.
     pub fn check_size(&self) -> Result<(), String> {
         use crate::limits::{KEY_BYTES_MAX, STORED_KEY_BYTES_MAX, VALUE_BYTES_MAX};
         let key_max = if self.table.is_reserved() { STORED_KEY_BYTES_MAX } else { KEY_BYTES_MAX };
@@ -216,7 +218,7 @@ impl RowOp {
         Ok(())
     }
 
-    /// What is stored with the version that the operation writes.
+    /// The metadata that is stored with the version that the operation writes.
     pub fn info(&self, author: Option<UserNumber>) -> VersionInfo {
         VersionInfo { author, ttl: self.ttl, origin: self.origin }
     }
@@ -227,10 +229,10 @@ impl RowOp {
 pub struct Transaction {
     /// Identifies the transaction permanently.
     pub id: TxId,
-    /// Whether the client chose the ID, and may therefore send the transaction again.
+    /// Whether the client chose the ID, and may therefore retry the transaction.
     pub id_from_client: bool,
-    /// The latest version of every held, updated or deleted row must be at or before this time.
-    /// `None` requires nothing.
+    /// The latest version of every held, updated or deleted row must be at or before this
+    /// timestamp. `None` imposes no condition.
     pub condition: Option<TxClock>,
     /// The user that writes. `None` if the cell has no users.
     pub author: Option<UserNumber>,
@@ -239,7 +241,8 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// The same transaction with other operations. Its own are not copied.
+    /// Returns the same transaction with different operations. The existing operations are not
+    /// copied.
     pub fn with_ops(&self, ops: Vec<RowOp>) -> Transaction {
         let Transaction { id, id_from_client, condition, author, ops: _ } = self;
         Transaction {
@@ -252,7 +255,7 @@ impl Transaction {
     }
 }
 
-/// Why a transaction was refused. None of its operations was written.
+/// The reason why a transaction was rejected. None of its operations was written.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
     /// A row to create already has a value: 409.
@@ -260,31 +263,31 @@ pub enum Refusal {
         /// Position in [`Transaction::ops`] of the first such row.
         op: u32,
     },
-    /// A row changed after the condition time or failed an [`Expect`]: 412.
+    /// A row changed after the condition timestamp or failed an [`Expect`]: 412.
     Stale {
         /// Position in [`Transaction::ops`] of the first such row.
         op: u32,
-        /// The latest version time over all rows of the transaction.
+        /// The latest version timestamp over all rows of the transaction.
         latest: TxClock,
     },
-    /// The present value of a row does not allow a change: 409.
+    /// The current value of a row does not allow a change: 409.
     Change {
         /// Position in [`Transaction::ops`] of the first such row.
         op: u32,
-        /// Why.
+        /// The reason why the patch failed.
         why: PatchFault,
     },
 }
 
 impl Refusal {
-    /// The position of the operation that caused it.
+    /// The position of the operation that caused the rejection.
     pub fn op(&self) -> u32 {
         match self {
             Refusal::Collision { op } | Refusal::Stale { op, .. } | Refusal::Change { op, .. } => *op,
         }
     }
 
-    /// The same refusal with another position.
+    /// The same rejection with a different operation position.
     pub fn at(self, op: u32) -> Refusal {
         match self {
             Refusal::Collision { .. } => Refusal::Collision { op },
@@ -294,7 +297,7 @@ impl Refusal {
     }
 }
 
-/// Why a text is not a transaction ID.
+/// An error in parsing a transaction ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TxIdError {
     /// The text is empty or contains a character that is not a hexadecimal digit.
@@ -339,8 +342,8 @@ impl TxId {
         (BEGINNING_OF_2020_MILLIS..END_OF_2099_MILLIS).contains(&millis).then_some(TxClock(millis * 1000))
     }
 
-    /// The ID under which the cell knows a transaction that this user calls `self`. Different users
-    /// cannot name each other's transactions. The anchor stays the same.
+    /// Returns the internal ID of the transaction that this user calls `self`. IDs are scoped per
+    /// user, so users cannot refer to each other's transactions. The anchor is unchanged.
     pub fn of_user(&self, user: u32) -> Result<TxId, TxIdError> {
         let mut bytes = self.0.to_vec();
         bytes.extend_from_slice(&user.to_be_bytes());
@@ -349,7 +352,7 @@ impl TxId {
         TxId::try_from(Bytes::from(bytes)).map(|id| id.with_anchor(self.anchor()))
     }
 
-    /// The ID that is this big-endian number.
+    /// Creates an ID from a big-endian number.
     pub fn from_be_bytes(bytes: &[u8]) -> TxId {
         let start = bytes.iter().position(|b| *b != 0).unwrap_or(bytes.len());
         TxId(Bytes::copy_from_slice(&bytes[start..]))

@@ -14,8 +14,8 @@ pub enum Pick {
     Between,
     /// Like [`Pick::Between`], and also the newest version at or before `since`.
     Through,
-    /// The newest version at or before `until`, as a group copies it: also if it has expired, or is
-    /// a tombstone with an [origin](crate::Origin). Only servers use this.
+    /// The newest version at or before `until`, for replication between cells. It is included even
+    /// if it has expired, or is a tombstone with an [origin](crate::Origin). Only servers use this.
     Copied,
     /// Like [`Pick::Between`], and also the newest version at or before `since` if its TTL was
     /// extended after `since`. Only backups use this.
@@ -50,7 +50,7 @@ impl FromStr for Pick {
     }
 }
 
-/// A time span and which versions to pick in it: `since` is exclusive, `until` inclusive.
+/// A timestamp range and which versions to pick in it: `since` is exclusive, `until` inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
     /// Which versions to pick.
@@ -63,7 +63,7 @@ pub struct Window {
 
 impl Window {
     /// Whether the scan continues from an earlier one, so that every version and deletion since
-    /// then must still be stored. A scan from time zero only returns what exists.
+    /// then must still be stored. A scan from timestamp zero only returns what exists.
     pub fn needs_all(&self) -> bool {
         matches!(self.pick, Pick::Between | Pick::Through | Pick::Incremental) && self.since != TxClock::ZERO
     }

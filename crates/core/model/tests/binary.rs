@@ -1,5 +1,5 @@
 //! The binary format between peers: every value survives a round trip, and invalid input is
-//! refused.
+//! rejected.
 
 #![allow(clippy::unwrap_used, reason = "clippy does not see that helpers of tests are tests")]
 

@@ -14,7 +14,7 @@ use skein_storage::log::{Log, LogOptions};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-/// The number, and the place in the log.
+/// The number, and the applied position in the log.
 #[derive(Debug, Clone, Default)]
 struct Sum {
     total: u64,

@@ -1,5 +1,5 @@
-//! Measures the cost of idle groups. Three peers run in one process, with disks in memory and a
-//! network that only passes messages on. So the result is the cost of the groups themselves,
+//! Measures the cost of idle groups. Three peers run in one process, with in-memory disks and a
+//! network that only forwards messages. The result is therefore the cost of the groups themselves,
 //! without sockets.
 //!
 //! `cargo run --release -p skein-raft --example idle_groups -- [GROUPS] [SECONDS]`
@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A machine that stores only its place.
+/// A state machine that stores only its applied position.
 #[derive(Default)]
 struct Nothing(Mutex<(u64, Option<Bytes>)>);
 
@@ -118,7 +118,7 @@ impl Peers for End {
     }
 }
 
-/// The processor time that this process has used, in seconds.
+/// The CPU time that this process has used, in seconds.
 fn processor_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();

@@ -1,5 +1,5 @@
 //! The encoding of Raft's own records. All integers are little-endian. The log keeps the index of
-//! each entry. `docs/FORMAT.md` has drawings.
+//! each entry. See `docs/format/records.md` for diagrams.
 //!
 //! ```text
 //! log id:      | term u64 | node u64 | index u64 |
@@ -74,7 +74,7 @@ pub(crate) fn decode_log_id(mut bytes: Bytes) -> io::Result<LogId> {
     if bytes.is_empty() { Ok(id) } else { Err(malformed("end")) }
 }
 
-/// Encodes a lineage. An empty one has no bytes.
+/// Encodes a lineage. An empty lineage encodes to zero bytes.
 pub(crate) fn encode_lineage(lineage: &Lineage) -> Bytes {
     let mut out = BytesMut::new();
     let firsts = lineage.spans().iter().map(|(index, leader)| LogId { leader: *leader, index: *index });
@@ -245,13 +245,14 @@ pub(super) fn get_optional_log_id(bytes: &mut Bytes) -> io::Result<Option<LogId>
 /// How a state machine got its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The machine applied every entry, so the log reaches at least as far.
+    /// The state machine applied every entry, so the log reaches at least as far.
     Applied,
-    /// The machine received a snapshot and has applied nothing since. The log may end before it.
+    /// The state machine received a snapshot and has applied nothing since. The log may end before
+    /// the snapshot.
     Received,
 }
 
-/// A state machine's position in the log, as stored with its state.
+/// A state machine's applied state: its position in the log, as stored with its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) origin: Origin,
@@ -281,7 +282,7 @@ impl Place {
 }
 
 const PLACE_VERSION: u8 = 3;
-/// The version of places in which a node is its own store.
+/// The format version of applied states in which a node ID is also its store ID.
 const PLACE_OF_STORES: u8 = 2;
 
 pub(crate) fn encode_place(place: &Place) -> Bytes {
@@ -318,43 +319,51 @@ pub(crate) fn decode_place(mut bytes: Bytes) -> io::Result<Place> {
     Ok(Place { origin, last, membership: StoredMembership { at, membership } })
 }
 
-/// The [position](crate::CommittedEntry::position) of a machine with this place.
+/// The [position](crate::CommittedEntry::position) of a state machine with this applied state.
 ///
-/// Errors: [`MachineError::Damaged`] for bytes that are not a valid place.
+/// # Errors
+///
+/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
 pub fn position_at(place: Bytes) -> Result<u64, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     Ok(place.end())
 }
 
-/// The same place for a copy of the machine that continues with an empty log.
+/// Converts an applied state for a copy of the state machine that continues with an empty log.
 ///
-/// Errors: [`MachineError::Damaged`] for bytes that are not a valid place.
+/// # Errors
+///
+/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
 pub fn as_received(place: Bytes) -> Result<Bytes, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     Ok(encode_place(&Place { origin: Origin::Received, ..place }))
 }
 
-/// The place of a machine that claims to include all entries up to `index`, which lies beyond its
-/// log. When the replica is opened, its log continues after that index.
+/// The applied state of a state machine that claims to include all entries up to `index`, which
+/// lies beyond its log. When the replica is opened, its log continues after that index.
 ///
-/// Errors: [`MachineError::Damaged`] for bytes that are not a valid place.
+/// # Errors
+///
+/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
 pub fn place_skipping_to(place: Bytes, index: u64) -> Result<Bytes, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     let last = Some(LogId { index, ..place.last.unwrap_or_default() });
     Ok(encode_place(&Place { origin: Origin::Received, last, ..place }))
 }
 
-/// The place of a machine that has applied this entry, for tests of machines.
+/// The applied state after this entry, for testing state machines.
 pub fn place_after(index: u64, term: u64, node: u64) -> Bytes {
     let last = Some(LogId { leader: LeaderId { term, node }, index });
     encode_place(&Place { origin: Origin::Applied, last, ..Place::default() })
 }
 
-/// The last entry that a group's log must have held for its machine to have this place. `None` if
-/// the machine's state is a received snapshot: the log may end before it until Raft has opened the
-/// log or appended to it.
+/// The last entry that a group's log must have held for its state machine to reach this applied
+/// state. `None` if the state came from a received snapshot: the log may end before the snapshot
+/// until Raft has opened the log or appended to it.
 ///
-/// Errors: [`MachineError::Damaged`] for bytes that are not a valid place.
+/// # Errors
+///
+/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
 pub fn place_rests_on(place: Bytes) -> Result<Option<RestsOn>, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     Ok(place.rests_on().map(|last| {

@@ -10,8 +10,8 @@
 //! Messages may be lost, delayed or duplicated, and no sender waits for a particular response. A
 //! follower's report of its own state is true regardless of the message that it responds to, and
 //! each heartbeat makes the follower repeat it. The report also returns the highest *stamp*
-//! received from the leader, which is the moment at which the leader sent that message. The
-//! leader's lease and its confirmations for readers rest on these stamps.
+//! received from the leader, which is the time at which the leader sent that message. The leader's
+//! lease and its confirmations for readers are based on these stamps.
 //!
 //! In reading order: [`log_ids`] (what Raft needs to know of a log), `election`, `follower`,
 //! `leader`, [`progress`] (the leader's state for one follower), [`heartbeats`] (timing).
@@ -45,23 +45,24 @@ pub(crate) use log_ids::LogIds;
 /// The messages between replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Message {
-    /// Entries of the leader that follow `previous`, and how many entries are committed.
+    /// Carries the leader's entries that follow `previous`, and the number of committed entries.
     Append { term: u64, stamp: u64, committed: u64, previous: Option<LogId>, entries: Vec<LogEntry> },
     /// The leader is alive. `committed` counts the committed entries that this follower has.
     Heartbeat { term: u64, stamp: u64, committed: u64 },
     /// The follower's log equals the leader's up to `received` and is durable up to `end`. For one
-    /// lease after the leader sent `stamp`, the follower votes for no other replica.
+    /// lease period after the leader sent `stamp`, the follower will not vote for another replica.
     AppendAccepted { term: u64, stamp: u64, end: u64, received: u64 },
     /// The entry before `at` is missing in the follower's log, or differs from the leader's. The
-    /// leader continues from `end`. A leader sends this message to a follower that once had
-    /// everything before `at` durably.
+    /// leader continues from `end`. When sent by a leader, this message means that the follower had
+    /// previously persisted every entry before `at`.
     AppendRejected { term: u64, at: u64, end: u64 },
     /// A candidate whose log ends with `last` requests a vote in `term`. With `pre` it only asks
     /// whether it would get the vote.
     RequestVote { pre: bool, term: u64, last: Option<LogId>, transfer: bool },
     /// The response to a request for the term `asked`, from a replica whose latest term is `term`.
     VoteResponse { pre: bool, term: u64, asked: u64, granted: bool },
-    /// The leader, whose log ends with `last`, hands over: the receiver starts an election at once.
+    /// The leader, whose log ends with `last`, transfers leadership: the receiver starts an
+    /// election immediately.
     TimeoutNow { term: u64, last: Option<LogId> },
 }
 
@@ -79,7 +80,7 @@ impl Message {
     }
 }
 
-/// What the owner has to do.
+/// An action that the core's owner must perform.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Effect {
     /// Save the vote durably, then call [`Core::vote_saved`].
@@ -91,7 +92,7 @@ pub(crate) enum Effect {
         epoch: u64,
     },
     /// Append these entries to the log. When they are durable, call [`Core::written`] with `epoch`
-    /// and their end. If the log refuses them, call [`Core::not_written`].
+    /// and their end. If the log rejects them, call [`Core::not_written`].
     Write {
         entries: Vec<LogEntry>,
         epoch: u64,
@@ -108,7 +109,7 @@ pub(crate) enum Effect {
     Forgot(String),
 }
 
-/// What the owner has to do after it has installed a snapshot.
+/// What the owner must do after it has installed a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Installed {
     /// The log holds conflicting entries from the snapshot's last entry on. The owner removes them
@@ -158,7 +159,7 @@ pub(crate) struct Core {
     timing: Timing,
     heartbeats_from: Instant,
     rng: Rng,
-    /// Stamps count microseconds from this moment.
+    /// Stamps count microseconds from this instant.
     origin: Instant,
     stamp: u64,
     vote: Vote,
@@ -166,28 +167,29 @@ pub(crate) struct Core {
     /// The candidate that gets a response once the vote is saved.
     candidate: Option<Member>,
     ids: LogIds,
-    /// The log is durable up to this end.
+    /// The log is durable up to this position (exclusive).
     durable: u64,
-    /// Counts truncations. A write that was started before a truncation says nothing about the
-    /// entries after it.
+    /// Counts truncations. A write that was started before a truncation does not prove that entries
+    /// appended after the truncation are durable.
     epoch: u64,
     committed: u64,
     /// The last committed membership, followed by the later ones in the log. Never empty.
     members: Vec<StoredMembership>,
     role: Role,
-    /// `matched`: the log equals the leader's up to this end. `heard_stamp`: the highest stamp that
-    /// the leader has sent.
+    /// `matched`: the log equals the leader's up to this position. `heard_stamp`: the highest stamp
+    /// that the leader has sent.
     matched: u64,
     heard_stamp: u64,
     /// The number of committed entries according to the leader.
     leader_committed: u64,
-    /// When the last message of a leader arrived, and when this replica last granted a vote.
+    /// When the last message from a leader arrived, and when this replica last granted a vote.
     heard_leader: Option<Instant>,
     heard_candidate: Option<Instant>,
     /// Promises made before a restart may hold until this moment.
     bound_until: Option<Instant>,
     campaigned: Option<Instant>,
-    /// Drawn again for each election, so that candidates that collided once do not collide again.
+    /// Randomised anew for each election, so that candidates that collided once do not collide
+    /// again.
     election_timeout: Duration,
     effects: VecDeque<Effect>,
     news: bool,
@@ -232,9 +234,9 @@ impl Core {
         }
     }
 
-    /// Makes the IDs of this replica's entries depend on a number that is unique to its process.
-    /// A replica that is restored from an older copy may win the same term a second time, and its
-    /// new entries must not pass for those that it has forgotten.
+    /// Makes the IDs of this replica's entries depend on a number that is unique to its process. A
+    /// replica that is restored from an older copy may win the same term a second time, and its new
+    /// entries must not be mistaken for the entries that it has lost.
     pub(crate) fn set_run(&mut self, run: u64) {
         self.author = self.me.replica_id ^ run;
     }
@@ -322,7 +324,7 @@ impl Core {
         end < acknowledged
     }
 
-    /// The log is durable up to `end`, as written in `epoch`.
+    /// Reports that the log is durable up to `end`, as written in `epoch`.
     pub(crate) fn written(&mut self, epoch: u64, end: u64) {
         if epoch != self.epoch || end <= self.durable {
             return;
@@ -337,10 +339,10 @@ impl Core {
         }
     }
 
-    /// The log refused all entries from `from` on.
+    /// Reports that the log rejected all entries from `from` on.
     pub(crate) fn not_written(&mut self, from: u64) {
         probe::reached(Probe::LogFull);
-        // Earlier writes are still on their way to the disk, so the epoch stays.
+        // Earlier writes are still in flight, so the epoch is unchanged.
         let epoch = self.epoch;
         self.cut(from);
         self.epoch = epoch;
@@ -394,10 +396,11 @@ impl Core {
         }
     }
 
-    /// A snapshot of the committed state up to `last` has replaced the machine's state, and the log
-    /// is to begin after `last`. The owner does both. When the log's new start is durable, the
-    /// owner calls [`Core::written`] with the epoch returned and the end of the snapshot. Only then
-    /// does this replica count as having the entries: the log notices a replaced directory.
+    /// A snapshot of the committed state up to `last` has replaced the state machine's contents,
+    /// and the log is to begin after `last`. The owner does both. When the log's new start is
+    /// durable, the owner calls [`Core::written`] with the epoch returned and the end of the
+    /// snapshot. Only then does this replica count as having the entries, because it is the log
+    /// that detects a replaced directory.
     pub(crate) fn installed(&mut self, last: LogId, membership: StoredMembership) -> Installed {
         let end = last.index + 1;
         let conflicts = self.ids.get(last.index).is_some_and(|id| id != last);
@@ -424,7 +427,7 @@ impl Core {
         self.ids.remember(past);
     }
 
-    /// The log has removed its entries up to `last`, which is applied.
+    /// Reports that the log has purged its entries up to `last`, which is applied.
     pub(crate) fn purged(&mut self, last: LogId) {
         self.ids.purge(last);
     }
@@ -437,7 +440,7 @@ impl Core {
         self.effects.pop_front()
     }
 
-    /// Drops all pending effects, because the owner stops.
+    /// Drops all pending effects, because the owner is stopping.
     pub(crate) fn give_up(&mut self) {
         self.effects.clear();
     }

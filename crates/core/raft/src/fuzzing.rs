@@ -35,8 +35,8 @@ pub fn raft_records(bytes: &[u8]) {
     }
 }
 
-/// Decodes `bytes` as each kind of message between replicas, and as a piece of a snapshot. The
-/// decoder must not panic, and an accepted message must keep its meaning when it is encoded again.
+/// Decodes `bytes` as each kind of message between replicas, and as a snapshot chunk. The decoder
+/// must not panic, and an accepted message must keep its meaning when it is encoded again.
 pub fn group_messages(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     again(&bytes, Request::decode, |(endpoints, request)| request.encode(*endpoints));
@@ -46,7 +46,7 @@ pub fn group_messages(bytes: &[u8]) {
     again(&bytes, RebuildAnswer::decode, |answer| answer.encode());
     again(&bytes, decode_may_end, encode_may_end);
     let (snapshot, position) = (7, &b"here"[..]);
-    // The checksum covers the whole piece, so the test also tries the bytes with a correct
+    // The checksum covers the whole chunk, so the test also tries the bytes with a correct
     // checksum.
     let mut right = bytes.to_vec();
     Piece::put_checksum(&mut right, snapshot, position);

@@ -48,31 +48,31 @@ pub use relocation::{Relocation, RelocationError};
 pub use replica_ids::{RebuildAdvice, ask_to_rebuild, may_remove};
 pub use status::{MemberStatus, RaftGroupStatus};
 
-/// Why a group refused or failed a request.
+/// Why a group rejected or failed a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
-    /// This replica does not lead, or is handing over. Nothing was done.
+    /// This replica is not the leader, or is transferring leadership. Nothing was done.
     #[error("this replica does not lead the group{}", match leader { Some(l) => format!("; {} does", l.host), None => String::new() })]
     NotLeader {
         /// The current leader, as far as this replica knows.
         leader: Option<ReplicaAddr>,
     },
-    /// Too few replicas have answered.
+    /// Too few replicas responded.
     #[error("too few replicas of the group respond: {0}")]
     NoQuorum(String),
-    /// A change of members is already under way, or the requested one is not possible.
+    /// A membership change is already in progress, or the requested change is not possible.
     #[error("the group cannot change its members or its leader now: {0}")]
     Membership(String),
     /// A message from a peer is invalid or not meant for this replica. Nothing was done.
     #[error("refused: {0}")]
     Refused(String),
-    /// This replica has stopped for good.
+    /// This replica has stopped permanently.
     #[error(transparent)]
     Stopped(#[from] Failure),
 }
 
-/// One replica of a group. Clones share it.
+/// One replica of a group. Clones share the same state.
 pub struct Group<M: Machine> {
     inner: Arc<Inner<M>>,
 }
@@ -88,7 +88,7 @@ struct Inner<M: Machine> {
     replica_id: ReplicaId,
     /// Whether this replica is about to be deleted, and so must not become a member.
     retiring: AtomicBool,
-    /// The number of requests under way to replicas that are about to become members.
+    /// The number of requests in progress to replicas that are about to become members.
     asking: AtomicUsize,
     group: RaftGroupId,
     peers: Arc<dyn Peers>,
@@ -100,9 +100,9 @@ struct Inner<M: Machine> {
     barriers: barriers::Barriers,
     outbound: Outbound<M>,
     inbound: Inbound,
-    /// Takes received snapshots to the applier.
+    /// Passes received snapshots to the applier.
     received: mpsc::Sender<Received<M>>,
-    /// Why a committed entry waits for space, if one does.
+    /// The reason that a committed entry is waiting for disk space, if any.
     full: Arc<watch::Sender<Option<String>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -116,12 +116,14 @@ impl<M: Machine> Drop for Inner<M> {
 
 impl<M: Machine> Group<M> {
     /// Opens the replica: recovers Raft's state and applies the entries that are known to be
-    /// committed after the machine's place.
+    /// committed after the state machine's applied position.
     ///
     /// Returns even if the group has no leader yet. A new replica waits until it is
     /// [initialised](Group::initialise) or a leader adds it.
     ///
-    /// Errors: the replica's [`Failure`]. Then no task is running.
+    /// # Errors
+    ///
+    /// The replica's [`Failure`]. No task is left running.
     pub async fn open(log: GroupLog, machine: Arc<M>, options: GroupOptions) -> Result<Group<M>, GroupError> {
         let health = Health::new(options.on_failure.clone());
         let store = LogStore::new(log);
@@ -133,7 +135,8 @@ impl<M: Machine> Group<M> {
         Ok(Group::start(store, machine, options, health, place, recovered))
     }
 
-    /// Creates a replica that cannot be opened. It reports this failure and does nothing else.
+    /// Creates a placeholder for a replica that cannot be opened. It reports this failure and does
+    /// nothing else.
     pub fn stopped(log: GroupLog, machine: Arc<M>, options: GroupOptions, failure: Failure) -> Group<M> {
         let health = Health::new(options.on_failure.clone());
         health.fail(failure);
@@ -241,8 +244,8 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// The current leader and term, as far as this replica knows. The receiver allows waiting for
-    /// changes.
+    /// The current leader and term, as far as this replica knows. The receiver can be used to wait
+    /// for changes.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.inner.role.clone()
     }
@@ -272,7 +275,7 @@ impl<M: Machine> Group<M> {
         self.check()
     }
 
-    /// Asks the machine to apply all entries up to this position soon, even if it [may
+    /// Asks the state machine to apply all entries up to this position soon, even if it [may
     /// lag](Machine::may_lag).
     pub fn want(&self, position: u64) {
         self.inner.engine.want(position);
@@ -291,8 +294,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The host can be reached again, so the group sends pending messages at once instead of at the
-    /// next retry.
+    /// Reports that the host is reachable again, so the group sends pending messages immediately
+    /// instead of at the next retry.
     pub fn peer_up(&self, host: HostId) {
         self.inner.engine.update(|core, now| core.reconnected(host, now));
     }
@@ -301,7 +304,8 @@ impl<M: Machine> Group<M> {
         self.failure().map_or(Ok(()), |failure| Err(failure.into()))
     }
 
-    /// Stops this replica at once, because it is known to lack entries that it had acknowledged.
+    /// Stops this replica immediately, because it is known to lack entries that it had
+    /// acknowledged.
     pub fn distrust(&self, why: &str) {
         self.inner.engine.fail(Failure::Forgot(why.to_owned()));
     }
@@ -321,19 +325,19 @@ impl<M: Machine> Group<M> {
         self.inner.engine.look(|core| core.effective().membership.nodes().len())
     }
 
-    /// Why a committed entry waits for space in the machine, if one does. The receiver allows
-    /// waiting for changes.
+    /// The reason that a committed entry is waiting for space in the state machine, if any. The
+    /// receiver can be used to wait for changes.
     pub fn waits_for_room(&self) -> watch::Receiver<Option<String>> {
         self.inner.full.subscribe()
     }
 
-    /// The bytes of the log that a restart would have to apply again.
+    /// The number of log bytes that a restart would replay.
     pub fn log_bytes_since_checkpoint(&self) -> u64 {
         self.inner.engine.log.bytes_since_position(self.inner.machine.durable_position())
     }
 
-    /// Makes the machine's current state durable, so that the log can be purged soon after. An
-    /// error other than damage changes nothing.
+    /// Makes the state machine's current state durable, so that the log can be purged soon after.
+    /// An error other than corruption changes nothing.
     pub async fn checkpoint(&self) -> Result<(), crate::machine::MachineError> {
         let done = self.inner.machine.checkpoint().await;
         if let Err(error @ crate::machine::MachineError::Damaged(_)) = &done {
@@ -344,7 +348,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Stops the replica. The log and the machine stay open, and their owner closes them
+    /// Stops the replica. The log and the state machine stay open, and their owner closes them
     /// afterwards. A checkpoint before that makes the next start faster. A second call does
     /// nothing.
     pub async fn close(&self) {

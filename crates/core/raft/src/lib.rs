@@ -6,8 +6,8 @@
 //!
 //! * `core`: the rules of Raft. It takes events and returns effects. It reads no clock, opens no
 //!   file and sends nothing, so tests can try every order of events.
-//! * `shell`: carries out the effects. The task or thread that brings an event also appends, sends
-//!   and applies the entries, so an entry costs few wake-ups.
+//! * `shell`: carries out the effects. The task or thread that delivers an event also appends,
+//!   sends and applies the entries, so an entry costs few wake-ups.
 //! * `group`: the public interface: proposals, members, leases, snapshots, status.
 //!
 //! `examples/counter.rs` replicates a number.

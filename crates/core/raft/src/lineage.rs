@@ -1,15 +1,15 @@
 //! Detection of diverged replicas by comparing the leaders of committed entries, like the failover
 //! log of Couchbase or the timeline history of PostgreSQL.
 //!
-//! Raft assumes that a disk never forgets. If a replica is restored from a snapshot of its machine,
-//! it can form a majority with stale replicas, and commit other entries at indexes that were
-//! committed before. A replica that kept the original entries must then not be overwritten, also
-//! when both logs have been purged and only a snapshot is sent.
+//! Raft assumes that a disk never loses data. If a replica is restored from a snapshot of its
+//! machine, it can form a majority with stale replicas, and commit other entries at indexes that
+//! were committed before. A replica that kept the original entries must then not be overwritten,
+//! even when both logs have been purged and only a snapshot is sent.
 
 use crate::types::{LeaderId, LogId};
 use serde::{Deserialize, Serialize};
 
-/// The number of leaders that a lineage remembers. Its encoding has to fit into the 512 bytes that
+/// The number of leaders that a lineage remembers. Its encoding must fit into the 512 bytes that
 /// the log keeps with a purge.
 pub(crate) const LEADERS_MAX: usize = 20;
 
@@ -65,7 +65,7 @@ impl Lineage {
         self.is_compatible(other) == Some(true)
     }
 
-    /// One comparison is enough: logs that agree in an entry agree in all earlier ones.
+    /// One comparison is enough: logs that agree on an entry agree on all earlier ones.
     fn is_compatible(&self, other: &Lineage) -> Option<bool> {
         let Some(index) = self.end.min(other.end).checked_sub(1) else { return Some(true) };
         Some(self.get(index)? == other.get(index)?)

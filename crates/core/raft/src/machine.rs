@@ -1,26 +1,27 @@
 //! The state machine that a [`Group`](crate::group::Group) replicates. The cohort's rows and the
 //! catalog implement it.
 //!
-//! A machine applies entries in log order. With each it stores the group's *place*: opaque bytes
-//! that record the position in the log. After a crash, the place must be the one that was stored
-//! with exactly the recovered state. The group applies the entries after it again.
+//! A state machine applies entries in log order. With each entry it stores the group's applied
+//! state, called its *place*: opaque bytes that record the position in the log. After a crash, the
+//! place must be the one that was stored with exactly the recovered state. The group replays the
+//! entries that follow.
 
 use bytes::Bytes;
 use std::future::Future;
 
-/// Why a call of a machine failed.
+/// The reason that a state machine call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MachineError {
-    /// There is no space. Nothing was changed, and the group repeats the call until there is space.
+    /// There is no space. Nothing was changed, and the group retries the call until there is space.
     #[error("no room: {0}")]
     Full(String),
-    /// Stored data failed a check. The replica stops.
+    /// Stored data failed an integrity check. The replica stops.
     #[error("damaged: {0}")]
     Damaged(String),
     /// The disk failed. The replica stops.
     #[error("the disk failed: {0}")]
     Failed(String),
-    /// The machine is closing.
+    /// The state machine is closing.
     #[error("closing")]
     Closing,
     /// A chunk or a snapshot from another replica is invalid. The group discards it and fetches it
@@ -29,10 +30,10 @@ pub enum MachineError {
     Refused(String),
 }
 
-/// An entry that the group's log must have held for the machine to be at its place.
+/// An entry that the group's log must have held for the state machine to reach its applied state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestsOn {
-    /// Its index.
+    /// The entry's index.
     pub index: u64,
     /// The term and the node that appended it. The encoded entry and its encoded log ID begin with
     /// these bytes.
@@ -46,14 +47,14 @@ pub struct CommittedEntry {
     pub index: u64,
     /// The term in which it was appended.
     pub term: u64,
-    /// The machine stores this atomically with the entry's changes.
+    /// The state machine stores this atomically with the entry's changes.
     pub place: Bytes,
-    /// The proposed command; `None` for an entry of Raft itself, of which only the place matters.
+    /// The proposed command; `None` for an internal Raft entry, for which only `place` matters.
     pub command: Option<Bytes>,
 }
 
 impl CommittedEntry {
-    /// The machine's position after this entry. 0 is the position of an empty machine.
+    /// The state machine's position after this entry. 0 is the position of an empty state machine.
     pub fn position(&self) -> u64 {
         self.index + 1
     }
@@ -70,26 +71,28 @@ pub trait Machine: Send + Sync + 'static {
     /// A snapshot that is being received.
     type Staging: Staging;
 
-    /// The place that was stored last; `None` for an empty machine.
+    /// The applied state that was stored last; `None` for an empty state machine.
     fn place(&self) -> Option<Bytes>;
 
-    /// Applies the first entry, or the first several as one, atomically with the place of the last
-    /// one applied. Returns how many it applied. The entries are consecutive and of one term. The
-    /// changes need not be durable afterwards.
+    /// Applies the first entry, or the first several as a batch, atomically with the `place` of the
+    /// last entry applied. Returns how many it applied. The entries are consecutive and of one
+    /// term. The changes need not be durable afterwards.
     ///
-    /// Errors: after [`MachineError::Full`] nothing has changed, and the group repeats the call a
-    /// little later. Any other error stops the replica. Bytes that cannot be decoded are
+    /// # Errors
+    ///
+    /// After [`MachineError::Full`] nothing has changed, and the group retries the call a little
+    /// later. Any other error stops the replica. Bytes that cannot be decoded are
     /// [`MachineError::Damaged`].
     fn apply(&self, entries: &[CommittedEntry]) -> impl Future<Output = Result<usize, MachineError>> + Send;
 
-    /// Whether this replica, while it is a follower, may apply committed entries a moment later
+    /// Whether this replica, while it is a follower, may apply committed entries with a short delay
     /// without any reader noticing.
     fn may_lag(&self) -> bool {
         false
     }
 
-    /// Called on the leader just before it transfers its leadership. The machine may still propose
-    /// entries. The transfer waits for this call, so it must be short.
+    /// Called on the leader just before it transfers its leadership. The state machine may still
+    /// propose entries. The transfer waits for this call, so it must be short.
     fn prepare_transfer(&self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
@@ -97,22 +100,24 @@ pub trait Machine: Send + Sync + 'static {
     /// The position that would survive a crash now; 0 if nothing would.
     fn durable_position(&self) -> u64;
 
-    /// Damage that the machine has found outside of a call. The replica stops.
+    /// Any corruption that the state machine has detected outside a call. Corruption stops the
+    /// replica.
     fn damage(&self) -> Option<String> {
         None
     }
 
-    /// Makes everything applied so far durable. An error other than damage changes nothing.
+    /// Makes everything applied so far durable. An error other than corruption changes nothing.
     fn checkpoint(&self) -> impl Future<Output = Result<(), MachineError>> + Send;
 
-    /// A view of the current state. It does not change while the machine applies further entries.
+    /// A view of the current state. It does not change while the state machine applies further
+    /// entries.
     fn view(&self) -> impl Future<Output = Result<Self::View, MachineError>> + Send;
 
-    /// Begins to receive a snapshot beside the current state. Discards an earlier staged snapshot,
-    /// unless it is being promoted.
+    /// Begins to receive a snapshot alongside the current state. Discards an earlier staged
+    /// snapshot, unless it is being promoted.
     fn stage(&self) -> impl Future<Output = Result<Self::Staging, MachineError>> + Send;
 
-    /// Replaces the current state by a complete snapshot with this place, durably and atomically.
+    /// Replaces the current state with a complete snapshot and its `place`, durably and atomically.
     fn promote(
         &self,
         staged: Self::Staging,
@@ -120,43 +125,45 @@ pub trait Machine: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(), MachineError>> + Send;
 }
 
-/// A consistent view of a machine's state.
+/// A consistent view of a state machine.
 pub trait View: Send + Sync + 'static {
-    /// The place that was stored with this state.
+    /// The applied state that was stored with this view.
     fn place(&self) -> Option<Bytes>;
 
     /// The approximate size of all chunks in bytes, for estimates of the remaining time.
     fn bytes_estimate(&self) -> u64;
 
-    /// The approximate number of rows in all chunks; 0 for a machine without rows.
+    /// The approximate number of rows in all chunks; 0 for a state machine without rows.
     fn rows_estimate(&self) -> u64 {
         0
     }
 
-    /// The chunk that begins at `from` (empty for the first), of about `bytes_max` bytes at most,
-    /// and the beginning of the next one. `None` after the last. The call may block, so callers use
-    /// a thread on which blocking is allowed.
+    /// Returns the chunk that begins at `from` (empty for the first), of about `bytes_max` bytes at
+    /// most, and the start position of the next chunk. `None` after the last. The call may block,
+    /// so callers use a thread on which blocking is allowed.
     ///
-    /// Errors: [`MachineError::Refused`] for a `from` that no earlier chunk returned.
+    /// # Errors
+    ///
+    /// [`MachineError::Refused`] for a `from` that no earlier chunk returned.
     fn chunk(&self, from: &[u8], bytes_max: usize) -> Result<Option<Chunk>, MachineError>;
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// The machine's own encoding. The group adds a checksum for the transfer.
+    /// The state machine's own encoding. The group adds a checksum for the transfer.
     pub bytes: Bytes,
-    /// The beginning of the next chunk, at most 64 KiB.
+    /// The start position of the next chunk, at most 64 KiB.
     pub next: Bytes,
 }
 
-/// A snapshot that is being received. Dropping it discards the data, at the latest when the machine
-/// is next opened.
+/// A snapshot that is being received. Dropping it discards the data, at the latest when the state
+/// machine is next opened.
 pub trait Staging: Send + 'static {
     /// Adds the next chunk. The group passes each chunk once, in order.
     fn write(&mut self, chunk: Bytes) -> impl Future<Output = Result<(), MachineError>> + Send;
 
-    /// The number of rows in the chunks so far; 0 for a machine without rows.
+    /// The number of rows in the chunks so far; 0 for a state machine without rows.
     fn rows(&self) -> u64 {
         0
     }

@@ -1,8 +1,8 @@
 //! A Raft group's configuration: its voters and learners, and quorums under joint consensus.
 //!
 //! Voters change through a joint configuration (Ongaro, "Consensus: Bridging Theory and Practice",
-//! 2014, 4.3): while there are two sets of voters, a majority of each has to agree. A member that
-//! is in neither set is a learner.
+//! 2014, 4.3): while there are two sets of voters, a majority of each must agree. A member that is
+//! in neither set is a learner.
 
 use super::types::LogId;
 use crate::peers::ReplicaAddr;
@@ -23,7 +23,7 @@ pub(crate) struct StoredMembership {
     pub(crate) membership: Membership,
 }
 
-/// One step towards new members.
+/// One step of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change {
     /// These replicas become learners.

@@ -27,7 +27,7 @@ pub enum PeerError {
     /// The request was sent, and no response arrived.
     #[error("did not respond: {0}")]
     NoAnswer(String),
-    /// The peer refused: it has no such replica, or is shutting down.
+    /// The peer rejected the request: it has no such replica, or is shutting down.
     #[error("refused: {0}")]
     Refused(String),
 }
@@ -45,7 +45,7 @@ pub enum MessageOrder {
 /// `handle_request` and `handle_fetch` receive them.
 pub trait Peers: Send + Sync + 'static {
     /// Sends a message to the replica of `group` on the host, which must have this store. The
-    /// message may be lost; the sender repeats what matters. This method must neither block nor
+    /// message may be lost; the sender retransmits as necessary. This method must neither block nor
     /// call back into the group, because the caller holds locks.
     fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder);
 

@@ -9,7 +9,7 @@ pub struct Role {
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<ReplicaAddr>,
-    /// Whether this replica leads that term, and has applied everything of earlier terms.
+    /// Whether this replica leads that term, and has applied all entries of earlier terms.
     pub leading: bool,
 }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 pub struct Timing {
     /// The interval between the heartbeats of an idle leader.
     pub heartbeat: Duration,
-    /// How long a follower that has received a message from its leader votes for no other replica.
-    /// The leader may rely on this time less `lease_margin`.
+    /// How long a follower that has received a message from its leader will not vote for another
+    /// replica. The leader may rely on this time minus `lease_margin`.
     pub lease: Duration,
     /// Subtracted from the leader's lease. It covers the time by which the leader's clock may lag
     /// behind a follower's within one lease.

@@ -22,8 +22,8 @@ pub(crate) struct LogId {
     pub(crate) index: u64,
 }
 
-/// The latest term that a replica knows, and the replica that has its vote in it. Node 0 stands for
-/// no vote.
+/// The latest term that a replica knows, and the replica that it voted for in that term. Node 0
+/// stands for no vote.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Vote {
     pub(crate) term: u64,

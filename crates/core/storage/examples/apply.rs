@@ -1,13 +1,14 @@
-//! Measures what applying costs: puts of random keys, several to an entry, over the engine on disk.
+//! Measures the cost of applying entries to the on-disk engine, with several random-key puts per
+//! entry.
 //!
 //! ```text
 //! cargo run --release -p skein-storage --example apply -- \
 //!     [puts] [keys] [puts per entry] [write buffer, MiB]
 //! ```
 //!
-//! Prints the processor time per put of the thread that applies, and of the whole process, which
-//! includes flushes and compactions. Other load on the machine hardly changes these numbers. Uses
-//! the server's allocator.
+//! Prints the CPU time per put of the applying thread, and of the whole process, which includes
+//! flushes and compactions. Other load on the machine hardly changes these numbers. Uses the
+//! server's allocator.
 
 use bytes::Bytes;
 use skein_model::{ContentType, TableId, TxClock, TxId, Value, VersionInfo};
@@ -88,13 +89,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Processor time of this thread, in nanoseconds.
+/// CPU time of this thread, in nanoseconds.
 fn thread_cpu() -> Result<u64, Box<dyn std::error::Error>> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(text.split(' ').next().unwrap_or_default().parse()?)
 }
 
-/// Processor time of all threads of this process, in nanoseconds.
+/// CPU time of all threads of this process, in nanoseconds.
 fn process_cpu() -> Result<u64, Box<dyn std::error::Error>> {
     let mut sum = 0;
     for task in std::fs::read_dir("/proc/self/task")? {

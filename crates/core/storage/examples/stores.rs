@@ -1,9 +1,9 @@
-//! Measures what many stores cost in one process, and how fast one is copied.
+//! Measures the overhead of many stores in one process, and the speed of copying a store.
 //!
 //! `cargo run --release -p skein-storage --example stores -- DIR [STORES] [ROWS]`
 //!
-//! Creates the directory and deletes it afterwards. With 0 stores, or 0 rows, that half is left
-//! out.
+//! Creates the directory and deletes it afterwards. With 0 stores, or 0 rows, the corresponding
+//! measurement is skipped.
 
 use bytes::Bytes;
 use skein_model::{ContentType, RaftGroupId, TableId, TxClock, TxId, Value, VersionInfo};
@@ -37,7 +37,7 @@ fn process() -> Result<String, Box<dyn Error>> {
     Ok(format!("RSS {}, {} threads, {files} open files", line("VmRSS:"), line("Threads:")))
 }
 
-/// Processor time of this process so far, in ticks of 10 ms.
+/// CPU time of this process so far, in ticks of 10 ms.
 fn ticks() -> Result<u64, Box<dyn Error>> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();

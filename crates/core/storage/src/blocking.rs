@@ -23,8 +23,10 @@ impl From<Unfinished> for io::Error {
 /// A pool would bring a second thread into a simulation, and with it an order of events that the
 /// seed does not determine. Dropping the future does not stop work that has begun.
 ///
-/// Errors: [`Unfinished`]. In place, a panic of `work` reaches the caller. Panics outside of a
-/// runtime.
+/// # Errors
+///
+/// [`Unfinished`]. When `work` runs in place, its panic propagates to the caller. Panics outside of
+/// a runtime.
 pub async fn blocking<T, F>(work: F) -> Result<T, Unfinished>
 where
     T: Send + 'static,
@@ -36,20 +38,20 @@ where
     tokio::task::spawn_blocking(work).await.map_err(|error| Unfinished { detail: error.to_string() })
 }
 
-/// How far background work yields the processors to requests.
+/// The CPU priority of background work relative to requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
     /// Requests will soon have to wait for this work. It gets a third of a normal thread's share of
-    /// a processor.
+    /// a CPU.
     Soon,
-    /// The work may take its time. It gets a fourteenth of a normal thread's share.
+    /// The work is not urgent. It gets a fourteenth of a normal thread's share.
     Whenever,
 }
 
 /// Like [`blocking`], for long work that no request waits for. It runs at a low priority, so it
-/// uses little more than the processor time that other threads leave idle.
+/// uses little more than the CPU time that other threads leave idle.
 ///
-/// A request that has to wait for it after all leaves processor time idle by waiting.
+/// If a request does end up waiting for this work, the wait itself frees CPU time for it.
 pub async fn in_background<T, F>(urgency: Urgency, work: F) -> Result<T, Unfinished>
 where
     T: Send + 'static,
@@ -80,12 +82,12 @@ fn on_thread_of_its_own<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Se
     })
 }
 
-/// Lowers the priority of this thread for as long as it lives.
+/// Lowers the priority of this thread for the rest of its lifetime.
 ///
-/// The thread may lose its processor at any moment. So it must not hold a lock that requests wait
-/// for, except very briefly.
+/// The thread may be preempted at any time, so it must not hold a lock that requests wait for,
+/// except very briefly.
 pub(crate) fn throttle(urgency: Urgency) {
-    /// The lowest priority there is.
+    /// The lowest possible priority.
     const LOWEST: i32 = 19;
     let more = match urgency {
         Urgency::Soon => 5,
@@ -101,8 +103,8 @@ pub(crate) fn throttle(urgency: Urgency) {
     }
 }
 
-/// Yields the processor now and then in a long loop. Even a scheduler with priorities may leave a
-/// thread on its processor for milliseconds, and a request passes through several threads.
+/// Yields the CPU periodically in a long loop. Even a scheduler with priorities may leave a thread
+/// on its CPU for milliseconds, and a request passes through several threads.
 #[derive(Default)]
 pub(crate) struct Pauses(u32);
 

@@ -1,9 +1,9 @@
 //! The file system abstraction under the write-ahead log: one directory of files that can be
 //! preallocated, written at an offset and synced.
 //!
-//! [`RealDisk`] is a directory of the machine. [`MemDisk`] lives in memory and can misbehave on
-//! request: it forgets what was not synced, fails or delays a sync, flips a bit, cuts a file and
-//! runs out of space.
+//! [`RealDisk`] is a local directory. [`MemDisk`] lives in memory and supports fault injection: it
+//! loses unsynced data, fails or delays a sync, flips a bit, truncates a file and runs out of
+//! space.
 
 mod held_dir;
 mod mem;
@@ -22,16 +22,16 @@ pub use mem::MemDisk;
 pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Makes a new file of `bytes` bytes, all allocated and reading as zero. The file and its name
-    /// are durable on return; after a failure no file is left. Fails if the file exists.
+    /// Creates a new file of `bytes` bytes, all allocated and reading as zero. The file and its
+    /// name are durable on return; after a failure no file is left. Fails if the file exists.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Box<dyn DiskFile>>;
     /// Removes a file, durably. Handles already open stay usable.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file, durably, replacing any file at `to`. Handles already open stay usable.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Puts a small file with these bytes in place of the one of that name, durably. After an error
-    /// the old one is still there, but for a failure to make the new name durable: then it is
-    /// either.
+    /// Durably replaces the named small file with these bytes. After an error the old file remains,
+    /// unless the failure was in making the rename durable, in which case either version may
+    /// remain.
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
     /// The names of all files in the directory, in no particular order.
     fn list(&self) -> io::Result<Vec<String>>;
@@ -59,12 +59,13 @@ pub trait DiskFile: Send + Sync {
     /// unknown which of them are, and a second sync that succeeds proves nothing.
     fn sync_data(&self) -> io::Result<()>;
     /// Whether the path by which the file was opened still leads to it. If not, the file or its
-    /// directory was removed, renamed or replaced, and the next start will not find it. An error
-    /// leaves the question open.
+    /// directory was removed, renamed or replaced, and the next start will not find it. After an
+    /// error, this is unknown.
     fn is_in_place(&self) -> io::Result<bool>;
 }
 
-/// A directory of this machine. It stays the same directory when its path is given to another one.
+/// A local directory. The handle keeps referring to the same directory even if another directory
+/// takes over its path.
 #[derive(Debug)]
 pub struct RealDisk {
     dir: Arc<HeldDir>,
@@ -117,8 +118,8 @@ impl RealDisk {
     }
 }
 
-/// Replaces a file that has several hard links, as after `cp -al`, by a copy of its own: writes to
-/// it must not change the others.
+/// Replaces a file that has several hard links, as after `cp -al`, with a private copy, because
+/// writes must not affect the other links.
 fn unshare(path: &Path) -> io::Result<()> {
     if std::fs::metadata(path)?.nlink() < 2 {
         return Ok(());

@@ -1,10 +1,10 @@
 //! Everything that a peer stores: its log, its small files, and one store of rows for each Raft
 //! group.
 //!
-//! A snapshot replaces a group's whole store. It is received into a *staged* store beside the
-//! current one, and [`Drives::promote`] makes that the current one in a single durable step.
-//! [`RealDrives`] is a directory of this machine. [`MemDrives`] lives in memory and loses in a
-//! crash what a real one would.
+//! A snapshot replaces a group's whole store. It is received into a *staged* store alongside the
+//! current one, and [`Drives::promote`] makes it the current store in a single durable step.
+//! [`RealDrives`] is a local directory. [`MemDrives`] lives in memory and loses the same data in a
+//! crash as a real drive.
 
 mod mem;
 mod mounts;
@@ -24,21 +24,21 @@ use std::sync::Arc;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DrivesError {
-    /// A store failed; its error says what state it is in.
+    /// A store failed; its error describes what state it is in.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The operating system failed. Either nothing was changed, or the next start completes or
-    /// undoes the change.
+    /// A system call failed. Either nothing was changed, or the next start completes or undoes the
+    /// change.
     #[error("cannot {doing} {path}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
         /// The file or directory.
         path: String,
         /// The operating system's error.
         source: io::Error,
     },
-    /// There is no staged store to promote: none was made since the start, or it was already
+    /// There is no staged store to promote: none was created since startup, or it was already
     /// promoted or removed.
     #[error("group {group} has no staged store to promote; stage one first")]
     NotStaged {
@@ -60,7 +60,7 @@ impl DrivesError {
     }
 }
 
-/// What the drives remember of a group's replica on this peer.
+/// The persistent record of a group's replica on this peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaRecord {
     /// The replica exists and has this ID.
@@ -76,10 +76,10 @@ pub enum ReplicaRecord {
 /// superseded or removed, so that readers can finish. The files are deleted when the last handle,
 /// and the last view of the store, is dropped.
 pub trait Drives: Send + Sync + 'static {
-    /// The disk of the log.
+    /// The disk that holds the log.
     fn log_disk(&self) -> Arc<dyn Disk>;
 
-    /// The disk of small files, such as the catalog and the state of gossip. Other modules may
+    /// The disk that holds small files, such as the catalog and the gossip state. Other modules may
     /// keep their files there too.
     fn small_files(&self) -> Arc<dyn Disk>;
 
@@ -116,19 +116,19 @@ pub trait Drives: Send + Sync + 'static {
     /// none.
     fn remove(&self, group: RaftGroupId) -> Result<(), DrivesError>;
 
-    /// The sum of the numbers of all open stores. Also updates the metrics.
+    /// The combined statistics of all open stores. Also updates the metrics.
     fn stats(&self) -> EngineStats;
 
-    /// Sets the memory that all stores together may use from now on, in bytes: of caches, at most
-    /// as much as they were opened with, and of write buffers. While the caches are to be smaller
-    /// than that, the caller repeats this ten times a second.
+    /// Sets the combined memory limits of all stores, in bytes, for caches and for write buffers.
+    /// The caches cannot grow beyond the size that they were opened with. While their limit is
+    /// below that size, the caller must repeat this call ten times a second.
     fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64);
 
     /// Checks that the next start will find the stores in use. The error names what is missing.
     fn check_place(&self) -> Result<(), String>;
 
-    /// Opens additional drives, whose stores share the memory of these. `None` if there can be
-    /// none.
+    /// Gives access to additional drives, whose stores share memory with these drives. `None` if
+    /// additional drives are not supported.
     fn mounts(&self) -> Option<Arc<dyn Mounts>> {
         None
     }

@@ -1,10 +1,10 @@
 //! The key-value storage engine interface under the rows: four ordered keyspaces, written in atomic
 //! batches.
 //!
-//! An [`Engine`] never syncs on the write path, because its contents are an image of the durable
-//! log. After a crash it is back at some [`Engine::durable_position`], and the owner of the log
-//! applies the rest again. [`LsmEngine`] keeps the keyspaces in LSM trees on disk. [`MemEngine`]
-//! keeps them in memory and can be crashed, filled up and made to fail.
+//! An [`Engine`] never syncs on the write path, because its contents are derived from the durable
+//! log. After a crash it reverts to some [`Engine::durable_position`], and the owner of the log
+//! replays the rest. [`LsmEngine`] keeps the keyspaces in LSM trees on disk. [`MemEngine`] keeps
+//! them in memory and can be crashed, filled up and made to fail.
 
 mod lsm;
 mod mem;
@@ -36,9 +36,9 @@ pub enum Keyspace {
     Head,
     /// Superseded versions.
     Past,
-    /// Outcomes of transactions.
+    /// Transaction outcomes.
     Tx,
-    /// The store's own state: the position in the log, the ceiling of times, the horizons.
+    /// The store's own state: the position in the log, the timestamp ceiling, the horizons.
     Meta,
 }
 
@@ -78,7 +78,7 @@ impl fmt::Display for Keyspace {
 }
 
 /// Keys of [`Keyspace::Meta`] that start with this byte belong to the engine itself. Exports leave
-/// them out and imports refuse them.
+/// them out and imports reject them.
 pub const ENGINE_KEY: u8 = 0;
 
 /// Puts and deletes that become visible together.
@@ -123,15 +123,15 @@ impl WriteBatch {
     }
 }
 
-/// Whether compaction may drop an entry for good; called with key and value.
+/// Whether compaction may drop an entry permanently; called with key and value.
 pub type DropFilter = Arc<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
-/// Makes the [`DropFilter`] for one compaction of a keyspace, given the engine's durable position
+/// Creates the [`DropFilter`] for one compaction of a keyspace, given the engine's durable position
 /// at its start.
 ///
-/// What a compaction drops is gone at once, even after a crash, while the horizon that allowed it
-/// may still be in memory only. So the filter may depend only on state written at or below that
-/// position.
+/// Entries that a compaction drops are gone immediately, even after a crash, while the horizon that
+/// allowed it may still be in memory only. The filter may therefore depend only on state written at
+/// or below that position.
 pub type DropRule = Arc<dyn Fn(Keyspace, u64) -> DropFilter + Send + Sync>;
 
 /// See [`Engine::room`].
@@ -141,10 +141,10 @@ pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub trait Engine: Send + Sync + 'static {
     /// Applies the batch atomically: a view sees all or none of it.
     ///
-    /// One caller at a time. `position` rises strictly from write to write, and is the unit of
-    /// [`Engine::durable_position`]. Never syncs. May block, for a bounded time, until flushes
-    /// catch up; an async task awaits [`Engine::room`] first, which waits without occupying a
-    /// thread.
+    /// Calls must not be concurrent. `position` strictly increases from write to write, and is the
+    /// unit of [`Engine::durable_position`]. Never syncs. May block, for a bounded time, until
+    /// flushes catch up; an async task awaits [`Engine::room`] first, which waits without occupying
+    /// a thread.
     fn write(&self, batch: WriteBatch, position: u64) -> Result<(), EngineError>;
 
     /// A future to await before the next write, if flushes are far behind.
@@ -157,7 +157,7 @@ pub trait Engine: Send + Sync + 'static {
     /// compaction has dropped it.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Whether reading a short range through a view now takes about as long as a few look-ups. It
+    /// Whether reading a short range through a view now takes about as long as a few lookups. It
     /// does when no lock that it needs is held during a disk sync, and there is little to sort or
     /// skip first.
     fn ranges_are_quick(&self) -> bool {
@@ -169,16 +169,17 @@ pub trait Engine: Send + Sync + 'static {
         self.view_from(0)
     }
 
-    /// A number that all later writes reach, and no earlier one. Valid until the engine is closed.
+    /// A sequence number that is above those of all earlier writes, and at or below those of all
+    /// later writes. Valid until the engine is closed.
     fn sequence(&self) -> u64;
 
-    /// A view whose ranges have the entries written from this [`Engine::sequence`] on. They may
-    /// lack earlier entries, or have outdated ones of them. It saves reading what has not changed.
+    /// A view whose ranges contain the entries written at or after this [`Engine::sequence`].
+    /// Earlier entries may be missing or outdated. This avoids reading unchanged data.
     fn view_from(&self, sequence: u64) -> Result<Box<dyn View>, EngineError>;
 
     /// Makes everything written so far durable, and returns the position reached. Blocks.
     ///
-    /// After an error everything written is still readable, and the call may be repeated.
+    /// After an error everything written is still readable, and the call may be retried.
     fn checkpoint(&self) -> Result<u64, EngineError>;
 
     /// The position that the store would have after a crash now; 0 for an empty store.
@@ -188,20 +189,22 @@ pub trait Engine: Send + Sync + 'static {
     fn set_drop_rule(&self, rule: DropRule);
 
     /// Compacts a whole keyspace, so that the drop rule sees every flushed entry. Blocks, possibly
-    /// for long.
+    /// for a long time.
     fn compact(&self, keyspace: Keyspace) -> Result<(), EngineError>;
 
     /// Deletes the files in which all keys have this prefix and all entries are `dead`. Unlike a
-    /// compaction it needs no room for copies. Blocks while it reads these files.
+    /// compaction it needs no space for copies. Blocks while it reads these files.
     ///
-    /// Older values of the same keys may reappear, so they have to be dead, too.
+    /// Older values of the same keys may reappear, so they must be dead, too.
     fn delete_dead_files(&self, _: Keyspace, _prefix: &[u8], _dead: DropFilter) -> Result<(), EngineError> {
         Ok(())
     }
 
     /// Begins a bulk load, which bypasses the write buffers. The engine must be empty.
     ///
-    /// Errors: [`EngineError::NotEmpty`], or that of the operating system.
+    /// # Errors
+    ///
+    /// [`EngineError::NotEmpty`], or an operating system error.
     fn load(&self) -> Result<Box<dyn Load>, EngineError>;
 
     /// Like [`Engine::load`], for an engine that has entries, all of which are durable. It must be
@@ -222,7 +225,7 @@ pub trait Engine: Send + Sync + 'static {
         Ok(Default::default())
     }
 
-    /// Damage found by a background task, such as a compaction. Reported until the engine is
+    /// Corruption found by a background task, such as a compaction. Reported until the engine is
     /// reopened.
     fn damage(&self) -> Option<String> {
         None
@@ -239,15 +242,15 @@ pub struct FileSpan {
     pub first: Bytes,
     /// The last key.
     pub last: Bytes,
-    /// The file's size.
+    /// The file's size in bytes.
     pub bytes: u64,
 }
 
 /// A bulk load in progress. There must be no other writes meanwhile. After a load that failed or
 /// was dropped unfinished, the engine can only be deleted.
 pub trait Load: Send {
-    /// Adds entries. Their keys ascend strictly, also across consecutive calls for one keyspace.
-    /// May block while earlier entries are being written.
+    /// Adds entries. Their keys must strictly increase, even across consecutive calls for one
+    /// keyspace. May block while earlier entries are being written.
     fn add(&mut self, keyspace: Keyspace, entries: Vec<(Bytes, Bytes)>) -> Result<(), EngineError>;
 
     /// Makes all entries visible. They are durable after the next [`Engine::checkpoint`].
@@ -257,7 +260,7 @@ pub trait Load: Send {
 /// What [`View::range`] yields: keys and values in the order of keys, until an error.
 pub type Range<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), EngineError>> + Send + 'a>;
 
-/// All keyspaces as of one moment.
+/// A point-in-time snapshot of all keyspaces.
 pub trait View: Send {
     /// The value of a key.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
@@ -294,11 +297,11 @@ pub struct EngineStats {
     pub memtable_bytes: u64,
     /// Blocks and rows held in the caches.
     pub cache_bytes: u64,
-    /// The most bytes that the caches may hold.
+    /// The capacity of the caches, in bytes.
     pub cache_bytes_max: u64,
-    /// Size of the write buffers, in bytes, at which checkpoints start by themselves.
+    /// Size of the write buffers, in bytes, at which checkpoints start automatically.
     pub write_buffer_bytes: u64,
-    /// Entries dropped for good by compactions since the engine was opened.
+    /// Entries dropped permanently by compactions since the engine was opened.
     pub versions_reclaimed: u64,
     /// Checkpoints completed since the engine was opened.
     pub checkpoints: u64,
@@ -321,7 +324,7 @@ impl EngineStats {
         self.entries[keyspace.slot()]
     }
 
-    /// Adds the numbers of an engine that has its own caches and write buffer.
+    /// Adds the statistics of an engine that has its own caches and write buffer.
     pub(crate) fn add(&mut self, other: &EngineStats) {
         self.cache_bytes += other.cache_bytes;
         self.cache_bytes_max += other.cache_bytes_max;
@@ -329,7 +332,7 @@ impl EngineStats {
         self.add_store(other);
     }
 
-    /// Adds the numbers of an engine that shares its caches and write buffer with this one.
+    /// Adds the statistics of an engine that shares its caches and write buffer with this one.
     pub(crate) fn add_store(&mut self, other: &EngineStats) {
         for slot in 0..4 {
             self.disk_bytes[slot] += other.disk_bytes[slot];
@@ -346,10 +349,10 @@ impl EngineStats {
     }
 }
 
-/// One damaged file.
+/// One corrupt file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The file, or the directory if the damage cannot be pinned on a single file.
+    /// The file, or the directory if the corruption cannot be attributed to a single file.
     pub what: String,
     /// What is wrong with it.
     pub detail: String,
@@ -362,11 +365,11 @@ pub struct VerifyReport {
     pub files: usize,
     /// Bytes read.
     pub bytes: u64,
-    /// Every damaged file.
+    /// Every corrupt file.
     pub damaged: Vec<Damage>,
 }
 
-/// What can go wrong in an engine.
+/// Errors of a storage engine.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
@@ -374,14 +377,14 @@ pub enum EngineError {
     /// Everything written before is readable, and writes succeed again once there is space.
     #[error("no space left for {what}")]
     Full {
-        /// The directory or keyspace that needs room.
+        /// The directory or keyspace that needs space.
         what: String,
     },
     /// Bytes on disk differ from those once written. The store must be repaired; do not trust what
     /// was read from it.
     #[error("{what} is damaged: {detail}")]
     Damaged {
-        /// The file, or the directory if the damage cannot be pinned on a single file.
+        /// The file, or the directory if the corruption cannot be attributed to a single file.
         what: String,
         /// What is wrong with it.
         detail: String,
@@ -392,10 +395,10 @@ pub enum EngineError {
         /// The directory.
         what: String,
     },
-    /// The operating system failed. A failed write changed nothing; a checkpoint may be repeated.
+    /// A system call failed. A failed write changed nothing; a checkpoint may be retried.
     #[error("cannot {what}")]
     Io {
-        /// What was being done to which file.
+        /// The failed operation and its file.
         what: String,
         /// The operating system's error.
         source: std::io::Error,
@@ -410,7 +413,7 @@ pub enum EngineError {
         /// The newest format that this version reads.
         supported: u32,
     },
-    /// Positions must rise. Nothing was written.
+    /// Positions must increase. Nothing was written.
     #[error("position {given} was written after position {last}")]
     OutOfOrder {
         /// The position given.
@@ -433,7 +436,7 @@ impl EngineError {
         }
     }
 
-    /// An operating system error with what was being done. A full drive becomes
+    /// Wraps an operating system error with the operation that failed. A full drive becomes
     /// [`EngineError::Full`].
     pub(crate) fn io(what: impl Into<String>, source: std::io::Error) -> EngineError {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};

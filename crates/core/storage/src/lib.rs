@@ -1,9 +1,9 @@
 //! Durable storage of a peer: a write-ahead log, and a multi-version (MVCC) row store on LSM trees.
 //!
-//! The log is the truth and the rows are its image. Everything acknowledged is in [`log`]; after a
-//! crash, the entries that the row store lost are applied again from there. Read in this order:
-//! [`disk`] (the seam to stable storage, real or in memory), [`log`], then [`engine`] and [`rows`].
-//! [`drives`] gives a peer access to all of them.
+//! The log is the source of truth, and the rows are derived from it. Everything acknowledged is in
+//! [`log`]; after a crash, the entries that the row store lost are replayed from there. Read in
+//! this order: [`disk`] (the interface to stable storage, real or in memory), [`log`], then
+//! [`engine`] and [`rows`]. [`drives`] gives a peer access to all of them.
 #![forbid(unsafe_code)]
 
 pub mod disk;

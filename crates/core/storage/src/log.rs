@@ -6,11 +6,11 @@
 //! with one write and one sync, and then runs the callbacks; what arrives meanwhile goes into the
 //! next round. A lone append does not wait for others.
 //!
-//! On disk the log is a row of preallocated segment files and a small control file. A second
+//! On disk the log is a series of preallocated segment files and a small control file. A second
 //! thread, the segment recycler, prepares the next segment before it is needed, and reuses or
-//! deletes segments whose entries have all been purged. `docs/FORMAT.md` has the diagrams. In
+//! deletes segments whose entries have all been purged. `docs/format/index.md` has the diagrams. In
 //! reading order: [`mod@error`], `record`, `segment`, `control` (bytes), `recover` (what a stopped
-//! log holds), `group`, `room`, `sync_times` (memory), `shared`, `writer`, `segment_recycler`,
+//! log holds), `group`, `placement`, `sync_times` (memory), `shared`, `writer`, `segment_recycler`,
 //! `open`, `read` (the running log), `inline_write`, `manual_driver` (without threads),
 //! [`mod@report`].
 
@@ -76,10 +76,11 @@ pub struct LogOptions {
     /// Payloads of the newest entries are kept in memory up to this many bytes, over all groups.
     pub cache_bytes: usize,
     /// Once nothing has arrived for this long, the log records (without a sync of its own) that
-    /// everything is durable. Damage to the last records is then recognized as damage.
+    /// everything is durable. Corruption of the last records can then be distinguished from a torn
+    /// write.
     pub idle_mark: Duration,
     /// The ID of the directory that the log is in. A log that was created under another ID is
-    /// refused. 0 for none.
+    /// rejected. 0 for none.
     pub store: u64,
 }
 
@@ -94,13 +95,15 @@ impl Default for LogOptions {
     }
 }
 
-/// The largest segments. Records are found by 32-bit offsets.
+/// The maximum segment size. Records are addressed by 32-bit offsets.
 const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 
 impl LogOptions {
     /// Checks that segments are of a usable size.
     ///
-    /// Errors: [`LogError::Options`].
+    /// # Errors
+    ///
+    /// [`LogError::Options`].
     pub fn check(&self) -> Result<(), LogError> {
         const MIN: u64 = 16 << 10;
         const MAX: u64 = SEGMENT_BYTES_MAX;
@@ -115,28 +118,29 @@ impl LogOptions {
         Ok(())
     }
 
-    /// Kept free in each segment for the states of the groups, with which it begins.
+    /// The space reserved at the start of each segment for the groups' states, in bytes.
     fn state_bytes_max(&self) -> u64 {
         (self.segment_bytes / 4).min(8 << 20)
     }
 
-    /// The most Raft groups that the log can hold.
+    /// The maximum number of Raft groups that the log can hold.
     pub fn groups_max(&self) -> usize {
         (self.state_bytes_max() / Summary::bytes_max(1)) as usize
     }
 
-    /// The longest possible record, header included: a segment less what it needs itself.
+    /// The maximum size of a record in bytes, including its header: the segment size minus the
+    /// segment's overhead.
     pub fn record_bytes_max(&self) -> u64 {
         self.segment_bytes - SEGMENT_HEADER - SEGMENT_TRAILER - self.state_bytes_max()
     }
 }
 
-/// Numbers about the log, for users and monitoring.
+/// Log statistics, for users and monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
     /// Bytes of all segment files, spare ones included.
     pub bytes_on_disk: u64,
-    /// Record bytes of the entries that groups still have.
+    /// The size of the records of all live entries, in bytes.
     pub live_bytes: u64,
     /// Segment files with records, being written, or prepared; spare ones are not counted.
     pub segments: usize,
@@ -144,11 +148,11 @@ pub struct LogStats {
     pub appends: u64,
     /// Rounds of the writer since the log was opened, each with one sync.
     pub syncs: u64,
-    /// Every record up to and including this sequence is durable.
+    /// Every record up to and including this sequence number is durable.
     pub durable_sequence: u64,
 }
 
-/// What a group has in the log besides its entries.
+/// A group's state in the log, excluding its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
     /// The vote last saved.
@@ -163,14 +167,14 @@ pub struct GroupState {
     pub last: Option<u64>,
 }
 
-/// An open log. Clones share it. It closes when the last clone and the last [`GroupLog`] are
-/// dropped.
+/// An open log. Clones share the same state. It closes when the last clone and the last
+/// [`GroupLog`] are dropped.
 #[derive(Clone)]
 pub struct Log {
     handle: Arc<Handle>,
 }
 
-/// A Raft group's view of the log. Clones share it.
+/// A Raft group's view of the log. Clones share the same state.
 #[derive(Clone)]
 pub struct GroupLog {
     handle: Arc<Handle>,
@@ -192,15 +196,16 @@ struct Handle {
 impl Log {
     /// Opens the log on `disk`, or creates one if there is none.
     ///
-    /// A torn tail is cut off. Anything else that differs from what was written is an error that
-    /// names file and offset, and changes nothing. No other process may have the directory open.
+    /// A torn tail is truncated. Anything else that differs from what was written is an error that
+    /// names the file and offset, and changes nothing. No other process may have the directory
+    /// open.
     pub fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<Log, LogError> {
         open::open(disk, options)
     }
 
     /// Like [`Log::open`], without threads: the same code does the same work when the owner calls
     /// the [`ManualDriver`]. For simulations, where a seed determines the order of events. Appends
-    /// that need a segment at once prepare it themselves.
+    /// that need a segment immediately prepare it themselves.
     pub fn open_with_manual_driver(
         disk: Arc<dyn Disk>,
         options: LogOptions,
@@ -223,30 +228,30 @@ impl Log {
         groups.values().filter(|group| group.lock().counted).map(|group| group.id).collect()
     }
 
-    /// Whether the log accepts appends. The error says why it never will again.
+    /// Whether the log accepts appends. The error explains why it never will again.
     pub fn health(&self) -> Result<(), LogError> {
         self.handle.shared.check()
     }
 
     /// Checks that the next start will find every file of the log, and stops the log if not. Blocks
-    /// for a moment.
+    /// briefly.
     pub fn check_place(&self) -> Result<(), LogError> {
         let shared = &self.handle.shared;
         shared.check()?;
         segment_recycler::check_files(shared).inspect_err(|fault| shared.fail(fault.clone()))
     }
 
-    /// Stops the log for good. Later writes are not acknowledged.
+    /// Stops the log permanently. Later writes are not acknowledged.
     pub fn stop(&self, fault: LogError) {
         self.handle.shared.fail(fault);
     }
 
-    /// Current numbers about the log.
+    /// The current log statistics.
     pub fn stats(&self) -> LogStats {
         self.handle.shared.stats()
     }
 
-    /// How long the log waits for its disk. A failed log waits for nothing.
+    /// The disk latency that the log observes. A failed log reports no waiting.
     pub fn pace(&self) -> DiskPace {
         let queue = lock(&self.handle.shared.queue);
         match queue.fault {
@@ -255,15 +260,15 @@ impl Log {
         }
     }
 
-    /// Writes and syncs everything queued and a closing mark, and stops. Later appends are refused.
-    /// Closing twice does nothing. Called from a completion callback, it requests the close and
-    /// does not wait for it.
+    /// Writes and syncs everything queued and a closing mark, and stops. Later appends are
+    /// rejected. Closing twice does nothing. Called from a completion callback, it requests the
+    /// close and does not wait for it.
     pub fn close(&self) {
         self.handle.close();
     }
 
     /// Reads a stopped log without changing it, and reports its contents and what opening it would
-    /// cut.
+    /// truncate.
     ///
     /// Errors are those of [`Log::open`].
     pub fn verify(disk: &dyn Disk) -> Result<LogReport, LogError> {
@@ -288,36 +293,38 @@ impl GroupLog {
         self.group.id
     }
 
-    /// Checks that appends of `bytes` payload bytes in total would find room, beside everything
-    /// queued and [held](GroupLog::hold), and has more segments prepared if not. Reserves nothing.
-    /// May block while a segment is being prepared, which takes milliseconds.
+    /// Checks that appends of `bytes` payload bytes in total would fit, in addition to everything
+    /// queued and [held](GroupLog::hold), and requests more segments if not. Reserves nothing. May
+    /// block while a segment is being prepared, which takes milliseconds.
     ///
-    /// Errors: [`LogError::Full`], until there is space again; [`LogError::TooLarge`],
+    /// # Errors
+    ///
+    /// [`LogError::Full`], until there is space again; [`LogError::TooLarge`],
     /// [`LogError::Failed`].
     pub fn reserve(&self, bytes: u64) -> Result<(), LogError> {
         self.handle.shared.promise(bytes)
     }
 
-    /// The most payload bytes that one entry can have.
+    /// The maximum payload size of one entry, in bytes.
     pub fn entry_bytes_max(&self) -> usize {
         let record = usize::try_from(self.handle.shared.options.record_bytes_max()).unwrap_or(usize::MAX);
-        // Less what the padding of a record may take.
+        // Subtracts the maximum padding of a record.
         record.saturating_sub(RECORD_HEADER + ENTRY_PREFIX + 8)
     }
 
-    /// Like [`GroupLog::reserve`], and keeps the room from other reservations until the result is
-    /// dropped. Drop it once the append has been accepted.
+    /// Like [`GroupLog::reserve`], but also withholds the space from other reservations until the
+    /// result is dropped. Drop it once the append has been accepted.
     pub fn hold(&self, bytes: u64) -> Result<Reservation, LogError> {
         let shared = &self.handle.shared;
         shared.held.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { shared: shared.clone(), bytes };
-        // What is held, these bytes included, has been added already.
+        // The held total already includes these bytes.
         shared.promise(0)?;
         Ok(reservation)
     }
 
     /// Appends entries with consecutive indexes (any but `u64::MAX`), which follow the last entry.
-    /// [`GroupLog::read`] sees them at once. `done` is called when they are durable, or have
+    /// [`GroupLog::read`] sees them immediately. `done` is called when they are durable, or have
     /// failed.
     ///
     /// On an error nothing was queued and `done` is dropped without being called. May block while a
@@ -333,13 +340,14 @@ impl GroupLog {
         self.submit(Work::Entries(entries), done)
     }
 
-    /// Permission to write the next round of the log in this thread, if nothing is queued or being
-    /// written.
+    /// Returns a permit to write the next round of the log in this thread, if nothing is queued or
+    /// being written.
     pub fn turn(&self) -> Option<InlineWrite<'_>> {
         InlineWrite::of(&self.handle)
     }
 
-    /// Saves the group's vote: any bytes, up to 512 of them. Errors as for [`GroupLog::append`].
+    /// Saves the group's vote, an opaque value of up to 512 bytes. Errors as for
+    /// [`GroupLog::append`].
     pub fn save_vote(&self, vote: Bytes, done: Done) -> Result<(), LogError> {
         check_blob(&vote)?;
         self.submit(Work::Vote(vote), done)
@@ -352,9 +360,9 @@ impl GroupLog {
     }
 
     /// Declares that entries up to and including `index` are no longer needed; `index` may lie
-    /// beyond the last one. The next entry follows it. `log_id` is any bytes, up to 512. Segments
-    /// that hold nothing else are reused soon after `done`. A purge below an earlier one changes
-    /// nothing. Errors as for [`GroupLog::append`].
+    /// beyond the last one. The next entry follows it. `log_id` is an opaque value of up to 512
+    /// bytes. Segments that hold nothing else are reused soon after `done`. A purge below an
+    /// earlier one changes nothing. Errors as for [`GroupLog::append`].
     pub fn purge(&self, index: u64, log_id: Bytes, done: Done) -> Result<(), LogError> {
         check_blob(&log_id)?;
         if index == u64::MAX {
@@ -364,12 +372,12 @@ impl GroupLog {
     }
 
     /// Deletes everything about the group: its entries, vote, purge and hint. Once this is durable,
-    /// the group keeps no segment in use and takes no room in new ones. For a replica that is
-    /// removed for good. If the group comes back, it starts empty, also through this view. Errors
-    /// as for [`GroupLog::append`].
+    /// the group keeps no segment in use and takes no space in new ones. Used for a replica that is
+    /// removed permanently. If the group comes back, it starts empty, even through this view.
+    /// Errors as for [`GroupLog::append`].
     pub fn forget(&self, done: Done) -> Result<(), LogError> {
         if !self.group.lock().counted {
-            // It never wrote anything.
+            // The group never wrote anything.
             self.handle.shared.check()?;
             done(Ok(()));
             return Ok(());
@@ -377,8 +385,8 @@ impl GroupLog {
         self.submit(Work::Forget, done)
     }
 
-    /// Saves a hint of how far the group has committed, in any bytes, up to 512 (longer ones are
-    /// ignored). It is written along with the group's next record, at close, or after
+    /// Saves a hint of the group's commit position, an opaque value of up to 512 bytes (longer
+    /// values are ignored). It is written along with the group's next record, at close, or after
     /// [`GroupLog::flush_committed`].
     pub fn save_committed(&self, committed: Bytes) {
         if committed.len() <= BLOB_BYTES_MAX {
@@ -388,7 +396,7 @@ impl GroupLog {
         }
     }
 
-    /// Has the hint written and synced in the background, if it has changed since it was last
+    /// Writes and syncs the commit hint in the background, if it has changed since it was last
     /// written.
     pub fn flush_committed(&self) {
         self.handle.shared.queue_hint(&self.group);
@@ -410,7 +418,9 @@ impl GroupLog {
     /// Stops when they have `bytes_max` payload bytes together, but returns at least one if there
     /// is any.
     ///
-    /// Errors: [`LogError::Corrupt`] or [`LogError::Io`] when an entry cannot be read back.
+    /// # Errors
+    ///
+    /// [`LogError::Corrupt`] or [`LogError::Io`] when an entry cannot be read back.
     pub fn read(
         &self,
         from: u64,
@@ -448,7 +458,7 @@ fn check_blob(blob: &Bytes) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Placement in the log that other reservations cannot have; see [`GroupLog::hold`].
+/// Space in the log that is unavailable to other reservations; see [`GroupLog::hold`].
 #[must_use = "dropping it gives the room back"]
 pub struct Reservation {
     shared: Arc<Shared>,
@@ -491,7 +501,7 @@ impl Drop for Handle {
     }
 }
 
-/// A count that only grows, for [`LogStats`].
+/// A monotonic counter, for [`LogStats`].
 #[derive(Default)]
 struct Count(AtomicU64);
 

@@ -1,9 +1,9 @@
 //! Multi-version (MVCC) row storage: rows with their history, over an [`Engine`].
 //!
 //! The keyspace `Head` has the newest version of every row. `Past` has the superseded versions,
-//! each with the time of its successor. So a read of the latest version never meets dead ones, and
-//! an entry of `Past` says by itself whether it is still readable. `rows/codec.rs` and
-//! `docs/FORMAT.md` draw the layout of keys and values.
+//! each with the timestamp of its successor, so a read of the latest version never encounters dead
+//! versions, and an entry of `Past` alone determines whether it is still readable. `rows/codec.rs`
+//! and `docs/format/store.md` show the layout of keys and values.
 //!
 //! The versions of a row are a set: applying one twice, or in another order, gives the same rows.
 //! That is why the log can be replayed over a store that already has part of it.
@@ -53,19 +53,19 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 
-/// What can go wrong with rows.
+/// Errors of the row store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RowsError {
-    /// The time asked for is older than the history that retention keeps. Read at `oldest` or
+    /// The timestamp asked for is older than the history that retention keeps. Read at `oldest` or
     /// later.
     #[error("the history of table {table} begins at {oldest}, after the requested time {asked}")]
     Gone {
         /// The table.
         table: TableId,
-        /// The time asked for.
+        /// The timestamp asked for.
         asked: TxClock,
-        /// The oldest readable time.
+        /// The oldest readable timestamp.
         oldest: TxClock,
     },
     /// The table is dropped.
@@ -74,7 +74,7 @@ pub enum RowsError {
         /// The table.
         table: TableId,
     },
-    /// The engine failed; its error says what state the store is in.
+    /// The engine failed; its error describes what state the store is in.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
@@ -100,8 +100,8 @@ impl RowsError {
 /// A row's newest version, without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Latest {
-    /// Its time. Zero if the row was never written, or was deleted so long ago that the deletion
-    /// itself was reclaimed.
+    /// Its timestamp. Zero if the row was never written, or was deleted so long ago that the
+    /// deletion itself was reclaimed.
     pub time: TxClock,
     /// Whether it has a value.
     pub live: bool,
@@ -114,11 +114,11 @@ pub struct Latest {
 /// One version of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// When it was written.
+    /// The version's timestamp.
     pub time: TxClock,
     /// Its value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// What else is stored of it.
+    /// The version's metadata.
     pub info: VersionInfo,
 }
 
@@ -136,7 +136,8 @@ impl Version {
         }
     }
 
-    /// The version as a reader at a time sees it: a value that has expired is a deletion.
+    /// The version as a reader at the given timestamp sees it: a value that has expired is a
+    /// deletion.
     pub fn seen_at(self, at: TxClock) -> Version {
         let early = if planted::is(Bug::EarlyExpiry) { 500_000 } else { 0 };
         match self.info.ends(self.time).map(|end| TxClock(end.0.saturating_sub(early))) {
@@ -162,9 +163,9 @@ pub struct ExpiredRow {
 pub struct MetaState {
     /// Position in the log, as given by its owner with the last batch; `None` for an empty store.
     pub applied: Option<Bytes>,
-    /// The replicated ceiling of times.
+    /// The replicated timestamp ceiling.
     pub ceiling: TxClock,
-    /// Oldest readable times.
+    /// Oldest readable timestamps.
     pub horizons: Horizons,
     /// Which rows this cohort owns, in the encoding of the log's owner; `None` if that was never
     /// set.
@@ -176,9 +177,10 @@ pub struct MetaState {
 pub struct TableFacts {
     /// Its ID.
     pub id: TableId,
-    /// Its oldest readable time.
+    /// Its oldest readable timestamp.
     pub horizon: TxClock,
-    /// What its rows, indexes and chunks take with their history, on disk and in write buffers.
+    /// The size of the table's rows, indexes and chunks in bytes, including history, on disk and in
+    /// write buffers.
     pub disk_bytes: u64,
 }
 
@@ -212,11 +214,11 @@ struct Inner {
 }
 
 impl Rows {
-    /// The keyspaces that [`Rows::reclaim`] can free space in, most rewarding first.
+    /// The keyspaces that [`Rows::reclaim`] can free space in, in descending order of benefit.
     pub const RECLAIMED: [Keyspace; 3] = [Keyspace::Past, Keyspace::Tx, Keyspace::Head];
 
     /// Opens the rows in an engine that was itself just opened. Everything in it must be durable,
-    /// because compactions drop entries by the horizons found here. Refuses a newer format with an
+    /// because compactions drop entries by the horizons found here. Rejects a newer format with an
     /// error that names both formats.
     pub fn open(engine: Arc<dyn Engine>) -> Result<Rows, RowsError> {
         let view = engine.view()?;
@@ -294,14 +296,14 @@ impl Rows {
         until: TxClock,
         max: usize,
     ) -> Result<Vec<ExpiredRow>, RowsError> {
-        // Most stores have no such values, and a range sorts the write buffer.
+        // Most stores have no such values, and a range read sorts the write buffer.
         if !self.inner.ends.swap(false, Ordering::AcqRel) {
             return Ok(Vec::new());
         }
         let view = self.engine().view().inspect_err(|_| self.inner.ends.store(true, Ordering::Release))?;
         let (first, last) = ([codec::ENDS], [codec::ENDS + 1]);
         let any = view.range(Keyspace::Tx, Bound::Included(&first), Bound::Excluded(&last)).next().is_some();
-        // Another one may have been written since.
+        // Another expiring value may have been written since.
         self.inner.ends.fetch_or(any, Ordering::AcqRel);
         let from = from.map_or(Bytes::from_static(&[codec::ENDS]), |it| {
             codec::end_key(it.end, &codec::head_key(it.table, &it.key))
@@ -327,7 +329,7 @@ impl Rows {
         let found = self
             .look_up(table, key, at)?
             .map(|version| version.unless_emptied(state.as_deref(), at).seen_at(at));
-        // Checked after the look-up, so that a horizon that rose meanwhile cannot hide a dropped
+        // Checked after the lookup, so that a horizon that rose meanwhile cannot hide a dropped
         // version.
         let oldest = self.check_horizon(table, at)?;
         Ok(found.filter(|version| !is_forgotten_tombstone(version.time, version.value.is_some(), oldest)))
@@ -355,7 +357,7 @@ impl Rows {
         }
     }
 
-    /// The record of an undecided transaction, as of the last [`Rows::apply`], also while a log is
+    /// The record of an undecided transaction, as of the last [`Rows::apply`], even while a log is
     /// replayed.
     pub fn undecided(&self, id: &TxId) -> Result<Option<Bytes>, RowsError> {
         Ok(self.engine().get(Keyspace::Meta, &meta::undecided_key(id))?)
@@ -371,12 +373,12 @@ impl Rows {
         self.meta_read().clone()
     }
 
-    /// The oldest readable time of a table.
+    /// The oldest readable timestamp of a table.
     pub fn horizon(&self, table: TableId) -> TxClock {
         self.meta_read().horizons.of(table)
     }
 
-    /// The oldest readable time of tables without a horizon of their own.
+    /// The oldest readable timestamp of tables without a horizon of their own.
     pub fn default_horizon(&self) -> TxClock {
         self.meta_read().horizons.default
     }
@@ -401,13 +403,13 @@ impl Rows {
         self.engine().stats()
     }
 
-    /// Reads every file and compares checksums. Blocks, possibly for long.
+    /// Reads every file and compares checksums. Blocks, possibly for a long time.
     pub fn verify(&self) -> Result<VerifyReport, RowsError> {
         Ok(self.engine().verify()?)
     }
 
-    /// The tables of clients that have rows, in ascending order. Includes deleted tables whose
-    /// space is not reclaimed yet. Costs one look-up per table.
+    /// The user tables that have rows, in ascending order. Includes deleted tables whose space is
+    /// not reclaimed yet. Costs one lookup per table.
     pub fn table_ids(&self) -> Result<Vec<TableId>, RowsError> {
         let mut ids = table_ids(&*self.engine().view()?, 0..=u64::MAX)?;
         ids.retain(|id| !id.is_reserved());
@@ -436,7 +438,7 @@ impl Rows {
         lock(&self.inner.chunks_tables).clone()
     }
 
-    /// Takes note that a table gets a row.
+    /// Records that a row is written to a table.
     fn note_table(&self, table: TableId) {
         if table.owner_of_chunks().is_some() {
             lock(&self.inner.chunks_tables).insert(table);
@@ -460,9 +462,9 @@ impl Rows {
         lock(&self.inner.garbage).frees_between(table, self.horizon(table), horizon)
     }
 
-    /// Drops everything that no readable time can see, by compacting whole keyspaces. Blocks,
-    /// possibly for long; reads and writes go on. Until its compaction is done, each keyspace needs
-    /// additional disk space for all that it keeps.
+    /// Drops everything that is not visible at any readable timestamp, by compacting whole
+    /// keyspaces. Blocks, possibly for a long time; reads and writes continue. Until its compaction
+    /// is done, each keyspace needs additional disk space for all that it keeps.
     pub fn reclaim(&self, keyspaces: &[Keyspace]) -> Result<(), RowsError> {
         let inner = &*self.inner;
         let _one_at_a_time = lock(&inner.reclaiming);
@@ -493,14 +495,14 @@ impl Rows {
         read_locked(&self.inner.meta)
     }
 
-    /// The oldest readable time, if `asked` is not before it.
+    /// The oldest readable timestamp, if `asked` is not before it.
     fn check_horizon(&self, table: TableId, asked: TxClock) -> Result<TxClock, RowsError> {
         let oldest = self.horizon(table);
         if asked < oldest { Err(RowsError::Gone { table, asked, oldest }) } else { Ok(oldest) }
     }
 }
 
-/// The tables in a range of IDs that have heads. Costs one look-up for each.
+/// The tables in a range of IDs that have heads. Costs one lookup for each.
 fn table_ids(view: &dyn View, ids: RangeInclusive<u64>) -> Result<Vec<TableId>, RowsError> {
     let (mut tables, mut from) = (Vec::new(), Some(*ids.start()));
     while let Some(at_least) = from {

@@ -10,7 +10,7 @@ pub use skein_files::{FileError, Kind};
 pub fn read(disk: &dyn Disk, name: &str, kind: Kind) -> Result<Option<Vec<u8>>, FileError> {
     let load = || -> io::Result<Vec<u8>> {
         let file = disk.open(name)?;
-        // One byte more than the longest file has shows that this one is too long.
+        // Reads one byte beyond the maximum size, to detect a file that is too long.
         let mut bytes = vec![0; file.len()?.min(kind.file_bytes_max() + 1) as usize];
         let read = file.read_at(&mut bytes, 0)?;
         bytes.truncate(read);
@@ -63,7 +63,7 @@ mod tests {
         let images = images.lock().unwrap();
         assert_eq!(images.len(), 1);
         assert_eq!(read(&images[0], "herd", HERD).unwrap(), Some(b"old".to_vec()));
-        // The next attempt is not stopped by what the crash has left.
+        // Files left by the crash do not block the next attempt.
         replace(&images[0], "herd", HERD, b"newer").unwrap();
         assert_eq!(read(&images[0], "herd", HERD).unwrap(), Some(b"newer".to_vec()));
         assert_eq!(read(&disk.crash_losing_all(), "herd", HERD).unwrap(), Some(b"new".to_vec()));

@@ -4,7 +4,7 @@
 //! cargo run --profile bench -p skein-transport --example ping -- [CALLERS] [BYTES] [SECONDS] [tls]
 //! ```
 //!
-//! Prints the round trips per second, the processor time of both ends for each, and their latency;
+//! Prints the round trips per second, the CPU time of both ends per round trip, and their latency;
 //! then the throughput of a stream.
 
 use bytes::Bytes;
@@ -46,7 +46,7 @@ impl Handler for Echo {
     }
 }
 
-/// Processor time of this process in seconds; zero if `/proc` is not available.
+/// CPU time of this process in seconds; zero if `/proc` is not available.
 fn cpu() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();

@@ -51,13 +51,13 @@ pub struct PeerInfo {
     pub key: Option<PeerKey>,
 }
 
-/// Why there is no connection to an address.
+/// The reason why there is no connection to an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreachable {
-    /// The other end refused at once: no process listens there, it is another host than expected,
-    /// or it does not admit this peer.
+    /// The other end refused at once: no process listens there, it is not the expected host, or it
+    /// does not admit this peer.
     Refused,
-    /// It did not answer in time.
+    /// The other end did not respond in time.
     TimedOut,
     /// An existing connection broke, or the other end closed it.
     Lost,
@@ -76,7 +76,7 @@ pub struct ClockReading {
 
 impl ClockReading {
     /// The reading from a pong that arrives at `now`. Its ping left `sent` microseconds after
-    /// `since`. `None` if no ping can have left then.
+    /// `since`. `None` if no ping can have been sent at that time.
     pub(crate) fn of(since: Instant, sent: u64, wall: u64, now: Instant) -> Option<ClockReading> {
         let asked = since.checked_add(Duration::from_micros(sent))?;
         let within = now.checked_duration_since(asked)? / 2;
@@ -84,7 +84,7 @@ impl ClockReading {
     }
 }
 
-/// Why a one-way message was not sent.
+/// The reason why a one-way message was not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SendError {
     /// There is no connection yet; the transport is opening one.
@@ -101,13 +101,13 @@ pub enum SendError {
 pub struct Failure {
     /// The kind of failure, as the service defines it.
     pub code: u16,
-    /// For humans.
+    /// A human-readable message.
     pub text: String,
-    /// For programs; may be empty.
+    /// Machine-readable details; may be empty.
     pub detail: Bytes,
 }
 
-/// Why a request has no answer.
+/// The reason why a request did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The request certainly never reached the peer's handler.
@@ -118,7 +118,8 @@ pub enum CallError {
         /// The reason.
         why: String,
     },
-    /// The request was sent, and no answer came. The peer may have executed it, or may still do so.
+    /// The request was sent, and no response came. The peer may have executed it, or may still do
+    /// so.
     #[error("{peer} did not respond: {why}")]
     NoAnswer {
         /// The intended peer.
@@ -126,22 +127,23 @@ pub enum CallError {
         /// The reason.
         why: String,
     },
-    /// The peer answered with a failure.
+    /// The peer responded with a failure.
     #[error(transparent)]
     Failed(#[from] Failure),
 }
 
-/// The chunks of a streamed answer. Flow control slows the callee down to the speed of the reader.
+/// The chunks of a streamed response. Flow control slows the callee down to the speed of the
+/// reader.
 pub type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 
 /// Handles events and requests from peers. Methods that do not return a future must not block.
 pub trait Handler: Send + Sync + 'static {
-    /// Whether to accept this peer. Both sides ask at the end of each handshake. The error text
-    /// goes to the other end, and into the logs of both.
+    /// Whether to accept this peer. Both sides call this at the end of each handshake. The error
+    /// text goes to the other end, and into the logs of both.
     fn admit(&self, peer: &PeerInfo) -> Result<(), String>;
 
-    /// Whether a connected peer has lost its access. The transport asks every second, and closes
-    /// the connection.
+    /// Whether a connected peer has lost its access. The transport calls this every second, and
+    /// closes the connection if access was revoked.
     fn is_revoked(&self, _peer: &PeerInfo) -> bool {
         false
     }
@@ -158,13 +160,13 @@ pub trait Handler: Send + Sync + 'static {
         None
     }
 
-    /// The last mark that this peer remembers of another one.
+    /// The last mark that this peer remembers for another peer.
     fn known_mark(&self, _of: HostId) -> Option<Mark> {
         None
     }
 
-    /// Checks a mark of this peer that another one remembers. The transport calls it at the end of
-    /// each handshake, before it accepts anything else. An error refuses the connection; both ends
+    /// Checks a mark of this peer that another peer remembers. The transport calls it at the end of
+    /// each handshake, before it accepts anything else. An error rejects the connection; both ends
     /// see the text.
     fn check_mark(&self, _by: &PeerInfo, _mark: Mark) -> Result<(), String> {
         Ok(())
@@ -186,7 +188,7 @@ pub trait Handler: Send + Sync + 'static {
     /// seconds after that.
     fn clock(&self, _from: &PeerInfo, _reading: ClockReading) {}
 
-    /// Receives a ordered message; see `Transport::send_ordered`.
+    /// Receives an ordered message; see `Transport::send_ordered`.
     fn received_ordered(&self, from: &PeerInfo, bytes: Bytes);
 
     /// Receives a one-way message to a service; see `Transport::send`. The default drops it.

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 /// The credit that a stream item costs in addition to its bytes, so that empty items are not free.
 pub(crate) const ITEM_COST: i64 = 64;
 
-/// The most memory that a body gets before its bytes have arrived.
+/// The maximum memory that is preallocated for a body before its bytes arrive.
 const AHEAD_BYTES: usize = 256 << 10;
 
 /// The receive state of one connection.
@@ -73,7 +73,7 @@ impl<K> Partial<K> {
         Partial { kind, total, body }
     }
 
-    /// Adds a part. Returns whether the body is complete.
+    /// Adds a chunk. Returns whether the body is complete.
     fn add(&mut self, chunk: &[u8]) -> Result<bool, End> {
         if self.total < self.body.len() + chunk.len() {
             return Err(End::Broke("sent a longer body than announced"));
@@ -114,7 +114,7 @@ impl Arrivals {
                 self.call(id, total, chunk, CallKind::OneWay { service })?;
             }
             Frame::CallChunk { id, chunk } => {
-                // Chunks of a refused or cancelled call may still be in flight.
+                // Chunks of a rejected or cancelled call may still be in flight.
                 let Some(partial) = self.calls.get_mut(&id) else { return Ok(()) };
                 if partial.add(chunk)?
                     && let Some(Partial { kind, total, body }) = self.calls.remove(&id)
@@ -258,7 +258,7 @@ impl Arrivals {
         let (bytes, peer) = (body.len(), conn.peer.clone());
         self.board.metrics.served.increment(1);
         // Call the handler before taking the lock, because it may call back. Spawn the task under
-        // the lock; otherwise it could answer before the call is registered.
+        // the lock; otherwise it could respond before the call is registered.
         let done = match kind {
             CallKind::OneWay { .. } => true,
             CallKind::Request { service, deadline } => {
@@ -286,7 +286,7 @@ impl Arrivals {
             self.settle(id, kind, Bytes::copy_from_slice(chunk));
             return Ok(());
         }
-        // Incomplete answers to cancelled calls may never be completed, and must not use up the
+        // Incomplete responses to cancelled calls may never be completed, and must not use up the
         // memory for this one.
         let given_up: Vec<u64> = {
             let queues = self.conn.queues();
@@ -297,7 +297,7 @@ impl Arrivals {
         if limits.body_bytes_max < bytes
             || limits.inbound_bytes_max < self.partial_bytes.saturating_add(bytes)
         {
-            // Its other parts will find no call. A stream's callee has to stop, too.
+            // The remaining chunks will not match any call. A stream's callee must also stop.
             self.conn.with(|queues| {
                 queues.control(Control::Cancel(id));
                 queues.settle(id, Answer::TooLarge { bytes: total });
@@ -309,7 +309,7 @@ impl Arrivals {
         Ok(())
     }
 
-    /// Passes a complete answer or item to its reader.
+    /// Passes a complete response or item to its reader.
     fn settle(&mut self, id: u64, kind: ReplyKind, body: Bytes) {
         let answer = match kind {
             ReplyKind::Item => return self.conn.queues().deliver(id, body),

@@ -22,7 +22,7 @@ struct Ticket {
 
 impl Ticket {
     /// Cancels the call. Returns whether all of it had been passed to the connection, or `None` if
-    /// it was already answered.
+    /// the response had already arrived.
     fn take_back(&self) -> Option<bool> {
         self.conn.with(|queues| queues.take_back(self.id))
     }

@@ -17,7 +17,7 @@ pub struct Pem {
     pub key: String,
 }
 
-/// Why a certificate could not be created.
+/// The reason why a certificate could not be created.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertError {
@@ -32,7 +32,7 @@ pub enum CertError {
         /// The reason.
         source: rcgen::Error,
     },
-    /// A name belongs to the hosts of a cell.
+    /// A name is reserved for the hosts of a cell.
     #[error("{name:?} cannot be added: names in .skein say which host a certificate is for")]
     Reserved {
         /// The name.
@@ -59,13 +59,13 @@ pub fn make_ca() -> Result<Pem, CertError> {
     Ok(Pem { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// Creates a certificate for a host, signed by the CA. `names` are further DNS names and IP
-/// addresses to include, for uses outside of Skein.
+/// Creates a certificate for a host, signed by the CA. `names` are additional DNS names and IP
+/// addresses to include, for uses outside Skein.
 pub fn make_peer(ca: &Pem, host: HostId, names: &[String]) -> Result<Pem, CertError> {
     let ca_key = KeyPair::from_pem(&ca.key).map_err(CertError::Ca)?;
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate, ca_key).map_err(CertError::Ca)?;
     let own = host_name(host);
-    // With another host's name, this host could take its place.
+    // With another host's name, this host could impersonate that host.
     if let Some(name) = names.iter().find(|name| is_reserved(name)) {
         return Err(CertError::Reserved { name: name.clone() });
     }

@@ -22,8 +22,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, MissedTickBehavior};
 
-/// How a connection was opened. Both ends know all of it, so of two connections both keep the same
-/// one.
+/// How a connection was opened. Both ends have this information, so they agree on which of two
+/// duplicate connections to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Origin {
     /// The host that connected.
@@ -66,7 +66,7 @@ pub(crate) struct Conn {
     queues: Mutex<SendQueues>,
     /// Wakes the writer.
     pub(crate) wake: Notify,
-    /// Signals that there is room for answers again.
+    /// Signals that there is room for responses again.
     drained: Notify,
     /// The number of successful reads.
     heard: AtomicU64,
@@ -76,7 +76,7 @@ pub(crate) struct Conn {
     kill: Notify,
 }
 
-/// Why a connection ended.
+/// The reason why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum End {
     /// Both ends had agreed to close it.
@@ -142,7 +142,7 @@ impl Conn {
     }
 
     /// Changes the queues, and wakes the writer if there is something to write. Most changes leave
-    /// nothing to write, such as an answer that arrived.
+    /// nothing to write, such as a response that arrived.
     pub(crate) fn with<T>(&self, change: impl FnOnce(&mut SendQueues) -> T) -> T {
         let (result, write) = {
             let mut queues = self.queues();
@@ -185,12 +185,12 @@ impl Conn {
         board: &Arc<Connections>,
     ) -> End {
         let (read, write) = tokio::io::split(io);
-        // This way the reading of the peer's clock arrives before anything else.
+        // Ping first, so that the reading of the peer's clock arrives before anything else.
         self.ping();
         let end = tokio::select! {
             biased;
             () = self.kill.notified() => End::Closed,
-            // Before the reader, so that a flood of frames cannot starve it.
+            // Polled before the reader, so that a flood of frames cannot starve it.
             end = self.guard(&**handler, board) => end,
             end = self.read(read, handler, board) => end,
             Err(error) = self.write(write, first, board) => End::Io(error),
@@ -255,8 +255,8 @@ impl Conn {
                 }
             }
             buffer.advance(taken);
-            // Answers pile up if the other end sends requests and does not read. Stop reading until
-            // it does.
+            // Responses pile up if the other end sends requests and does not read. Stop reading
+            // until it does.
             while self.queues().clogged(self.limits.calls_max) {
                 self.drained.notified().await;
             }
@@ -294,15 +294,16 @@ impl Conn {
                 out = BytesMut::new();
             }
             self.wake.notified().await;
-            // Wake-ups come in groups: an applied entry answers dozens of requests, each in its own
-            // task. Yielding lets the other ready tasks run first, so that their answers share one
-            // write and one wake-up of the other end.
+            // Wake-ups come in groups: an applied entry completes dozens of requests, each in its
+            // own task. Yielding lets the other ready tasks run first, so that their responses
+            // share one write and one wake-up of the other end.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Ends the connection after too much silence. Counts ticks instead of reading a clock, so that
-    /// a process that was suspended does not mistake its own pause for the other end's silence.
+    /// Ends the connection when the other end has been silent for too long. Counts ticks instead of
+    /// reading a clock, so that a process that was suspended does not mistake its own pause for the
+    /// other end's silence.
     async fn keep(&self, board: &Arc<Connections>) -> End {
         let tick = self.timeouts.ping / 2;
         let mut ticks = tokio::time::interval_at(Instant::now() + tick, tick);
@@ -344,9 +345,9 @@ impl Conn {
 
 /// The interval between checks for a revocation.
 const GUARD_PERIOD: Duration = Duration::from_secs(1);
-/// Only every this many checks verify the signatures of the peer's certificates.
+/// The signatures of the peer's certificates are verified once in this many checks.
 const VERIFY_EVERY: u32 = 4;
-/// Every this many ticks the peer's clock is read, even while the connection is busy.
+/// The peer's clock is read once in this many ticks, even while the connection is busy.
 const CLOCK_EVERY: u32 = 8;
 /// The free space in the buffer before each read.
 const READ_BYTES: usize = 16 << 10;

@@ -234,7 +234,7 @@ impl Connections {
         self.changed();
     }
 
-    /// Whether a connection from the given run of the host's process is acceptable. It is refused
+    /// Whether a connection from the given run of the host's process is acceptable. It is rejected
     /// if another process with the same host ID is connected. That process is then pinged, so that
     /// it is dropped soon if it is dead.
     pub(crate) fn room_for(&self, host: HostId, incarnation: u64) -> Result<(), (Reason, String)> {
@@ -363,8 +363,8 @@ impl Connections {
         conn.with(|queues| queues.retire());
     }
 
-    /// The other end starts nothing new on the connection. If there is another connection, later
-    /// posts use it, in order.
+    /// The other end will start no new calls or messages on the connection. If there is another
+    /// connection, later ordered messages use it, in order.
     pub(crate) fn stepped_back(&self, conn: &Arc<Conn>) {
         if let Some(peer) = self.state().peers.get_mut(&conn.peer.identity.host)
             && peer.current().is_some()
@@ -449,7 +449,7 @@ impl State {
                 peer.want(wanted);
             }
             for message in waited.ordered {
-                // A connection is available, and what waited was within the limit.
+                // A connection is available, and the queued messages were within the limit.
                 let _ = peer.send_ordered(message, ordered_queue_bytes_max.saturating_mul(2));
             }
         }

@@ -43,11 +43,11 @@ struct Failed {
     until: Instant,
     why: Unreachable,
     text: String,
-    /// Whether this process itself answered at the address.
+    /// Whether this process itself responded at the address.
     is_oneself: bool,
 }
 
-/// Why an attempt failed.
+/// The reason why an attempt failed.
 struct DialFailure {
     why: Unreachable,
     text: String,
@@ -85,8 +85,8 @@ impl Drop for Running<'_> {
     }
 }
 
-/// The delay after `times` consecutive failures: doubles from `min` to `max`, plus a random part of
-/// up to a half, but never more than `max`.
+/// The delay after `times` consecutive failures: doubles from `min` to `max`, plus up to 50%
+/// jitter, but never more than `max`.
 fn backoff(times: u32, min: Duration, max: Duration, rng_state: &mut u64) -> Duration {
     let base = Backoff::new(min, max).after(times);
     let jitter = base.mul_f64(splitmix::next(rng_state) as f64 / u64::MAX as f64 / 2.0);
@@ -260,7 +260,7 @@ impl Connections {
         }
     }
 
-    /// Runs a connection until it ends. Returns whether it ended in good order.
+    /// Runs a connection until it ends. Returns whether it closed gracefully.
     pub(crate) async fn run(self: &Arc<Connections>, conn: &Arc<Conn>, greeted: Greeted) -> bool {
         let mut running = Running { board: self, conn, end: None };
         let end = match self.handler() {

@@ -2,11 +2,12 @@
 //! exchange anything else, with challenge-response authentication if they use a shared secret
 //! without TLS.
 //!
-//! The connector speaks first. The listener answers with its own hello or with a refusal. The
-//! connector confirms with its first bytes.
+//! The connector sends its hello first. The listener responds with its own hello or with a
+//! rejection. The connector confirms with its first bytes.
 //!
 //! Peers with a secret and without TLS first exchange challenges, and put a proof before each
-//! hello. The connector proves first, so the listener tells a stranger nothing.
+//! hello. The connector sends its proof first, so the listener reveals nothing to an
+//! unauthenticated client.
 
 use crate::api::{Identity, Mark, PeerInfo};
 use crate::conn::{Conn, Origin};
@@ -36,7 +37,7 @@ pub(crate) struct Greeted {
     /// Bytes to write before any frame.
     pub(crate) first: Bytes,
     peer: PeerInfo,
-    /// The run of the other end's process, and the number of the connection.
+    /// The incarnation of the other end's process, and the number of the connection.
     incarnation: u64,
     number: u64,
     /// The other end's certificates. Empty without TLS.
@@ -121,7 +122,8 @@ impl Greeted {
         ))
     }
 
-    /// Refuses a connection that the other end already considers open. The refusal may not arrive.
+    /// Rejects a connection that the other end already considers open. The rejection may not
+    /// arrive.
     pub(crate) async fn refuse_late(&mut self, reason: Reason, text: &str, patience: Duration) {
         let mut bytes = BytesMut::new();
         Frame::Refusal { reason, text }.encode(&mut bytes, self.chain.is_empty());
@@ -134,7 +136,8 @@ impl Greeted {
     }
 }
 
-/// The connector's side, up to its consent, which is in `first`.
+/// Runs the connector's side of the handshake, except for sending the final confirmation, which is
+/// returned in `first`.
 pub(crate) async fn connect(
     board: &Connections,
     io: Box<dyn Io>,
@@ -243,7 +246,8 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
     match hear(&mut io, None).await? {
         Greeting::Ready { known } => {
             if let Err(refused) = check_mark(board, &peer, known) {
-                // The other end considers the handshake complete, so the refusal goes into a frame.
+                // The other end considers the handshake complete, so the rejection goes into a
+                // frame.
                 let mut bytes = BytesMut::new();
                 let (reason, text) = (refused.reason, &refused.text);
                 Frame::Refusal { reason, text }.encode(&mut bytes, board.options.tls.is_none());
@@ -263,7 +267,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
     })
 }
 
-/// The failure that another greeting than the expected one stands for.
+/// Converts an unexpected greeting into a handshake failure.
 fn unexpected(greeting: Greeting) -> Refused {
     match greeting {
         Greeting::Refusal { reason, text } => Refused { by: By::Them, reason, text },
@@ -271,7 +275,7 @@ fn unexpected(greeting: Greeting) -> Refused {
     }
 }
 
-/// The secret that both ends have to prove. With TLS, the certificates decide instead.
+/// The secret that both ends must prove they know. With TLS, certificates are used instead.
 fn secret(board: &Connections) -> Option<&Secret> {
     board.options.secret.as_ref().filter(|_| board.options.tls.is_none())
 }
@@ -293,7 +297,7 @@ impl<'a> Challenges<'a> {
         }
     }
 
-    /// What the proof before a hello covers.
+    /// The bytes that a hello's proof authenticates.
     fn covered(&self, hello: &Hello) -> Vec<u8> {
         let Identity { cell, host, store } = hello.identity;
         let numbers = [cell.0, host.0, store.0, hello.incarnation, hello.expected.map_or(0, |host| host.0)];
@@ -313,7 +317,7 @@ async fn say_hello(
     say(io, &Greeting::Hello(hello)).await
 }
 
-/// Reads the other end's hello. After challenges, it has to come with a valid proof.
+/// Reads the other end's hello. After challenges, it must come with a valid proof.
 async fn hear_hello(
     board: &Connections,
     io: &mut Box<dyn Io>,
@@ -343,7 +347,7 @@ async fn refuse_for_secret(board: &Connections, io: &mut Box<dyn Io>, why: &str)
     Refused::us(Reason::Secret, text)
 }
 
-/// Refuses the connection and closes it. The refusal may not arrive.
+/// Rejects the connection and closes it. The rejection may not arrive.
 pub(crate) async fn refuse(io: &mut Box<dyn Io>, reason: Reason, text: &str, patience: Duration) {
     let bytes = Greeting::Refusal { reason, text: text.to_owned() }.encode();
     write_and_close(io, &bytes, patience).await;
@@ -355,7 +359,7 @@ async fn write_and_close(io: &mut Box<dyn Io>, bytes: &[u8], patience: Duration)
         io.flush().await?;
         io.shutdown().await
     };
-    // The connection is refused even if the write fails.
+    // The connection is rejected even if the write fails.
     let _ = timeout(patience, said).await;
 }
 
@@ -372,7 +376,7 @@ async fn hear(io: &mut Box<dyn Io>, first: Option<u8>) -> Result<Greeting, Refus
         head[0] = first;
         filled = 1;
     }
-    // Compare the magic number byte by byte, to refuse other protocols at once instead of waiting
+    // Compare the magic number byte by byte, to reject other protocols at once instead of waiting
     // for a complete head.
     while filled < HEAD_BYTES {
         let known = filled.min(MAGIC.len());

@@ -27,7 +27,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Longest build text in bytes.
 pub const BUILD_BYTES_MAX: usize = 64;
-/// Longest text of a refusal in bytes; longer ones are cut.
+/// Longest text of a rejection in bytes; longer texts are truncated.
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Longest body in bytes that is accepted.
 pub const BODY_BYTES_MAX: usize = 1024;
@@ -42,30 +42,30 @@ const REFUSAL: u8 = 3;
 const CHALLENGE: u8 = 4;
 const PROOF: u8 = 5;
 
-/// One end introduces itself.
+/// The message with which one end identifies itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// Oldest wire version that it supports.
+    /// Oldest wire version that the sender supports.
     pub version_min: u16,
-    /// Newest wire version that it supports.
+    /// Newest wire version that the sender supports.
     pub version_max: u16,
-    /// Its identity.
+    /// The sender's identity.
     pub identity: Identity,
-    /// Identifies the run of its process.
+    /// Identifies the incarnation of the sender's process.
     pub incarnation: u64,
-    /// The host that it wants to reach; `None` for any.
+    /// The host that the sender wants to reach; `None` for any.
     pub expected: Option<HostId>,
     /// The number of the connection among those that its process opened, in ascending order.
     pub number: u64,
     /// See [`PeerInfo::catalog`](crate::PeerInfo::catalog).
     pub catalog: u64,
-    /// The address on which it accepts connections.
+    /// The address on which the sender accepts connections.
     pub advertised: SocketAddr,
-    /// Its build.
+    /// The sender's build.
     pub build: String,
     /// See [`PeerInfo::mark`](crate::PeerInfo::mark).
     pub mark: Option<Mark>,
-    /// The last mark of the other end that it remembers.
+    /// The last mark of the other end that the sender remembers.
     pub known: Option<Mark>,
 }
 
@@ -79,11 +79,11 @@ pub enum Greeting {
         /// The last mark of the listener that the connector knows.
         known: Option<Mark>,
     },
-    /// The sender refuses the connection and closes it.
+    /// The sender rejects the connection and closes it.
     Refusal {
-        /// The kind of refusal.
+        /// The kind of rejection.
         reason: Reason,
-        /// For humans.
+        /// A human-readable message.
         text: String,
     },
     /// The sender has a secret, and asks for a proof of it. Comes before all other greetings.
@@ -92,10 +92,10 @@ pub enum Greeting {
     Proof(Proof),
 }
 
-/// Why bytes are not a valid greeting.
+/// An error in decoding a greeting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GreetingError {
-    /// The other end is not a peer of Skein.
+    /// The other end is not a Skein peer.
     #[error("it does not use the protocol of Skein peers")]
     Magic,
     /// The body is longer than any greeting.
@@ -104,7 +104,7 @@ pub enum GreetingError {
         /// The announced length in bytes.
         bytes: usize,
     },
-    /// The bytes were damaged on the way.
+    /// The bytes were corrupted in transit.
     #[error("a handshake message has a wrong checksum")]
     Checksum,
     /// The fields are invalid.
@@ -186,7 +186,7 @@ impl Greeting {
     }
 }
 
-/// The body of a refusal. A refusal can also arrive later, as a frame.
+/// The body of a rejection. A rejection can also arrive later, as a frame.
 pub(crate) fn encode_refusal(reason: Reason, text: &str) -> Vec<u8> {
     let text = cut(text, TEXT_BYTES_MAX);
     let mut body = vec![reason.code()];
@@ -298,7 +298,7 @@ impl HelloFields<'_> {
     }
 
     /// Reads text from another process for logs. Control characters are replaced, and the result is
-    /// cut to `max` bytes.
+    /// truncated to `max` bytes.
     fn text(&mut self, len: usize, max: usize, what: &'static str) -> Result<String, GreetingError> {
         let (text, rest) = self.0.split_at_checked(len).ok_or(GreetingError::Malformed(what))?;
         self.0 = rest;

@@ -38,7 +38,7 @@ struct Clients {
     replaced: Arc<OnceLock<SystemTime>>,
 }
 
-/// A certificate that a client has shown.
+/// A certificate that a client has presented.
 #[derive(Debug, Clone)]
 pub struct ClientCertificate {
     /// Its only DNS name or URI.
@@ -48,8 +48,8 @@ pub struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// For how long it has been invalid: its time is over, or the server has another CA for
-    /// clients. `None` while it is valid.
+    /// How long the certificate has been invalid, because it expired or the server's client CA was
+    /// replaced. `None` while it is valid.
     pub fn invalid_for(&self, now: SystemTime) -> Option<Duration> {
         let ends = self.ca_replaced.get().map_or(self.ends, |replaced| self.ends.min(*replaced));
         now.duration_since(ends).ok()
@@ -63,8 +63,8 @@ impl fmt::Debug for Https {
 }
 
 impl Https {
-    /// Reads PEM texts: the server's chain (its own certificate first), and its private key. With
-    /// the certificates of a CA, clients may show a certificate that it has signed.
+    /// Parses the server's certificate chain (leaf first) and private key from PEM. If `client_ca`
+    /// is given, clients may present a certificate signed by that CA.
     pub fn from_pem(chain: &str, key: &str, client_ca: Option<&str>) -> Result<Https, TlsError> {
         let chain = certificates("the certificate", chain)?;
         let own = chain[0].clone();
@@ -99,8 +99,8 @@ impl Https {
         Ok(Https(Arc::new(RwLock::new(Shown { acceptor, own, validity, clients }))))
     }
 
-    /// Shows another certificate from now on. Refuses one that is out of date, or that does not
-    /// name `host` although the present one does.
+    /// Replaces the server's certificate. Rejects a certificate that is outside its validity
+    /// period, or that does not cover `host` although the current certificate does.
     pub fn replace(&self, other: Https, host: &str, now: SystemTime) -> Result<(), TlsError> {
         other.check_date(now)?;
         if self.names(host) && !other.names(host) {
@@ -135,8 +135,8 @@ impl Https {
             .is_ok()
     }
 
-    /// Does the handshake with a client. Also returns the client's certificate, if it has shown one
-    /// with exactly one DNS name or URI.
+    /// Performs the handshake with a client. Also returns the client's certificate, if it presented
+    /// one with exactly one DNS name or URI.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,

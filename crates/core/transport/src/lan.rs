@@ -1,7 +1,7 @@
 //! Peer discovery on the local network by UDP multicast.
 //!
-//! A peer sends a request to a group on each interface. The other peers answer to its address
-//! alone. An answer only names an address: the handshake decides whether the peers accept each
+//! A peer sends a request to a multicast group on each interface. The other peers respond by
+//! unicast. A response only names an address: the handshake decides whether the peers accept each
 //! other.
 
 mod packet;
@@ -25,26 +25,27 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// The UDP port of requests.
 pub const PORT: u16 = 6278;
-/// The group for IPv4.
+/// The multicast group for IPv4.
 pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 62, 78);
-/// The group for IPv6. Its scope is the site, so that the TTL decides how far a request goes.
+/// The multicast group for IPv6. Its scope is the site, so that the TTL determines how far a
+/// request goes.
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0, 0x6278);
 
-/// How long a request waits for answers.
+/// How long a request waits for responses.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
 /// The interval at which a peer looks for new interfaces.
 const JOIN_EVERY: Duration = Duration::from_secs(5);
 /// The pause after a failure to receive.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
-/// One peer's part in the search.
+/// One peer's endpoint for multicast discovery.
 pub struct Lan {
     me: Identity,
     secret: Secret,
     ttl: u8,
     /// The address on which the peer accepts connections.
     listen: SocketAddr,
-    /// The sockets that receive requests. A machine may lack one family.
+    /// The sockets that receive requests. A machine may lack one address family.
     v4: Option<UdpSocket>,
     v6: Option<UdpSocket>,
     limit: Mutex<AnswerLimit>,
@@ -67,8 +68,8 @@ fn interfaces() -> io::Result<Vec<Interface>> {
     Ok(if_addrs::get_if_addrs()?.into_iter().map(interface).collect())
 }
 
-/// Whether a peer that listens on `listen` can name this address of its machine to others. A
-/// link-local address of IPv6 means nothing without its interface.
+/// Whether a peer that listens on `listen` can advertise this address of its machine to others. An
+/// IPv6 link-local address means nothing without its interface.
 fn is_usable(ip: IpAddr, listen: IpAddr) -> bool {
     match ip {
         IpAddr::V4(_) => true,
@@ -112,7 +113,8 @@ impl Lan {
         Ok(Lan { me, secret, ttl, listen, v4, v6, limit: Mutex::default() })
     }
 
-    /// Whether this peer deals with an address. One that listens on loopback stays there.
+    /// Whether this peer may communicate with an address. A peer that listens on loopback uses only
+    /// loopback addresses.
     fn reaches(&self, ip: IpAddr) -> bool {
         ip.is_loopback() || !self.listen.ip().is_loopback()
     }
@@ -124,8 +126,8 @@ impl Lan {
         Ok(all)
     }
 
-    /// Asks once on every interface, and returns the peers that answer, with their addresses. The
-    /// error says why no request could be sent.
+    /// Sends one request on every interface, and returns the peers that respond, with their
+    /// addresses. The error describes why no request could be sent.
     pub async fn ask(&self) -> Result<BTreeSet<(HostId, SocketAddr)>, String> {
         let interfaces = self.interfaces().map_err(|e| format!("cannot list the network interfaces: {e}"))?;
         let asked = join_all(interfaces.iter().map(|interface| self.ask_on(interface))).await;
@@ -153,7 +155,7 @@ impl Lan {
             }
         };
         let request = Request { cell: self.me.cell, nonce: nonce()? };
-        // The request comes back to this peer, too, which must not answer it.
+        // This peer also receives its own request, and must not respond to it.
         locked(&self.limit).note(request.nonce);
         socket.send_to(&request.encode(&self.secret), (group, PORT)).await?;
         let (mut found, mut packet) = (BTreeSet::new(), [0; PACKET_BYTES + 1]);
@@ -168,8 +170,9 @@ impl Lan {
         Ok(found)
     }
 
-    /// Answers requests, and never returns. An answer names this machine's address towards the
-    /// asking peer. It names `advertised()` if that is no use, or if `is_fixed`.
+    /// Responds to requests, and never returns. A response contains the local address on the route
+    /// to the requesting peer. It contains `advertised()` instead if that address is unusable, or
+    /// if `is_fixed` is set.
     pub async fn answer(&self, advertised: impl Fn() -> SocketAddr + Sync, is_fixed: bool) {
         let address = |toward: IpAddr| {
             let listen = self.listen.ip();
@@ -183,7 +186,7 @@ impl Lan {
         join(self.keep_joined(), join_all(answering)).await;
     }
 
-    /// Joins the groups on all interfaces, also on those that come up later.
+    /// Joins the groups on all interfaces, including those that come up later.
     async fn keep_joined(&self) {
         let mut warned = BTreeSet::new();
         loop {
@@ -219,7 +222,8 @@ impl Lan {
                 continue;
             }
             let sent = async {
-                // Connecting gives the socket this machine's address towards the asking peer.
+                // Connecting binds the socket to the local address on the route to the requesting
+                // peer.
                 let socket = UdpSocket::bind(any_like(from.ip())).await?;
                 socket.connect(from).await?;
                 let addr = address(socket.local_addr()?.ip());

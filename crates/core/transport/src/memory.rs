@@ -52,14 +52,15 @@ impl MemoryNetwork {
         MemoryNetwork::default()
     }
 
-    /// The same network with a plug of its own, for a process that the test will kill.
+    /// Returns a handle to the same network that can be disconnected separately (a *plug*), for a
+    /// process that the test will kill.
     pub fn plug(&self) -> MemoryNetwork {
         let mut state = self.state();
         state.last_plug += 1;
         MemoryNetwork { state: self.state.clone(), plug: state.last_plug }
     }
 
-    /// Breaks all connections that this plug opened or accepted, for good. Nothing that its owner
+    /// Permanently breaks all connections that this plug opened or accepted. Nothing that its owner
     /// still sends arrives.
     pub fn pull(&self) {
         let mut state = self.state();

@@ -29,19 +29,20 @@ pub struct Options {
     pub network: Arc<dyn Network>,
     /// If set, every connection uses mutual TLS; otherwise none does.
     pub tls: Option<Tls>,
-    /// If set, both ends of a connection prove that they know it. With `tls` it is not used.
+    /// If set, both ends of a connection prove that they know this secret. With `tls` it is not
+    /// used.
     pub secret: Option<Secret>,
     /// This build, for logs and status pages of other peers; at most
     /// [`BUILD_BYTES_MAX`](crate::hello::BUILD_BYTES_MAX) bytes.
     pub build: Arc<str>,
     /// The supported wire versions. A connection uses the newest one that both ends support.
     pub versions: RangeInclusive<u16>,
-    /// A random number that is new at each start of the process. Other peers use it to tell this
-    /// process from one that runs on a copy of its directory. It also seeds the jitter.
+    /// A random number that is new at each start of the process. Other peers use it to distinguish
+    /// this process from one that runs on a copy of its directory. It also seeds the jitter.
     pub seed: u64,
     /// Limits on memory.
     pub limits: Limits,
-    /// Limits on waiting.
+    /// Timeouts and delays.
     pub timeouts: Timeouts,
 }
 
@@ -68,28 +69,29 @@ impl Options {
 /// bodies, without the overhead of frames and tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest body of a request, an answer, or a chunk of a stream; 64 KiB to 1 GiB.
+    /// Largest body of a request, a response, or a chunk of a stream; 64 KiB to 1 GiB.
     pub body_bytes_max: usize,
     /// Largest ordered message; 1 KiB to 16 MiB.
     pub ordered_message_bytes_max: usize,
     /// Total size of the ordered messages that wait for one connection; at least one message.
-    /// Further ones are dropped and reported as unreachable.
+    /// Additional messages are dropped and reported as unreachable.
     pub ordered_queue_bytes_max: usize,
-    /// Total size of the one-way messages (`Transport::send`) that wait for one connection. Further
-    /// ones are refused, unless the queue is empty.
+    /// Total size of the one-way messages (`Transport::send`) that wait for one connection.
+    /// Additional messages are rejected, unless the queue is empty.
     pub one_way_queue_bytes_max: usize,
-    /// Concurrent requests and streams on one connection in one direction; 1 to 1,000,000. Further
-    /// ones wait.
+    /// Concurrent requests and streams on one connection in one direction; 1 to 1,000,000.
+    /// Additional calls wait.
     pub calls_max: usize,
-    /// Total size of unanswered incoming requests and incomplete answers on one connection; at
-    /// least one body. Further requests are refused.
+    /// Total size of pending incoming requests and incomplete responses on one connection; at least
+    /// one body. Additional requests are rejected.
     pub inbound_bytes_max: usize,
     /// How far the callee of a stream may be ahead of the reader; 4 KiB to 64 MiB. The last chunk
     /// may exceed it.
     pub stream_window_bytes: u32,
-    /// Connections whose handshake is not complete; 1 to 65,536. A new one then evicts another.
+    /// The maximum number of connections with an incomplete handshake; 1 to 65,536. At the limit, a
+    /// new connection evicts another.
     pub half_open_max: usize,
-    /// Total number of connections; 1 to 1,000,000. Further ones are refused.
+    /// Maximum number of connections; 1 to 1,000,000. Additional connections are rejected.
     pub connections_max: usize,
 }
 
@@ -109,7 +111,7 @@ impl Default for Limits {
     }
 }
 
-/// Limits on waiting.
+/// Timeouts and delays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
     /// Timeout for opening a network connection; more than zero.
@@ -122,8 +124,8 @@ pub struct Timeouts {
     /// measured in ticks of half of `ping`, so that a process that was suspended does not mistake
     /// its own pause for the silence of others.
     pub dead: Duration,
-    /// Delay after the first failure to connect. It doubles with each further failure, and a random
-    /// part of up to a half is added.
+    /// Delay after the first failure to connect. It doubles with each further failure, and up to
+    /// 50% jitter is added.
     pub backoff_min: Duration,
     /// Longest delay after a failure to connect; at least `backoff_min`.
     pub backoff_max: Duration,

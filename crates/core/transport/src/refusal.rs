@@ -1,5 +1,5 @@
-//! Refused connections: the reasons, their metrics and their log messages. Refused peers retry, so
-//! each kind is logged at most once a minute.
+//! Rejected connections: the reasons, their metrics and their log messages. Rejected peers retry,
+//! so each kind is logged at most once a minute.
 
 use skein_model::locked;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $label:literal;)*) => {
-        /// The kinds of refusal. The numbers are part of the wire format. The labels are those of
+        /// The kinds of rejection. The numbers are part of the wire format. The labels are those of
         /// the metric `skein_peer_refused_total`.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
@@ -45,7 +45,7 @@ reasons! {
     Other = 0, "other";
     /// The peer belongs to another cell.
     Cell = 1, "cell";
-    /// The peer is another host than expected.
+    /// The peer is not the expected host.
     Host = 2, "host";
     /// The peers have no wire version in common.
     Version = 3, "version";
@@ -55,7 +55,7 @@ reasons! {
     Duplicate = 5, "duplicate";
     /// The peer connected to itself.
     Oneself = 6, "self";
-    /// The other end is not a peer of Skein, or sent an invalid message.
+    /// The other end is not a Skein peer, or sent an invalid message.
     Malformed = 7, "malformed";
     /// The peer did not introduce itself in time.
     Slow = 8, "slow";
@@ -73,7 +73,7 @@ reasons! {
     Secret = 14, "secret";
 }
 
-/// Which end refused the connection.
+/// Which end rejected the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum By {
     Us,
@@ -93,25 +93,26 @@ pub struct DuplicateHost {
     pub why: String,
 }
 
-/// Counts refusals, and logs some of them.
+/// Counts rejections, and logs some of them.
 #[derive(Default)]
 pub(crate) struct Refusals {
-    /// For each end and reason: when it was last logged, and how many refusals were not logged
+    /// For each end and reason: when it was last logged, and how many rejections were not logged
     /// since then.
     logged: Mutex<BTreeMap<(By, Reason), (Instant, u64)>>,
-    /// What other peers said when they refused this one, since the last successful connection.
+    /// The reasons that other peers gave for rejecting this peer, since the last successful
+    /// connection.
     outside: Mutex<Outside>,
 }
 
 #[derive(Default)]
 struct Outside {
-    /// The text of the last peer that did not admit this one.
+    /// The message from the last peer that did not admit this peer.
     unwanted: Option<String>,
     duplicate_host: Option<DuplicateHost>,
 }
 
 impl Refusals {
-    /// Records a refusal. `addr` is the other end, and `text` the complete explanation.
+    /// Records a rejection. `addr` is the other end, and `text` the complete explanation.
     pub(crate) fn note(&self, by: By, reason: Reason, addr: SocketAddr, text: &str) {
         match by {
             By::Us => metrics::counter!("skein_peer_refused_total", "reason" => reason.label()).increment(1),
@@ -129,7 +130,7 @@ impl Refusals {
             }
             _ => {}
         }
-        // A hailed name often includes the peer's own address.
+        // A seed name (`--hail`) often resolves to the peer's own address, among others.
         if reason == Reason::Oneself {
             return;
         }
@@ -159,7 +160,7 @@ impl Refusals {
     }
 
     /// Returns `None` if it is too early to log this kind again; otherwise the number of unlogged
-    /// refusals since the last message.
+    /// rejections since the last message.
     fn due(&self, by: By, reason: Reason, now: Instant) -> Option<u64> {
         let mut logged = locked(&self.logged);
         match logged.get_mut(&(by, reason)) {

@@ -10,7 +10,7 @@ pub type Nonce = [u8; 16];
 /// An HMAC-SHA256 with the secret.
 pub type Proof = [u8; 32];
 
-/// Proofs travel in clear text, so a listener can try to guess a short secret.
+/// Proofs travel in clear text, so an eavesdropper can try to guess a short secret.
 const BYTES_MIN: usize = 16;
 
 /// A secret that all peers of a cell share. It never leaves the process.
@@ -27,8 +27,8 @@ pub(crate) enum Purpose {
 }
 
 impl Secret {
-    /// The secret in the contents of a file, without the white space around it. The error says why
-    /// it is unfit.
+    /// Reads a secret from the contents of a file, ignoring surrounding white space. The error
+    /// describes why the secret is unsuitable.
     pub fn new(contents: &[u8]) -> Result<Secret, String> {
         match contents.trim_ascii() {
             short if short.len() < BYTES_MIN => {
@@ -61,7 +61,7 @@ fn message(purpose: Purpose, parts: &[&[u8]]) -> Vec<u8> {
     [&[purpose as u8][..], &parts.concat()].concat()
 }
 
-/// Draws a nonce from the system's random numbers.
+/// Generates a nonce with the system's random number generator.
 pub(crate) fn nonce() -> io::Result<Nonce> {
     let mut nonce = Nonce::default();
     SystemRandom::new().fill(&mut nonce).map_err(|_| io::Error::other("the system has no random numbers"))?;

@@ -1,5 +1,5 @@
 //! Stream multiplexing with priorities: the outgoing data of one connection, and the calls in
-//! progress on it. This module does no IO and never waits: the connection's task takes the next
+//! progress on it. This module does no I/O and never waits: the connection's task takes the next
 //! bytes from [`SendQueues::gather`], and all other tasks add to the queues.
 //!
 //! Small messages go before large ones, and large bodies alternate chunk by chunk, so a heartbeat
@@ -23,14 +23,15 @@ pub(crate) enum Answer {
     Done(Bytes),
     /// An encoded failure.
     Failed(Bytes),
-    /// The other end refused the call.
+    /// The other end rejected the call.
     NotTaken(String),
-    /// The connection ended first. `sent` says whether the connection had taken the whole request.
+    /// The connection ended first. `sent` indicates whether the connection had taken the whole
+    /// request.
     Lost {
         sent: bool,
         why: String,
     },
-    /// The answer was too large to receive.
+    /// The response was too large to receive.
     TooLarge {
         bytes: u32,
     },
@@ -104,7 +105,7 @@ pub(crate) enum Control {
     Retired,
 }
 
-/// The connection has ended, or starts nothing new.
+/// The connection has ended, or accepts no new calls or messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ended;
 
@@ -114,7 +115,7 @@ pub(crate) struct SendQueues {
     ended: bool,
     control: VecDeque<Control>,
     ordered: VecDeque<Bytes>,
-    /// How many bytes of the the ordered message are written.
+    /// The number of bytes of the current ordered message that have been written.
     ordered_at: usize,
     ordered_bytes: usize,
     small: VecDeque<Message>,
@@ -135,17 +136,17 @@ pub(crate) struct SendQueues {
     /// Total size of the requests being served.
     serving_bytes: usize,
     retiring: Retiring,
-    /// Whether there ever was an ordered message on this connection. Its successor then has to wait
+    /// Whether there ever was an ordered message on this connection. Its successor then must wait
     /// for `Retired`.
     pub(crate) sent_ordered: bool,
     /// Counts everything except pings and pongs.
     pub(crate) activity: u64,
 }
 
-/// The progress of both ends toward closing the connection in good order.
+/// The progress of both ends toward closing the connection gracefully.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Retiring {
-    /// This end starts nothing new.
+    /// This end starts no new calls or messages.
     pub(crate) wanted: bool,
     /// This end has sent `Retire`, after everything that it had started.
     pub(crate) said: bool,
@@ -165,12 +166,13 @@ impl SendQueues {
         self.retiring
     }
 
-    /// Starts nothing new from now on.
+    /// Stops accepting new calls and messages.
     pub(crate) fn retire(&mut self) {
         self.retiring.wanted = true;
     }
 
-    /// The other end starts nothing new, and all of its ordered messages have been received.
+    /// The other end starts no new calls or messages, and all of its ordered messages have been
+    /// received.
     pub(crate) fn heard_retire(&mut self) {
         self.retiring.heard = true;
         self.retiring.wanted = true;
@@ -263,7 +265,7 @@ impl SendQueues {
         }
     }
 
-    /// Whether a task still waits for the answer to this call.
+    /// Whether a task still waits for the response to this call.
     pub(crate) fn awaits(&self, id: u64) -> bool {
         self.calls.contains_key(&id)
     }
@@ -298,7 +300,7 @@ impl SendQueues {
         }
     }
 
-    /// The number of incoming calls in progress, and the total size of their bodies and answers.
+    /// The number of incoming calls in progress, and the total size of their bodies and responses.
     pub(crate) fn served(&self) -> (usize, usize) {
         (self.serving.len(), self.serving_bytes + self.answer_bytes)
     }
@@ -316,7 +318,8 @@ impl SendQueues {
         true
     }
 
-    /// The caller has cancelled a call: stops its handler and drops the unsent part of the answer.
+    /// The caller has cancelled a call: stops its handler and drops the unsent part of the
+    /// response.
     pub(crate) fn cancel(&mut self, id: u64) {
         self.forget(id, |serving| serving.abort.abort());
         let mut unsent = 0;
@@ -333,7 +336,8 @@ impl SendQueues {
         self.answer_bytes -= unsent;
     }
 
-    /// Removes an incoming call that has its answer. Returns false if the caller had cancelled it.
+    /// Removes an incoming call that has its response. Returns false if the caller had cancelled
+    /// it.
     pub(crate) fn finish(&mut self, id: u64) -> bool {
         self.forget(id, |_| {})
     }
@@ -345,12 +349,12 @@ impl SendQueues {
         true
     }
 
-    /// An incoming call, to read or change its credit.
+    /// Returns an incoming call, so that its credit can be read or changed.
     pub(crate) fn serving(&mut self, id: u64) -> Option<&mut Serving> {
         self.serving.get_mut(&id)
     }
 
-    /// Answers an incoming call.
+    /// Sends the response to an incoming call.
     pub(crate) fn reply(&mut self, id: u64, status: Status, body: Bytes) {
         if !self.ended {
             self.push(Kind::Reply { id, status }, body, None);
@@ -374,9 +378,9 @@ impl SendQueues {
         if small { self.small.push_back(message) } else { self.bulk.push_back(message) }
     }
 
-    /// Whether more answers wait than there can be calls, which means that the other end violates
-    /// the protocol. The size of the answers must not count here: if both ends stopped reading
-    /// because of it, they would deadlock. New calls are refused in that case.
+    /// Whether more responses wait than there can be calls, which means that the other end violates
+    /// the protocol. The size of the responses must not count here: if both ends stopped reading
+    /// because of it, they would deadlock. New calls are rejected in that case.
     pub(crate) fn clogged(&self, calls_max: usize) -> bool {
         8 * calls_max < self.small.len() + self.bulk.len() + self.control.len()
     }

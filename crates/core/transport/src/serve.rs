@@ -13,13 +13,13 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The code of a [`Failure`] for a handler that panicked or gave an answer that is too large.
+/// The code of a [`Failure`] for a handler that panicked or returned a response that is too large.
 pub const HANDLER_BROKE: u16 = u16::MAX;
 
 /// Total size of the small chunks of one stream that may wait to be written.
 const UNWRITTEN_BYTES_MAX: usize = 64 << 10;
 
-/// The text and details of a failure are cut to this total size in bytes.
+/// The text and details of a failure are truncated to this total size in bytes.
 const FAILURE_BYTES_MAX: usize = 1 << 20;
 
 impl Failure {
@@ -49,7 +49,7 @@ impl Failure {
     }
 }
 
-/// Answers the call if the handler panics.
+/// A guard that fails the call if the handler panics.
 struct Broken<'a> {
     conn: &'a Conn,
     id: u64,
@@ -82,7 +82,7 @@ fn finish(conn: &Conn, id: u64, result: Result<Bytes, Failure>) {
     });
 }
 
-/// Waits for the handler's answer and sends it.
+/// Waits for the handler's response and sends it.
 pub(crate) async fn request(conn: Arc<Conn>, id: u64, answer: BoxFuture<'static, Result<Bytes, Failure>>) {
     let broken = Broken { conn: &conn, id };
     let result = answer.await;
@@ -94,8 +94,8 @@ pub(crate) async fn request(conn: Arc<Conn>, id: u64, answer: BoxFuture<'static,
 /// permit.
 pub(crate) async fn stream(conn: Arc<Conn>, id: u64, mut chunks: Chunks<Failure>) {
     let _broken = Broken { conn: &conn, id };
-    // Bytes passed to the connection since the last confirmed write. Credit alone is no limit,
-    // because a caller may grant any credit and read nothing.
+    // Bytes passed to the connection since the last confirmed write. Credit alone is not a
+    // sufficient limit, because a caller may grant any credit and read nothing.
     let mut unwritten = 0;
     // Signals that the last small chunk is written, if the stream did not wait for it.
     let mut last_small: Option<oneshot::Receiver<()>> = None;

@@ -1,5 +1,5 @@
-//! Peer discovery through DNS: looks up host names and SRV records. The system's resolver knows no
-//! SRV records, so this module asks the name servers of `/etc/resolv.conf` for them.
+//! Peer discovery through DNS: looks up host names and SRV records. The system's resolver does not
+//! support SRV records, so this module asks the name servers of `/etc/resolv.conf` for them.
 
 use crate::lan::any_like;
 use crate::secret::nonce;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const DNS_PORT: u16 = 53;
-/// The timeout for one question to one name server.
+/// The timeout for one query to one name server.
 const WITHIN: Duration = Duration::from_millis(1500);
 /// The number of a service's targets whose addresses are looked up.
 const TARGETS_MAX: usize = 16;
@@ -40,7 +40,7 @@ pub async fn addresses_of(name: &str) -> Result<Vec<SocketAddr>, String> {
     Resolver::parse(&conf.ok().and_then(Result::ok).unwrap_or_default()).addresses(name).await
 }
 
-/// An SRV record. The order is that of preference.
+/// An SRV record. Records sort in order of preference.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SrvTarget {
     priority: u16,
@@ -132,7 +132,8 @@ impl Resolver {
     }
 }
 
-/// Asks one name server. Repeats the question over TCP if the answer does not fit into a datagram.
+/// Queries one name server. Retries the query over TCP if the response does not fit into a
+/// datagram.
 async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<SrvTarget>> {
     let [high, low, ..] = nonce()?;
     let mut query = Packet::new_query(u16::from_be_bytes([high, low]));
@@ -151,7 +152,7 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<SrvTarget>> {
         }
     };
     reply.truncate(len);
-    // The flag is read from the header, because the rest of a truncated answer may not parse.
+    // The flag is read from the header, because the rest of a truncated response may not parse.
     const TRUNCATED: u8 = 2;
     if reply.get(2).is_some_and(|flags| flags & TRUNCATED != 0) {
         let mut stream = TcpStream::connect(server).await?;
@@ -173,7 +174,7 @@ fn targets_in(reply: &[u8]) -> io::Result<Vec<SrvTarget>> {
         }
         _ => None,
     });
-    // The target "." says that the service does not exist.
+    // The target "." means that the service does not exist.
     Ok(targets.filter(|it| it.port != 0 && !it.host.trim_matches('.').is_empty()).collect())
 }
 

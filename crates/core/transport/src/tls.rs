@@ -3,7 +3,7 @@
 //!
 //! The TLS handshake checks only the chain. It cannot check the name, because the connector often
 //! does not know yet which host is at an address. The peer's host ID is in the greeting that
-//! follows, and the certificate has to name that host ([`Tls::names`]).
+//! follows, and the certificate must name that host ([`Tls::names`]).
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -34,14 +34,14 @@ struct Parts {
     verifier: Arc<Chain>,
 }
 
-/// Why the given files cannot be used for TLS.
+/// The reason why the given files cannot be used for TLS.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// The text is not valid PEM.
     #[error("{what} is not valid PEM: {why}")]
     Unreadable {
-        /// The name of the file's role.
+        /// The role of the file, for the error message.
         what: &'static str,
         /// The parser's message.
         why: String,
@@ -49,7 +49,7 @@ pub enum TlsError {
     /// The text contains no PEM block.
     #[error("{what} contains no PEM block")]
     Empty {
-        /// The name of the file's role.
+        /// The role of the file, for the error message.
         what: &'static str,
     },
     /// The certificates do not match each other, or are of an unsupported kind.
@@ -61,10 +61,10 @@ pub enum TlsError {
         /// This peer's host ID.
         host: HostId,
     },
-    /// The certificate is not valid yet, or not any more.
+    /// The certificate is not yet valid, or has expired.
     #[error("the certificate is out of date, or this machine's clock is wrong")]
     OutOfDate,
-    /// The certificate is for another name than the one it would replace.
+    /// The certificate is for a different name from the certificate that it would replace.
     #[error("the certificate does not name {name}")]
     OtherName {
         /// The name under which clients reach the server.
@@ -78,8 +78,8 @@ pub fn host_name(host: HostId) -> String {
 }
 
 impl Tls {
-    /// Reads PEM texts: the CA's certificates, this peer's chain (its own certificate first), and
-    /// its private key.
+    /// Parses the CA certificates, this peer's certificate chain (leaf first) and its private key
+    /// from PEM.
     pub fn from_pem(ca: &str, chain: &str, key: &str) -> Result<Tls, TlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let roots = Arc::new(roots(ca)?);
@@ -118,8 +118,8 @@ impl Tls {
         }))))
     }
 
-    /// Uses other certificates for all connections from now on. Refuses one that is out of date or
-    /// belongs to another host.
+    /// Replaces the certificates for all connections from now on. Rejects a certificate that is
+    /// outside its validity period or belongs to another host.
     pub fn replace(&self, other: Tls, host: HostId, now: SystemTime) -> Result<(), TlsError> {
         check_date(&read_locked(&other.0).own, now)?;
         other.check_own(host)?;
@@ -133,7 +133,7 @@ impl Tls {
         read_locked(&self.0).valid
     }
 
-    /// Checks the chain that a connected peer has presented again, with the present CAs and time.
+    /// Verifies a connected peer's certificate chain again, against the current CAs and time.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
         let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let verifier = read_locked(&self.0).verifier.clone();
@@ -173,7 +173,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// The key in a certificate. `None` if the certificate cannot be parsed; TLS refuses it then.
+/// The key in a certificate. `None` if the certificate cannot be parsed; TLS rejects it then.
 pub(crate) fn key_in(certificate: &CertificateDer<'_>) -> Option<PeerKey> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let digest = ring::digest::digest(&ring::digest::SHA256, parsed.public_key().raw);
@@ -264,7 +264,7 @@ pub(crate) fn first_to_expire(chain: &[CertificateDer<'_>]) -> Result<(SystemTim
     Ok(issuers.fold(valid(&chain[0])?, |a, b| if b.1 < a.1 { b } else { a }))
 }
 
-/// From when until when a certificate is valid.
+/// The validity period of a certificate.
 pub(crate) fn valid(certificate: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), TlsError> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|error| TlsError::Unusable(error.to_string()))?;

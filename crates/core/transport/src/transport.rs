@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// Why a transport did not start. No task is left running.
+/// The reason why a transport did not start. No task is left running.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -113,8 +113,12 @@ impl Transport {
         }
     }
 
-    /// The host that answers at an address, which may be this one. Opens a connection if there is
-    /// none. The error says why no peer of this cell answers there.
+    /// Identifies the host at an address, which may be this host. Opens a connection if there is
+    /// none.
+    ///
+    /// # Errors
+    ///
+    /// Describes why no peer of this cell responds at the address.
     pub async fn identify(&self, addr: SocketAddr, deadline: Instant) -> Result<HostId, String> {
         self.shared.board.identify(addr, deadline).await
     }
@@ -140,8 +144,8 @@ impl Transport {
 
     /// Sends a one-way message to a host, at most once; the other end receives it in
     /// [`Handler::received`]. Messages with the same `line` arrive in order while the connection
-    /// lasts, and lines take turns. Other messages go small ones first. `Ok` only means that the
-    /// message is queued on the connection.
+    /// lasts, and lines take turns. Among the other messages, small messages are sent first. `Ok`
+    /// only means that the message is queued on the connection.
     pub fn send(&self, to: HostId, service: u8, body: Bytes, line: Option<u64>) -> Result<(), SendError> {
         self.shared.board.send(to, service, body, line)
     }
@@ -181,7 +185,7 @@ impl Transport {
     }
 
     /// The message of the last peer that did not admit this one ([`Handler::admit`]); `None` once a
-    /// peer has.
+    /// peer has admitted it.
     pub fn unwanted(&self) -> Option<String> {
         self.shared.board.refusals.unwanted()
     }
@@ -192,7 +196,7 @@ impl Transport {
         self.shared.board.refusals.duplicate_host().filter(|_| self.connected().is_empty())
     }
 
-    /// Closes the transport. Both ends refuse new requests, and those in progress have until
+    /// Closes the transport. Both ends reject new requests, and those in progress have until
     /// `grace` is over. Then all connections are closed, the handler is released and the address is
     /// free. Closing it again has no further effect. Dropping the future leaves the transport
     /// closing.

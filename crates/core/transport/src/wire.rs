@@ -26,18 +26,18 @@ use crate::hello::{TEXT_BYTES_MAX, encode_refusal};
 use crate::refusal::Reason;
 use bytes::{BufMut, BytesMut};
 
-/// Most bytes of a body in one frame. A frame of this size delays others by about 0.3 ms on a
-/// gigabit link.
+/// The maximum number of body bytes in one frame. A frame of this size delays others by about 0.3
+/// ms on a gigabit link.
 pub const CHUNK_BYTES_MAX: usize = 32 << 10;
 /// Largest `len` of a frame.
 pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + 1024;
-/// Bytes before those that `len` counts.
+/// The size of the frame header, which `len` does not include.
 pub const HEAD_BYTES: usize = 8;
 
 /// The outcome in a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
-    /// The body is the answer. For a stream: its regular end.
+    /// The body is the response. For a stream, this status marks its normal end.
     Done,
     /// The body is an encoded failure.
     Failed,
@@ -66,13 +66,13 @@ pub enum Frame<'a> {
     OneWay { id: u64, total: u32, service: u8, chunk: &'a [u8] },
 }
 
-/// Why bytes are not a valid frame. The connection is unusable afterwards.
+/// An error in decoding a frame. The connection is unusable afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is zero or too large.
     #[error("a frame has {0} bytes; it must have 1 to {FRAME_BYTES_MAX}")]
     Length(usize),
-    /// The bytes were damaged on the way.
+    /// The bytes were corrupted in transit.
     #[error("a frame has a wrong checksum")]
     Checksum,
     /// This wire version has no such kind.
@@ -312,7 +312,7 @@ impl<'a> Fields<'a> {
 }
 
 /// The fuzz target: every frame that decodes must encode to the same bytes, except the reason of a
-/// refusal.
+/// rejection.
 pub fn fuzz(data: &[u8]) {
     for checksummed in [false, true] {
         let mut stream = data;

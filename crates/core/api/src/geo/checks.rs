@@ -36,7 +36,7 @@ pub struct CheckRequest {
     pub with: String,
     /// Whether to compare values, too.
     pub deep: bool,
-    /// What the last step has returned; `None` for the first one.
+    /// The progress returned by the previous step; `None` for the first step.
     pub progress: Option<CheckProgress>,
     /// The step ends after about this many rows.
     pub limit: Option<usize>,
@@ -44,7 +44,7 @@ pub struct CheckRequest {
     pub rows: Option<Vec<String>>,
 }
 
-/// The totals of a check or a repair so far, and where it goes on.
+/// The running totals of a check or a repair, and the position at which it resumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CheckProgress {
@@ -52,15 +52,15 @@ pub struct CheckProgress {
     pub next: Option<String>,
     /// The rows that were compared.
     pub rows: u64,
-    /// Those that differ and were not repaired.
+    /// The number of rows that differ and were not repaired.
     pub differing: u64,
-    /// Those among them that only a deep check finds.
+    /// The number of differing rows that only a deep check detects.
     pub damaged: u64,
-    /// Those that were repaired.
+    /// The number of rows repaired.
     pub repaired: u64,
-    /// Those that were left to replication.
+    /// The number of rows left for replication to deliver.
     pub in_transit: u64,
-    /// The bytes of all requests to the other cell, and of its answers.
+    /// The total size of all requests to the other cell and of its responses.
     pub bytes: u64,
     /// The ranges that cannot be compared yet, each with the reason.
     pub postponed: Vec<String>,
@@ -72,9 +72,9 @@ pub struct CheckProgress {
 pub struct CheckStep {
     /// The totals, including this step.
     pub progress: CheckProgress,
-    /// The row at which this step has taken up an interrupted repair.
+    /// The row at which this step resumed an interrupted repair.
     pub resumed_at: Option<String>,
-    /// What this step has found.
+    /// The differences found in this step.
     pub differences: Vec<RowDifference>,
     /// The [named rows](CheckRequest::rows) that are not in the group, or have no value in either
     /// cell.
@@ -94,11 +94,11 @@ pub struct RowDifference {
     pub here: Option<String>,
     /// The origin of its version in the other cell.
     pub there: Option<String>,
-    /// Whether this cell has taken the other one's version.
+    /// Whether this cell adopted the other cell's version.
     pub repaired: bool,
 }
 
-/// The last check or repair with another cell that has come to a result.
+/// The result of the last completed check or repair against another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckResult {
     /// The other cell.
@@ -107,34 +107,34 @@ pub struct CheckResult {
     pub ended: u64,
     /// The rows that were compared.
     pub rows: u64,
-    /// Those that differ.
+    /// The number of rows that differ.
     pub differing: u64,
-    /// Those among them that only a deep check finds.
+    /// The number of differing rows that only a deep check detects.
     pub damaged: u64,
 }
 
-/// What needs an operator's attention in a group. The counts are some seconds old, and leave out
-/// cells that do not answer.
+/// Findings in a replication group that need an operator's attention. The counts are a few seconds
+/// old, and omit cells that do not respond.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GeoFindings {
     /// The conflicts in all cells since midnight, UTC.
     pub conflicts_today: u64,
-    /// The divergent writes that are neither taken nor dropped.
+    /// The number of divergent writes that have been neither reapplied nor dropped.
     #[serde(rename = "openStrays")]
     pub open_divergent_writes: u64,
     /// The last results of checks.
     pub checks: Vec<CheckResult>,
 }
 
-/// What the replicas on one peer have of a group at one time.
+/// Checksums of a replication group's rows in one peer's replicas, at one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerSums {
     /// The peer's cell.
     pub cell: CellId,
     /// The peer.
     pub host: HostId,
-    /// The time.
+    /// The read timestamp, in microseconds since 1970.
     pub at: u64,
     /// The hosts of each cohort of the cell.
     pub cohorts: Vec<(RaftGroupId, BTreeSet<HostId>)>,
@@ -145,8 +145,8 @@ pub struct PeerSums {
 /// The rows of a range in one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaSum {
-    /// How many have a value.
+    /// The number of rows that have a value.
     pub rows: u64,
-    /// The sum of the hashes of their keys, times and values.
+    /// The sum of the hashes of the rows' keys, timestamps and values.
     pub sum: u64,
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The value of [`SharedTable::writer`] that lets every cell write.
 pub const ALL_CELLS: &str = "all";
 const CELLS_MAX: usize = 16;
-/// The most ranges of one group.
+/// The maximum number of ranges in a replication group.
 pub const RANGES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 const KEEP_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
@@ -23,11 +23,11 @@ pub struct GeoDocument {
     pub cells: BTreeMap<String, GeoMember>,
     /// The tables, or ranges of their keys.
     pub tables: Vec<SharedTable>,
-    /// For how long history is kept for a cell that is away, such as `7d`.
+    /// How long history is retained for an unreachable cell, such as `7d`.
     pub keep: Option<String>,
     /// When the cells compare their rows, such as `daily 03:00`.
     pub check: Option<String>,
-    /// The most bytes of rows that one link copies in a second.
+    /// The rate limit of each link, in bytes of rows per second.
     pub bytes_per_second: Option<std::num::NonZeroU64>,
 }
 
@@ -69,7 +69,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// Whether some row is in both.
+    /// Whether the two ranges overlap.
     pub fn overlaps(&self, other: &Share) -> bool {
         self.table == other.table && self.keys.overlaps(&other.keys)
     }
@@ -84,7 +84,8 @@ impl std::fmt::Display for Share {
     }
 }
 
-/// Refuses a text that cannot name a group or a cell. Such names appear in paths and headers.
+/// Rejects a string that is not a valid group or cell name. These names appear in paths and
+/// headers.
 pub fn check_name(name: &str) -> Result<(), String> {
     let is_word = name.starts_with(|c: char| c.is_ascii_alphabetic())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -98,7 +99,7 @@ pub fn check_name(name: &str) -> Result<(), String> {
 }
 
 impl GeoDocument {
-    /// For how long history is kept for a cell that is away.
+    /// How long history is retained for an unreachable cell.
     pub fn kept_for(&self) -> Duration {
         self.keep.as_deref().and_then(parse_keep).unwrap_or(KEEP_DEFAULT)
     }
@@ -179,7 +180,7 @@ impl GeoDocument {
     }
 }
 
-/// Why rows in groups cannot expire when idle.
+/// The reason why rows in a replication group cannot have a sliding TTL.
 pub const NO_IDLE: &str = "a read would renew a row in one cell only, so groups need a fixed lifetime";
 
 fn parse_keep(text: &str) -> Option<Duration> {
@@ -187,7 +188,7 @@ fn parse_keep(text: &str) -> Option<Duration> {
     Some(Duration::from_secs(ttl.seconds.into()))
 }
 
-/// What the documents of two cells have to agree on before rows travel between them.
+/// The part of the document on which two cells must agree before they replicate rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layout {
     /// The IDs of the cells, by name.
@@ -197,7 +198,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Tells how the layout of another cell differs from this one.
+    /// Describes how another cell's layout differs from this one.
     pub fn difference(&self, other: &Layout, cell: &str) -> String {
         self.other_id(other, cell).unwrap_or_else(|| {
             let what = if self.cells == other.cells { "tables" } else { "cells" };
@@ -205,7 +206,7 @@ impl Layout {
         })
     }
 
-    /// Tells of a table that has another ID in another cell.
+    /// Describes a table that has a different ID in the other cell, if there is one.
     pub fn other_id(&self, other: &Layout, cell: &str) -> Option<String> {
         let mut pairs = self.shares.iter().flat_map(|own| other.shares.iter().map(move |it| (own, it)));
         let (own, it) = pairs.find(|(own, it)| own.name == it.name && own.table != it.table)?;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 pub struct GeoListing<T> {
     /// The entries. A page may be empty although more follow.
     pub entries: Vec<T>,
-    /// Asks for the next page.
+    /// The cursor for the next page.
     pub next: Option<String>,
-    /// The cells that did not answer, with the reasons.
+    /// The cells that did not respond, with the reasons.
     pub missing: BTreeMap<String, String>,
 }
 
@@ -19,24 +19,24 @@ pub struct GeoListing<T> {
 pub struct ListedWrite {
     /// The cell that accepted it.
     pub cell: String,
-    /// Its time there, which as `Read-TxClock` reads its value.
+    /// The write's timestamp in that cell. Pass it as `Read-TxClock` to read the value.
     pub time: u64,
     /// Its origin, `TIME@SITE`.
     pub origin: String,
 }
 
-/// Two writes of a row, of which neither client saw the other.
+/// Two concurrent writes to a row: neither client saw the other's write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedConflict {
     /// `TABLE/KEY`.
     pub row: String,
-    /// The write that counts.
+    /// The winning write.
     pub winner: ListedWrite,
-    /// The other one.
+    /// The losing write.
     pub loser: ListedWrite,
 }
 
-/// A write that a cell accepted after another one had taken over.
+/// A write that a cell accepted after a failover to another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ListedDivergentWrite {
@@ -48,7 +48,7 @@ pub struct ListedDivergentWrite {
     pub content_type: Option<String>,
     /// Its value, if that is UTF-8.
     pub value: Option<String>,
-    /// Any other value, with the escapes of URLs.
+    /// The percent-encoded value, if it is not UTF-8.
     pub escaped_value: Option<String>,
 }
 
@@ -58,18 +58,18 @@ pub struct ListedDivergentWrite {
 pub struct DivergentWriteDecision {
     /// Whether to write them again. Otherwise they are dropped.
     pub take: bool,
-    /// Only those of this row, `TABLE/KEY`.
+    /// Restricts the decision to one row, `TABLE/KEY`.
     pub row: Option<String>,
     /// The [next page](GeoListing::next).
     pub from: Option<String>,
 }
 
-/// What has become of the divergent writes of a row.
+/// The outcome of resolving a row's divergent writes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DecidedDivergentWrite {
     /// `TABLE/KEY`.
     pub row: String,
-    /// Why they are still open.
+    /// The reason why the writes remain unresolved.
     pub refused: Option<String>,
 }

@@ -13,7 +13,7 @@ pub struct GeoStatus {
     pub name: String,
     /// The name of this cell in it.
     pub cell: String,
-    /// How many documents it has had in this cell.
+    /// The document version: the number of documents applied to the group in this cell.
     pub version: u64,
     /// Its ranges.
     pub ranges: Vec<RangeStatus>,
@@ -35,11 +35,11 @@ pub struct RangeStatus {
     pub end: Option<String>,
     /// The cell that accepts writes, or `all`.
     pub writer: String,
-    /// How often the writer has changed.
+    /// The number of times that the writer has changed.
     pub epoch: u64,
     /// Whether the writer is changing, so that no cell may accept writes.
     pub changing: bool,
-    /// Whether the first copy is under way, so that this cell refuses reads.
+    /// Whether the initial copy is in progress, during which this cell rejects reads.
     pub filling: bool,
     /// Whether this cell is replacing divergent writes.
     pub cleaning: bool,
@@ -51,38 +51,40 @@ pub struct RangeStatus {
 pub struct LinkStatus {
     /// The other cell.
     pub from: String,
-    /// This cell has all of its writes up to this time. `None` before the first copy is complete.
+    /// This cell has all of the other cell's writes up to this timestamp. `None` until the initial
+    /// copy is complete.
     pub complete_until: Option<u64>,
-    /// How far that time lies back.
+    /// The replication lag: the age of `complete_until`.
     pub lag_seconds: Option<f64>,
     /// The rows that arrived in the last second.
     pub rows_per_second: f64,
-    /// Whether this cell shows the other one's batches whole and in order. During a full sync it
-    /// does not.
+    /// Whether the other cell's batches become visible here atomically and in order. False during a
+    /// full sync.
     pub consistent: bool,
-    /// Whether the other cell has been away for so long that no history is kept for it.
+    /// Whether the other cell has been unreachable for so long that history is no longer retained
+    /// for it.
     #[serde(rename = "lapsed")]
     pub beyond_retention: bool,
     /// Why the link makes no progress.
     pub waits: Option<String>,
-    /// Since when it waits.
+    /// When the link stalled.
     pub waits_since: Option<u64>,
     /// The running full syncs.
     #[serde(rename = "merges")]
     pub full_syncs: Vec<FullSyncStatus>,
 }
 
-/// A full sync of all rows of a range: its first copy, or a later one after a long absence.
+/// A full sync of all rows of a range: its initial copy, or a later one after a long absence.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FullSyncStatus {
-    /// The table, and the keys unless it is whole.
+    /// The table and, for a partial range, its key bounds.
     pub range: String,
     /// The rows of the other cell that were seen so far.
     pub rows: u64,
     /// The rows here that the other cell has deleted.
     pub deletions: u64,
-    /// The keys of the first of them.
+    /// The keys of the first few of those rows.
     pub first_deletions: Vec<String>,
     /// Whether these deletions wait for an operator.
     pub needs_consent: bool,
@@ -92,11 +94,11 @@ pub struct FullSyncStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NewWriter {
-    /// The table, and the keys unless it is whole.
+    /// The table and, for a partial range, its key bounds.
     pub range: String,
     /// The cell that accepts its writes now.
     pub writer: String,
-    /// For each earlier writer, the time up to which the new one has its writes.
+    /// For each previous writer, the timestamp up to which the new writer has its writes.
     pub has_until: BTreeMap<String, u64>,
 }
 
@@ -109,6 +111,6 @@ pub struct GeoLine {
     pub cell: String,
     /// The names of the other cells.
     pub others: Vec<String>,
-    /// How many documents it has had in this cell.
+    /// The document version: the number of documents applied to the group in this cell.
     pub version: u64,
 }

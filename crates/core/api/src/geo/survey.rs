@@ -5,15 +5,15 @@ use serde::{Deserialize, Serialize};
 use skein_model::{CellId, HostId, TableId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a document would mean for one cell.
+/// The effect that applying a document would have on one cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GeoPlan {
     /// The name that the document gives this cell.
     pub cell: String,
-    /// How many documents the group has had in this cell.
+    /// The document version: the number of documents applied to the group in this cell.
     pub version: u64,
-    /// Whether the document differs from the present one.
+    /// Whether the document differs from the current one.
     pub changes: bool,
     /// Its ranges.
     pub ranges: Vec<RangePlan>,
@@ -25,7 +25,7 @@ pub struct GeoPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RangePlan {
-    /// The table, and the keys unless it is whole.
+    /// The table and, for a partial range, its key bounds.
     pub range: String,
     /// The table's name.
     pub table: String,
@@ -43,15 +43,15 @@ pub struct RangePlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberPlan {
-    /// Whether the present document does not name it.
+    /// Whether the cell is absent from the current document.
     pub is_new: bool,
-    /// Whether it has answered, and has the planned cells and tables.
+    /// Whether the cell responded, and has the planned cells and tables.
     pub agrees: bool,
-    /// Why the link from it would not work, even if it had the document.
+    /// Why the link from that cell would not work even if the cell had the document.
     pub trouble: Option<String>,
 }
 
-/// Where one cell of a group has its rows.
+/// The placement of rows in one cell of a replication group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CellRoutes {
@@ -59,11 +59,11 @@ pub struct CellRoutes {
     pub name: String,
     /// Its ID.
     pub cell: CellId,
-    /// Its cohorts, in the order of the atlas.
+    /// Its cohorts, in atlas order.
     pub cohorts: Vec<CohortRoute>,
-    /// How far it is behind each other cell. `None` before the first copy is complete.
+    /// How far it is behind each other cell. `None` before the initial copy is complete.
     pub lag_millis: BTreeMap<String, Option<u64>>,
-    /// Why nothing else is known of it.
+    /// The error that prevented fetching the cell's routes.
     pub trouble: Option<String>,
 }
 

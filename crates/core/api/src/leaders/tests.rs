@@ -1,4 +1,4 @@
-//! The numbers are even, all peers agree, and unsuitable hosts do not lead.
+//! Tests that leadership is balanced, that all peers agree, and that unsuitable hosts do not lead.
 
 use super::*;
 use proptest::prelude::*;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-/// The most that one run copies, in percent of the bytes of all replicas.
+/// The maximum amount of data that one run copies, as a percentage of the size of all replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct MoveLimit(f64);
@@ -47,12 +47,12 @@ impl From<MoveLimit> for String {
     }
 }
 
-/// What balancing does now.
+/// The plan for one rebalancing run.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Balanced {
-    /// The hosts of each cohort. `None` if nothing has to move.
+    /// The hosts of each cohort. `None` if nothing needs to move.
     pub targets: Option<Vec<BTreeSet<HostId>>>,
-    /// What moves, for people.
+    /// A human-readable summary of the moves.
     pub summary: String,
 }
 
@@ -75,7 +75,7 @@ pub(super) fn peers_of(status: &CellStatus, spread: &[String]) -> Result<Vec<Ove
     Ok(over)
 }
 
-/// The number of replicas of every cohort, if the cell is calm enough to be balanced.
+/// The number of replicas per cohort, if the cell is stable enough to be rebalanced.
 fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
     let Some(replicas) = status.cohorts.first().map(|cohort| cohort.target.len()) else {
         return Err(PlanError::new("there is no atlas yet", "create one with skein atlas apply"));
@@ -106,8 +106,8 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
     Ok(replicas)
 }
 
-/// Plans one run. It keeps the numbers of cohorts and replicas. The error says why the cell is not
-/// balanced now.
+/// Plans one run, preserving the numbers of cohorts and replicas. The error explains why the cell
+/// cannot be rebalanced now.
 pub fn balance(status: &CellStatus, spread: &[String], limit: MoveLimit) -> Result<Balanced, PlanError> {
     let replicas = Some(replicas_if_calm(status)?);
     let request = SpreadRequest { spread: peers_of(status, spread)?, replicas, cohorts: None };
@@ -149,13 +149,13 @@ fn copied(share: &Share, to: &BTreeSet<HostId>) -> f64 {
 /// Takes the moves of `goal` that fit into `budget` bytes, the most useful per byte first. A cohort
 /// makes its whole move or none, because a part might put two replicas into one failure domain.
 fn step(now: &[Share], goal: &[BTreeSet<HostId>], mut budget: f64) -> Vec<BTreeSet<HostId>> {
-    // What a move does to the bytes of each host.
+    // The change in bytes on each host that a move causes.
     let shifts = |at: usize| {
         let (Share { hosts, bytes }, to) = (&now[at], &goal[at]);
         let leaves = hosts.difference(to).map(move |host| (*host, -(*bytes as f64)));
         leaves.chain(to.difference(hosts).map(move |host| (*host, *bytes as f64)))
     };
-    // The bytes that each host has above those that the goal gives it.
+    // Each host's excess over its goal, in bytes.
     let mut excess: BTreeMap<HostId, f64> = BTreeMap::new();
     for (host, bytes) in (0..now.len()).flat_map(shifts) {
         *excess.entry(host).or_default() -= bytes;

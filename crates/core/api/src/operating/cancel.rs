@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 pub struct Cancellation {
     /// The atlas to apply on the version of the status. `None` if there is nothing to cancel.
     pub targets: Option<Vec<BTreeSet<HostId>>>,
-    /// The message for afterwards.
+    /// The message to print after the cancellation.
     pub message: String,
     /// Whether some cohorts are not settled yet.
     pub is_settling: bool,
@@ -19,7 +19,9 @@ pub struct Cancellation {
 
 /// Finds the atlas that leaves all rows where they are.
 ///
-/// Errors: some slices are already active in new cohorts.
+/// # Errors
+///
+/// Fails if some slices are already active in new cohorts.
 pub fn cancel(status: &CellStatus) -> Result<Cancellation, PlanError> {
     let nothing =
         |message: &str, is_settling| Cancellation { targets: None, message: message.into(), is_settling };

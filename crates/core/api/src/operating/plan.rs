@@ -166,8 +166,8 @@ fn tally(leaders: &[Option<HostId>]) -> String {
     text.collect::<Vec<_>>().join(", ")
 }
 
-/// Lists missing peers that the new atlas would wait for or be refused for, and warns of fewer
-/// replicas.
+/// Lists missing peers that would delay the new atlas or cause it to be rejected, and warns if the
+/// number of replicas decreases.
 fn obstacles(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     let mut text = String::new();
     let now = status.cohorts.iter().map(|cohort| cohort.target.len()).min().unwrap_or_default();

@@ -36,7 +36,9 @@ pub fn progress(change: &ReshardStatus) -> String {
 /// How to cancel a resharding: the atlas to apply, and the message to print afterwards. `None` if
 /// it is cancelled already.
 ///
-/// Errors: some slices are already active in new cohorts.
+/// # Errors
+///
+/// Fails if some slices are already active in new cohorts.
 pub(super) fn cancel(change: &ReshardStatus, next: Option<u32>) -> Result<Option<Remedy>, PlanError> {
     let ReshardStatus { from, to, slices, moved, cancelled } = change;
     if *moved == 0 {

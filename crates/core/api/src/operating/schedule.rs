@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use skein_model::schedule::TimeOfDay;
 use skein_model::{HostId, TxClock};
 
-/// In microseconds, as the times of the cell are.
+/// One second in microseconds, the unit of timestamps.
 const SECOND: u64 = 1_000_000;
-/// A run that is later than this is left out, because the quiet hours may be over.
+/// A run that is overdue by more than this is skipped, because the off-peak hours may be over.
 const LATE_MAX: u64 = 3600 * SECOND;
 
 /// When and how a cell balances its atlas.
@@ -18,7 +18,7 @@ const LATE_MAX: u64 = 3600 * SECOND;
 pub struct BalanceSchedule {
     /// The time of each day's run.
     pub at: TimeOfDay,
-    /// The most that a run copies.
+    /// The maximum amount of data that a run copies.
     pub move_max: MoveLimit,
     /// The peers, as `--spread` names them.
     pub spread: Vec<String>,
@@ -36,13 +36,13 @@ impl BalanceSchedule {
 pub struct BalanceRun {
     /// When it began, in microseconds since 1970.
     pub time: u64,
-    /// The peer that made it.
+    /// The peer that performed the run.
     pub host: HostId,
     /// What it did, or why it did nothing.
     pub outcome: String,
 }
 
-/// All that a cell stores about balancing.
+/// A cell's persistent rebalancing state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Balancing {
     /// `None` if balancing is off.
@@ -60,8 +60,8 @@ impl Balancing {
         self.schedule = schedule;
     }
 
-    /// Gives the run that is due to a peer, and returns its schedule or why it is left out. `None`
-    /// if no run is due.
+    /// Assigns the due run to a peer, and returns the schedule or the reason for skipping the run.
+    /// `None` if no run is due.
     pub fn take_turn(&mut self, host: HostId, now: TxClock) -> Option<Result<BalanceSchedule, PlanError>> {
         let (schedule, late) = (self.schedule.clone()?, now.0.checked_sub(self.next?)?);
         self.next = Some(schedule.at.after(now));

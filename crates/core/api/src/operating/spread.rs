@@ -17,13 +17,13 @@ pub(super) const BYTES_MIN: u64 = 64 << 20;
 /// Cohorts per peer in a first atlas. Several per peer leave something to redistribute when peers
 /// are added or removed.
 const COHORTS_PER_PEER: usize = 4;
-/// The most cohorts of a proposal. An atlas with more would be too long to apply.
+/// The maximum number of cohorts in a proposal. An atlas with more would be too large to apply.
 const COHORTS_MAX: usize = 1 << 14;
 /// Default number of replicas, which tolerates one failure.
 const REPLICAS: usize = 3;
-/// The most replicas that an advice suggests. The work of spreading grows steeply with them.
+/// The maximum number of replicas to suggest. The cost of placement grows steeply with this number.
 const ADVISED_REPLICAS_MAX: usize = 9;
-/// The most levels of failure domains. Spreading recurses once for each level.
+/// The maximum depth of failure domains. Placement recurses once per level.
 const DOMAINS_MAX: usize = 8;
 
 /// Peers over which an atlas is spread.
@@ -72,7 +72,7 @@ impl FromStr for Over {
     }
 }
 
-/// What to spread an atlas over.
+/// The parameters for proposing an atlas.
 #[derive(Debug, Clone)]
 pub struct SpreadRequest {
     /// The peers.

@@ -8,18 +8,18 @@ use serde::Serialize;
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The verdict on a status.
+/// The health diagnosis derived from a status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Diagnosis {
-    /// Whether there is no problem.
+    /// Whether the cell is healthy.
     pub well: bool,
-    /// One line for people.
+    /// A human-readable, one-line summary.
     pub summary: String,
     /// How many further peers may fail while every cohort and the catalog keep a majority. `None`
     /// without an atlas.
     pub may_fail: Option<usize>,
-    /// The alerts, and the faults whose alerts are still to come.
+    /// The active alerts, and faults that have not raised an alert yet.
     pub problems: Vec<CellProblem>,
 }
 
@@ -35,7 +35,7 @@ pub struct CellProblem {
     pub action: &'static str,
 }
 
-/// Judges a status.
+/// Diagnoses the health of a cell from its status.
 pub fn diagnose(status: &CellStatus) -> Diagnosis {
     let alerts = with_coming_alerts(status);
     let may_fail = may_fail(status, &alerts);
@@ -61,7 +61,7 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
     Diagnosis { well: faults.is_empty(), summary: format!("{verdict}.{margin}"), may_fail, problems }
 }
 
-/// Adds the faults that the status shows already. Their alerts follow a few seconds later.
+/// Adds the faults that are already visible in the status, whose alerts follow a few seconds later.
 fn with_coming_alerts(status: &CellStatus) -> Vec<ReportedAlert> {
     let mut alerts = status.alerts.clone();
     let mut add = |kind, subject: String, detail: &str| {
@@ -105,7 +105,8 @@ fn are_voters_changing(status: &CellStatus) -> bool {
     status.catalog.voters_changing || status.cohorts.iter().any(|cohort| cohort.voters_changing)
 }
 
-/// The least number of working voters beyond a majority. In doubt, a voter does not count.
+/// The smallest margin of working voters above a majority. A voter whose state is uncertain is not
+/// counted.
 fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
     if status.cohorts.is_empty() {
         return None;
@@ -160,8 +161,8 @@ fn faults(status: &CellStatus, alerts: &[ReportedAlert]) -> Vec<String> {
     faults
 }
 
-/// Lists cohorts, or slices during resharding, by position: `cohorts 0, 2 and 3`. Of many, gives
-/// only the number.
+/// Lists cohorts, or slices during resharding, by position: `cohorts 0, 2 and 3`. If there are
+/// many, gives only the count.
 fn numbered(status: &CellStatus, indices: &[usize]) -> String {
     let what = if status.resharding.is_some() { "slice" } else { "cohort" };
     match indices {
@@ -174,8 +175,8 @@ fn numbered(status: &CellStatus, indices: &[usize]) -> String {
     }
 }
 
-/// What an alert means, and what to do. A test compares this with the table in
-/// `docs/OPERATIONS.md`.
+/// Returns the meaning of an alert and the recommended action. A test compares these with the table
+/// in `docs/operations/monitoring.md`.
 pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
     match kind {
         AlertKind::NotServing => (

@@ -19,7 +19,7 @@ pub(crate) fn change(before: &CatalogState, change: &AppChange) -> Result<Option
     Ok((state.apps != before.apps).then_some(state))
 }
 
-/// Says what a user has changed, for the audit.
+/// Describes a user's change for the audit trail.
 pub(crate) fn describe(change: &AppChange) -> Option<String> {
     match change {
         AppChange::Put(name, version) => Some(format!("app {name}: version {}", version.number)),

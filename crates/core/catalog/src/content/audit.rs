@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub const CHANGES_KEPT: usize = 1000;
 /// The longest description of a change, in bytes.
 const CHANGE_BYTES_MAX: usize = 64 << 10;
-/// The room for all descriptions, in bytes.
+/// The maximum total size of all descriptions, in bytes.
 const BYTES_KEPT: usize = 1 << 20;
 
 /// What a change is about.
@@ -45,12 +45,12 @@ pub struct AuditRecord {
     pub change: String,
 }
 
-/// The latest changes, the oldest first.
+/// The latest changes, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditTrail(VecDeque<AuditRecord>);
 
 impl AuditTrail {
-    /// The changes, the oldest first.
+    /// The changes, oldest first.
     pub fn records(&self) -> impl Iterator<Item = &AuditRecord> {
         self.0.iter()
     }
@@ -68,8 +68,8 @@ impl AuditTrail {
         }
     }
 
-    /// Removes the oldest change of the subject that takes the most room. Those of the access list
-    /// count for less, so a user who may change only the schema cannot push them out.
+    /// Evicts the oldest change of the subject that uses the most space. Access list changes are
+    /// weighted less, so that a user who may only change the schema cannot evict them.
     fn make_room(&mut self) {
         let mut rooms: BTreeMap<AuditSubject, usize> = BTreeMap::new();
         for record in &self.0 {
@@ -83,11 +83,11 @@ impl AuditTrail {
     }
 }
 
-/// Says what a command has changed. `None` for the users' keys, which are data, and for a text that
-/// says the same as before.
+/// Describes what a command changed. `None` for the users' keys, which are data, and for a text
+/// that is equivalent to the previous one.
 ///
-/// All replicas have to describe a command in the same words. So another wording needs another
-/// version of the catalog's log entries.
+/// All replicas must describe a command identically, so changing the wording requires a new version
+/// of the catalog's log entries.
 fn describe(command: &Command, before: &CatalogState) -> Option<(AuditSubject, String)> {
     let about = |subject, change| Some((subject, change));
     match command {
@@ -145,8 +145,8 @@ fn describe_access(change: &AccessChange, before: &CatalogState) -> Option<Strin
     })
 }
 
-/// What only one of two texts says, each on a line of its own after `-` or `+`. `None` if both say
-/// the same.
+/// A diff of two texts, with each difference on its own line after `-` or `+`. `None` if they are
+/// equivalent.
 fn changed<F: LanguageFault>(old: &str, new: &str) -> Option<String> {
     let (old, new) = (statements::<F>(old), statements::<F>(new));
     let removed = old.difference(&new).map(|it| format!("\n- {it}"));

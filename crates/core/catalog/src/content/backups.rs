@@ -3,7 +3,7 @@
 use crate::backups::BackupChange;
 use crate::state::CatalogState;
 
-/// Beyond this number of pins, the one that ends first goes.
+/// The maximum number of pins. Beyond it, the pin that expires first is evicted.
 const PINS_MAX: usize = 64;
 
 /// The state after a change; `None` if it is the same.

@@ -29,7 +29,7 @@ pub(crate) fn change(
     Ok((state.geo != before.geo).then_some(state))
 }
 
-/// Says what a user has changed, for the audit.
+/// Describes a user's change for the audit trail.
 pub(crate) fn describe(group: &str, change: &GeoChange) -> Option<String> {
     let list = |names: Vec<&str>| names.join(", ");
     let change = match change {

@@ -11,8 +11,8 @@ use std::ops::Bound;
 /// A value and its version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyEntry {
-    /// The index of the log entry that wrote it. A later value has a greater version, also after a
-    /// removal.
+    /// The index of the log entry that wrote the value. Versions always increase, even across a
+    /// deletion.
     pub version: u64,
     /// The value.
     pub value: Value,

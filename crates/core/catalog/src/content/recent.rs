@@ -1,8 +1,8 @@
 //! Request deduplication: remembers the latest requests, so that a retry takes effect only once.
 //!
-//! The number of remembered requests is limited. A request names a log index that was committed
-//! before it was sent for the first time. If requests after that index have been forgotten, this
-//! one may have been among them. It is then refused, so that it cannot take effect twice.
+//! The number of remembered requests is limited. Each request carries a log index that was
+//! committed before it was first sent. If requests after that index have been forgotten, this
+//! request may have been among them, so it is rejected to prevent it from taking effect twice.
 
 use crate::command::{Outcome, Refusal};
 use serde::{Deserialize, Serialize};
@@ -13,21 +13,21 @@ pub(crate) const REMEMBERED_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Recent {
-    /// In log order: the request's ID, the index of its entry, and its outcome. `None` if it was
-    /// refused for good.
+    /// The request's ID, the index of its entry, and its outcome, in log order. The outcome is
+    /// `None` if the request was permanently rejected.
     done: VecDeque<(u128, u64, Option<Outcome>)>,
     /// The index of the newest forgotten request; 0 for none.
     forgotten: u64,
 }
 
 impl Recent {
-    /// The outcome of a request, if it is remembered. The inner `None` means that it was refused
-    /// for good.
+    /// The outcome of a request, if it is remembered. The inner `None` means that it was
+    /// permanently rejected.
     pub(crate) fn outcome(&self, id: u128) -> Option<Option<Outcome>> {
         self.done.iter().rev().find(|(done, ..)| *done == id).map(|(.., outcome)| *outcome)
     }
 
-    /// Refuses a request that may have been applied and forgotten since.
+    /// Rejects a request that may already have been applied and then forgotten.
     pub(crate) fn check_reaches(&self, after: u64) -> Result<(), Refusal> {
         if after < self.forgotten { Err(Refusal::TooOld { after, since: self.forgotten }) } else { Ok(()) }
     }

@@ -8,9 +8,9 @@ use skein_model::{Atlas, Cohort, HostId, RaftGroupId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Begins a resharding, or changes the target while one is under way. `None` if nothing changes.
+/// Begins a resharding, or changes the target of one in progress. `None` if nothing changes.
 ///
-/// If the number of cohorts stays the same and no resharding is under way, the caller uses
+/// If the number of cohorts stays the same and no resharding is in progress, the caller uses
 /// [`Atlas::next`] instead.
 pub(crate) fn put(
     before: &CatalogState,
@@ -33,7 +33,7 @@ pub(crate) fn put(
         if before.atlas.is_settled() {
             return begin(before, index, targets).map(Some);
         }
-        // First, moves of hosts are cancelled.
+        // First cancel any moves between hosts.
         let stay = before.atlas.cohorts.iter().map(|it| Cohort::Settled { hosts: it.origin().clone() });
         let stay: Vec<Cohort> = stay.collect();
         let calmed = crate::content::put_hosts(before, index, &stay)?.unwrap_or_else(|| before.clone());
@@ -99,12 +99,14 @@ fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<Catalo
     Ok(touched(state))
 }
 
-/// Records that the directory of a host is lost, which is no longer a member. A new cohort may lose
-/// its majority by that. If it has no other host and no rows move yet, it gets a new group, which
-/// begins when the host joins with another directory. If the resharding was cancelled, the cohort
-/// counts as lost, and the old cohorts serve their rows again. Writes to a slice that it had taken
-/// over without a report are lost with the directory; `skein forget` warns of that. Otherwise the
-/// directory is needed, and the error is the cohort's position.
+/// Records the loss of the directory of a host that is no longer a member, which may cost a new
+/// cohort its majority.
+///
+/// If the cohort has no other host and no rows are moving yet, it gets a new Raft group, which is
+/// initialised when the host joins with another directory. If the resharding was cancelled, the
+/// cohort is considered lost, and the old cohorts serve their rows again. Writes to a slice that it
+/// had taken over but not yet reported are lost with the directory; `skein forget` warns about
+/// this. Otherwise the directory is still needed, and the error is the cohort's position.
 pub(crate) fn loses(state: &mut CatalogState, host: HostId) -> Result<(), usize> {
     let left: BTreeSet<HostId> = state.members.keys().copied().collect();
     let Some(change) = &mut state.resharding else { return Ok(()) };
@@ -121,8 +123,8 @@ pub(crate) fn loses(state: &mut CatalogState, host: HostId) -> Result<(), usize>
     Ok(())
 }
 
-/// Records a host's new directory. If this host alone begins a new cohort, it does so in that
-/// directory.
+/// Records a host's new directory. If the host is a new cohort's only initial member, the cohort is
+/// initialised in that directory.
 pub(crate) fn joins(state: &mut CatalogState, host: HostId, store: StoreId) {
     let Some(change) = state.resharding.as_mut().filter(|change| change.phase == ReshardPhase::Issuing)
     else {
@@ -153,9 +155,9 @@ pub(crate) fn advance(
     for cohort in &mut next.cohorts {
         cohort.begun |= step.begun.contains(&cohort.group);
     }
-    // A slice that was taken over stays so, whichever phase the step was meant for. But no slice is
-    // taken over while peers are still learning of the resharding. Such a step belongs to the
-    // previous one, which has just ended.
+    // A slice that was taken over remains so, whichever phase the step was meant for. However, no
+    // slice is taken over while peers are still learning of the resharding, so such a step belongs
+    // to the previous resharding, which has just ended.
     let slice_count = change.slice_count(before);
     let is_new = |slice: u32| !change.cohorts[slice as usize % change.cohorts.len()].is_lost();
     if change.phase != ReshardPhase::Issuing {
@@ -176,7 +178,7 @@ pub(crate) fn advance(
         }
     }
     if next.phase == ReshardPhase::Cancelled && !next.opened.is_empty() {
-        // Some rows have moved, so the resharding has to be completed.
+        // Some rows have moved, so the resharding must be completed.
         next.phase = ReshardPhase::Moving;
         next.since = index;
         next.dropped = BTreeSet::new();
@@ -244,8 +246,8 @@ pub(crate) fn record_lineages(
     (state.ended != before.ended).then_some(state)
 }
 
-/// Begins the next target once nothing else is under way, unless a host that it names was forgotten
-/// meanwhile.
+/// Starts on the next target once nothing else is in progress, unless one of its hosts has been
+/// forgotten in the meantime.
 pub(crate) fn go_on(mut state: CatalogState, index: u64) -> CatalogState {
     if !state.atlas.is_settled() || state.resharding.is_some() {
         return state;

@@ -1,4 +1,4 @@
-//! Each rule by itself, and random commands in any order.
+//! Tests each rule in isolation, and random commands in any order.
 
 use super::*;
 use crate::command::{KEY_BYTES_MAX, KEYS_BYTES_MAX, KeyExpect, VALUE_BYTES_MAX};
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use skein_model::{ContentType, TableId, Value};
 use std::collections::BTreeMap;
 
-/// A content after the bootstrap.
+/// The catalog content just after the bootstrap.
 pub(crate) fn bootstrapped(bootstrap_id: u64) -> Content {
     let bootstrap = Bootstrap { bootstrap_id: BootstrapId(bootstrap_id), ..bootstrap(&[&[1]]) };
     let mut content = Content::default();
@@ -23,7 +23,7 @@ fn value(bytes: usize) -> Value {
     Value { content_type: ContentType::Json, bytes: Bytes::from(vec![b'1'; bytes]) }
 }
 
-/// A content and its log index. Every command gets its own ID.
+/// The catalog content and its log index. Every command gets its own ID.
 struct Replica {
     content: Content,
     index: u64,
@@ -385,7 +385,7 @@ proptest! {
     ) {
         let mut replica = Replica::bootstrapped(&[&[1], &[2, 3, 4]]);
         for command in commands {
-            // `command` checks that a refusal changes nothing, and that the state stays sound.
+            // `command` checks that a rejection changes nothing, and that the state stays sound.
             let _ = replica.command(command);
         }
         let bytes = postcard::to_stdvec(&replica.content).unwrap();

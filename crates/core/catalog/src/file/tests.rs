@@ -1,5 +1,5 @@
-//! A file comes back as it was written, damage is detected, and a crash leaves the old or the new
-//! file.
+//! Tests that a file round-trips, that corruption is detected, and that a crash leaves either the
+//! old or the new file.
 
 use super::*;
 use crate::BootstrapId;

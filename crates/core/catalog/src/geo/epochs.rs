@@ -3,19 +3,19 @@
 //!
 //! Each change of the writer adds an epoch that names its parent. Cells that are cut off from each
 //! other may add different ones, so the epochs form a tree. Cells merge their trees. The greatest
-//! epoch is the present one, and it and its ancestors are the *ancestry*. A write is divergent if
+//! epoch is the current one, and it and its ancestors are the *ancestry*. A write is divergent if
 //! its epoch is not in the ancestry, or if the ancestry ended that epoch before the write.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{SiteId, TxClock};
 use std::collections::BTreeMap;
 
-/// Names an epoch. The order decides between epochs that began without knowing of each other.
+/// Identifies an epoch. The ordering breaks ties between epochs that were created concurrently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EpochId {
     /// The number of changes of the writer.
     pub number: u64,
-    /// Whether it began with a take-over.
+    /// Whether the epoch began with a failover.
     pub forced: bool,
     /// The site that added it.
     pub site: SiteId,
@@ -25,13 +25,15 @@ pub struct EpochId {
 struct Epoch {
     writer: String,
     parent: EpochId,
-    /// The writer's writes after this time belong to the epoch. `None` until the writer opens.
+    /// The writer's writes after this timestamp belong to the epoch. `None` until the writer starts
+    /// accepting writes.
     start: Option<TxClock>,
-    /// The times up to which the writes of these cells count in all earlier epochs.
+    /// For each of these cells, the timestamp up to which its writes in all earlier epochs are
+    /// valid.
     ends: BTreeMap<String, TxClock>,
 }
 
-/// The writes of a cell in this span of its time are divergent.
+/// A range of a cell's timestamps in which its writes are divergent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DivergentSpan {
     /// The cell.
@@ -53,53 +55,53 @@ impl Epochs {
         Epochs([(parent, Epoch { writer: writer.to_owned(), parent, start, ends: BTreeMap::new() })].into())
     }
 
-    /// The present epoch.
+    /// The current epoch.
     pub fn present(&self) -> EpochId {
         self.0.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// The writer of the present epoch.
+    /// The writer of the current epoch.
     pub fn writer(&self) -> &str {
         self.0.values().next_back().map_or("", |epoch| &epoch.writer)
     }
 
-    /// Whether the present writer has opened.
+    /// Whether the current writer has started accepting writes.
     pub fn is_open(&self) -> bool {
         self.0.values().next_back().is_some_and(|epoch| epoch.start.is_some())
     }
 
-    /// Whether any epoch began with a take-over.
+    /// Whether any epoch began with a failover.
     pub fn was_taken_over(&self) -> bool {
         self.0.keys().any(|id| id.forced)
     }
 
-    /// The ancestry, from the present epoch back.
+    /// The ancestry, from the current epoch back.
     fn ancestry(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
         std::iter::successors(self.0.last_key_value(), |(id, epoch)| {
             self.0.get_key_value(&epoch.parent).filter(|(parent, _)| parent < id)
         })
     }
 
-    /// The latest writer that has opened. Its rows are the valid ones.
+    /// The latest writer that has started accepting writes. Its rows are authoritative.
     pub fn last_open(&self) -> &str {
         self.ancestry().find(|(_, epoch)| epoch.start.is_some()).map_or("", |(_, epoch)| &epoch.writer)
     }
 
-    /// Adds an epoch after the present one.
+    /// Adds an epoch after the current one.
     pub fn add(&mut self, site: SiteId, forced: bool, writer: &str, ends: BTreeMap<String, TxClock>) {
         let parent = self.present();
         let id = EpochId { number: parent.number.saturating_add(1), forced, site };
         self.0.insert(id, Epoch { writer: writer.to_owned(), parent, start: None, ends });
     }
 
-    /// Records that the present writer accepts writes after this time.
+    /// Records that the current writer accepts writes after this timestamp.
     pub fn open(&mut self, start: TxClock) {
         if let Some(epoch) = self.0.values_mut().next_back() {
             epoch.start.get_or_insert(start);
         }
     }
 
-    /// Adds what another cell knows.
+    /// Merges in the epochs known to another cell.
     pub fn merge(&mut self, other: &Epochs) {
         if self.0.len() == 1 && 1 < other.0.len() {
             // A cell that joins late has the first writer from a later version of the document.
@@ -111,7 +113,7 @@ impl Epochs {
         }
     }
 
-    /// The epochs of the ancestry with their writers, and the times at which they end.
+    /// The epochs of the ancestry, with their writers and end timestamps.
     fn ends(&self) -> BTreeMap<EpochId, (&str, Option<TxClock>)> {
         let mut later: BTreeMap<&str, TxClock> = BTreeMap::new();
         let mut ends = BTreeMap::new();
@@ -124,9 +126,9 @@ impl Epochs {
         ends
     }
 
-    /// For each earlier writer, the time up to which the present one needs its writes.
+    /// For each previous writer, the timestamp up to which the current writer needs its writes.
     pub fn needed(&self) -> BTreeMap<&str, TxClock> {
-        // Of several epochs of one writer, the latest comes last and counts.
+        // If a writer has several epochs, the latest comes last and takes precedence.
         self.ends().into_values().filter_map(|(writer, end)| Some((writer, end?))).collect()
     }
 

@@ -12,26 +12,26 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct GeoGroup {
     /// Its name.
     pub name: String,
-    /// Tells it from earlier groups of the same name.
+    /// Distinguishes the group from earlier groups of the same name.
     pub id: u64,
     /// Its document.
     pub document: GeoDocument,
-    /// How many documents it has had in this cell.
+    /// The document version: the number of documents applied to the group in this cell.
     pub number: u64,
     /// The name of this cell in it.
     pub me: String,
     /// Its ranges, in ascending order. Cells with the same [`Layout`] have them in the same order.
     pub ranges: Vec<GeoRange>,
-    /// All known sites with the names of their cells. A name is empty until the site tells it.
+    /// All known sites, with the names of their cells. A name is empty until the site reports it.
     pub sites: BTreeMap<SiteId, String>,
-    /// The last epochs of ranges that later documents have cut differently. A writer that was away
-    /// meanwhile learns from them that it was replaced.
+    /// The last epochs of ranges whose boundaries later documents have changed. A writer that was
+    /// unreachable at the time learns from them that it was replaced.
     pub(super) reshaped: Vec<RangeEpochs>,
     /// The version of the cell's groups with the last change that needs a fence.
     pub fence: u64,
     /// When all cohorts set that fence. Until then the group is *unsettled*, and its links wait.
     pub fenced_at: Option<TxClock>,
-    /// Other cells may need the history after this time.
+    /// Other cells may need the history after this timestamp.
     pub pinned: TxClock,
     /// Present while this cell fetches writes that it has lost. No range is filled meanwhile.
     pub rollback: Option<Rollback>,
@@ -51,16 +51,15 @@ pub struct Rollback {
 /// A range of keys in a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeoRange {
-    /// Names it in this cell for as long as it is in the group.
+    /// Identifies the range in this cell for as long as it is in the group.
     pub id: u64,
     /// The ID of the earlier range whose watermarks it gets with the next fence.
     pub piece_of: Option<u64>,
     /// Its table and keys.
     pub share: Share,
-    /// The versions after this time are in the index by origin. `None` until the first fence is
-    /// set.
+    /// Versions after this timestamp are in the origin index. `None` until the first fence is set.
     pub indexed_after: Option<TxClock>,
-    /// Whether the first copy is complete, or reads need not wait for it.
+    /// Whether the initial copy is complete, or reads need not wait for it.
     pub filled: bool,
     /// Its writers; `None` if all cells write it.
     pub epochs: Option<Epochs>,
@@ -78,14 +77,14 @@ pub struct GeoRange {
 /// A change of the writer that an operator has asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterChange {
-    /// This cell hands the range over to another one.
+    /// A switchover of the range from this cell to another.
     HandOver {
-        /// That cell.
+        /// The new writer.
         to: String,
     },
-    /// This cell takes the range over.
+    /// A failover of the range to this cell.
     TakeOver {
-        /// The cells of which no further writes count. One of them is the writer.
+        /// The cells whose later writes are no longer valid. One of them is the writer.
         lost: BTreeSet<String>,
     },
 }
@@ -100,19 +99,19 @@ pub struct Lineage {
 pub(super) type RangeEpochs = (TableId, KeyRange, Epochs);
 
 impl Lineage {
-    /// Whether the catalog can keep it. No real group comes near these limits.
+    /// Whether the lineage is small enough for the catalog. No real group comes near these limits.
     pub fn is_bounded(&self) -> bool {
         self.sites.len() <= 256 && postcard::to_stdvec(self).is_ok_and(|bytes| bytes.len() <= 1 << 20)
     }
 }
 
 impl WriterChange {
-    /// Whether it changes the writer of a range, if the cell `me` makes it.
+    /// Whether this change, made by the cell `me`, changes the writer of a range.
     pub fn concerns(&self, range: &GeoRange, me: &str) -> bool {
         match self {
             WriterChange::HandOver { .. } => range.writer() == Some(me),
             WriterChange::TakeOver { lost } => {
-                // The old writer may be lost in the middle of a hand-over.
+                // The old writer may be lost in the middle of a switchover.
                 let awaited = range.epochs.iter().filter(|_| range.is_opening(me)).flat_map(Epochs::needed);
                 range
                     .writer()
@@ -133,17 +132,17 @@ impl GeoRange {
         }
     }
 
-    /// Whether this cell is the writer, and still has to catch up before it accepts writes.
+    /// Whether this cell is the writer, and must still catch up before it accepts writes.
     pub fn is_opening(&self, me: &str) -> bool {
         self.epochs.as_ref().is_some_and(|epochs| epochs.writer() == me && !epochs.is_open())
     }
 
-    /// Whether this cell may have divergent writes, and has to replace them with the writer's rows.
+    /// Whether this cell may have divergent writes, and must replace them with the writer's rows.
     pub fn awaits_cleaning(&self, me: &str) -> bool {
         self.cleaning.is_some() && !self.adopts_divergent_writes(me)
     }
 
-    /// Whether the full sync that replaces this cell's divergent writes has to come from `source`.
+    /// Whether the full sync that replaces this cell's divergent writes must come from `source`.
     pub fn is_cleaned_from(&self, source: &str, me: &str) -> bool {
         self.awaits_cleaning(me) && self.epochs.as_ref().is_some_and(|it| it.last_open() == source)
     }
@@ -162,7 +161,7 @@ impl GeoRange {
 }
 
 impl GeoGroup {
-    /// The position of the range that has a row.
+    /// The position of the range that contains a row.
     pub fn position(&self, table: TableId, key: &[u8]) -> Option<usize> {
         let is_before = |it: &GeoRange| (it.share.table, &it.share.keys.start[..]) <= (table, key);
         let position = self.ranges.partition_point(is_before).checked_sub(1)?;
@@ -170,7 +169,7 @@ impl GeoGroup {
         (share.table == table && share.keys.contains(key)).then_some(position)
     }
 
-    /// The tables of which it has rows.
+    /// The tables that have ranges in the group.
     pub fn tables(&self) -> BTreeSet<TableId> {
         self.ranges.iter().map(|range| range.share.table).collect()
     }
@@ -185,9 +184,9 @@ impl GeoGroup {
         crc32c::crc32c(self.name.as_bytes())
     }
 
-    /// The time up to which these watermarks have the writes of a cell.
+    /// The timestamp up to which these watermarks cover a cell's writes.
     pub fn reached(&self, marks: &Watermarks, cell: &str) -> TxClock {
-        // A restored cell has several sites, of which the newest has the latest times.
+        // A restored cell has several sites, of which the newest has the latest timestamps.
         let sites = self.sites.iter().filter(|(_, name)| *name == cell);
         sites.map(|(site, _)| marks.of(*site)).max().unwrap_or_default()
     }
@@ -223,7 +222,7 @@ impl GeoGroup {
         self.others().filter(|cell| self.ranges.iter().any(|range| self.recovers_from(range, cell)))
     }
 
-    /// The time after which the index by origin has this cell's writes of at least one range.
+    /// The timestamp after which the origin index has this cell's writes for at least one range.
     pub fn indexed_after(&self) -> TxClock {
         self.ranges.iter().filter_map(|range| range.indexed_after).min().unwrap_or(TxClock::MAX)
     }
@@ -234,7 +233,7 @@ impl GeoGroup {
         self.ranges.iter_mut().for_each(|range| range.filled = false);
     }
 
-    /// What the documents of the cells have to agree on.
+    /// The part of the document on which all cells must agree.
     pub fn layout(&self) -> Layout {
         Layout {
             cells: self.document.cells.iter().map(|(name, member)| (name.clone(), member.cell)).collect(),
@@ -252,8 +251,8 @@ impl GeoGroup {
         self.ranges.iter().filter_map(epochs).chain(self.reshaped.iter().cloned())
     }
 
-    /// Adds what another cell knows. Returns whether other writes are divergent now, so that the
-    /// group needs a new fence.
+    /// Merges in another cell's lineage. Returns whether the set of divergent writes changed, in
+    /// which case the group needs a new fence.
     pub fn learn(&mut self, lineage: &Lineage) -> bool {
         for (site, name) in &lineage.sites {
             let known = self.sites.entry(*site).or_default();
@@ -279,7 +278,7 @@ impl GeoGroup {
         needs_fence
     }
 
-    /// The time after which other cells may still need this cell's history.
+    /// The timestamp after which other cells may still need this cell's history.
     ///
     /// `own` are this cell's watermarks by range. `theirs` has what each cell that is within
     /// retention has last reported; `None` if it has not reported yet.
@@ -295,7 +294,7 @@ impl GeoGroup {
                 continue;
             };
             for (own, reported) in own.iter().zip(*reported) {
-                // An older write may still arrive, and has to lose to deletions.
+                // An older write may still arrive, and must lose to deletions.
                 low = low.min(self.reached(own, cell));
                 let lacking = own.0.iter().filter(|(site, time)| reported.of(**site) < **time);
                 low = lacking.map(|(site, _)| reported.of(*site)).fold(low, TxClock::min);
@@ -305,8 +304,8 @@ impl GeoGroup {
     }
 }
 
-/// A hash that tells whether two cells have the same layout, or the same lineage.
+/// A hash for checking whether two cells have the same layout or the same lineage.
 pub fn digest(value: &impl Serialize) -> u64 {
-    // These types have nothing that cannot be encoded.
+    // Encoding these types cannot fail.
     xxhash_rust::xxh3::xxh3_64(&postcard::to_stdvec(value).unwrap_or_default())
 }

@@ -1,10 +1,10 @@
 //! The replication groups of a cell: how they change, and how fencing rejects writes that an
 //! outdated configuration allowed.
 //!
-//! Each peer decides with the catalog that it knows, which may be old. So each write names the
-//! version of the groups that has allowed it. After a change, a marker raises the *fence* of the
-//! group's tables in all cohorts, which then refuse older writes. The change is *settled* from the
-//! time of that marker on.
+//! Each peer admits writes using its own copy of the catalog, which may be stale, so each write
+//! carries the configuration version that admitted it. After a change, a marker raises the *fence*
+//! of the group's tables in all cohorts, which then reject writes with an older version. The change
+//! is *settled* as of that marker's timestamp.
 
 use super::epochs::{EpochId, Epochs};
 use super::group::{GeoGroup, GeoRange, Lineage, RangeEpochs, WriterChange};
@@ -53,13 +53,13 @@ pub enum GeoChange {
         /// Only for the ranges of this table.
         table: Option<TableId>,
     },
-    /// Adds what another cell knows.
+    /// Merges in another cell's lineage.
     Learn(Lineage),
     /// All cohorts have set a fence.
     Settle {
         /// The fence.
         fence: u64,
-        /// The time of its marker.
+        /// The timestamp of the fence's marker.
         time: TxClock,
         /// For each range, its watermarks at that time, and whether a full sync was running.
         progress: Vec<(Watermarks, bool)>,
@@ -68,10 +68,10 @@ pub enum GeoChange {
     Open {
         /// The IDs of the ranges, with the epochs that open.
         ranges: Vec<(u64, EpochId)>,
-        /// All later writes get later times.
+        /// All subsequent writes get timestamps after this one.
         start: TxClock,
     },
-    /// The first copies of the ranges with these IDs are complete.
+    /// The initial copies of the ranges with these IDs are complete.
     Filled(Vec<u64>),
     /// A full sync has ended.
     Synced {
@@ -82,7 +82,7 @@ pub enum GeoChange {
     },
     /// The full syncs of the ranges with these IDs may delete many rows.
     AllowDeletions(Vec<u64>),
-    /// Other cells need only the history after this time.
+    /// Other cells need only the history after this timestamp.
     Pin(TxClock),
     /// The cell of the restored backup was in the group with these tables.
     Restored(BTreeSet<TableId>),
@@ -93,28 +93,30 @@ pub enum GeoChange {
         /// See [`Rollback::is_partial`](super::group::Rollback::is_partial).
         is_partial: bool,
     },
-    /// The range with this ID has all that the cell with this name had of the lost writes.
+    /// The range with this ID has recovered all the lost writes that the named cell had.
     RecoveredFrom(u64, String),
     /// The recovery is complete. All later writes get timestamps after this one.
     Recovered(TxClock),
 }
 
-/// What the groups of a cell say about a transaction.
+/// Whether a cell's replication groups admit a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
-    /// It is allowed. If a fence stops it, a newer catalog has to decide again.
+    /// The transaction is allowed. If a fence stops it, it must be checked again against a newer
+    /// catalog.
     Allowed,
-    /// The writer is changing, so the answer may be another one in a moment.
+    /// The writer is changing, so the decision may be different shortly.
     Soon(RequestError),
-    /// A cohort has to say whether it has carried the transaction out before. If not, a fence stops
-    /// it, and this is the answer.
+    /// A cohort must first check whether it has already executed the transaction. If it has not, a
+    /// fence stops the transaction, and this error is returned.
     Refused(RequestError),
-    /// A link has made it, and set its fences.
+    /// A link created the transaction and has already set its fences.
     Copy,
 }
 
 impl Admission {
-    /// Whether to try again after a fence has stopped the transaction. Otherwise its error.
+    /// Returns `Ok` if the transaction should be retried after a fence stopped it, and its error
+    /// otherwise.
     pub fn after_fence(&self) -> Result<(), RequestError> {
         match self {
             Admission::Allowed => Ok(()),
@@ -125,7 +127,7 @@ impl Admission {
 }
 
 impl GeoState {
-    /// The group and the range that have a row.
+    /// The group and the range that contain a row.
     pub fn range_of(&self, table: TableId, key: &[u8]) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
         self.groups.values().find_map(|group| Some((group, &group.ranges[group.position(table, key)?])))
     }
@@ -138,7 +140,7 @@ impl GeoState {
         self.groups.values().filter(has)
     }
 
-    /// The tables of each present and [former](GeoState::former) group.
+    /// The tables of each current and [former](GeoState::former) group.
     pub fn tables(&self) -> BTreeMap<String, BTreeSet<TableId>> {
         let present = self.groups.iter().map(|(name, group)| (name.clone(), group.tables()));
         self.former.clone().into_iter().chain(present).collect()
@@ -148,13 +150,13 @@ impl GeoState {
         self.former.iter().find(|(_, tables)| tables.contains(&table)).map(|(name, _)| name)
     }
 
-    /// A range that has some of these keys, and whose first copy is not complete.
+    /// A range that has some of these keys, and whose initial copy is not complete.
     pub fn filling(&self, table: TableId, keys: &KeyRange) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
         let is_it = |it: &&GeoRange| !it.filled && it.share.table == table && it.share.keys.overlaps(keys);
         self.groups.values().find_map(|group| Some((group, group.ranges.iter().find(is_it)?)))
     }
 
-    /// Refuses a schema that does not fit the groups.
+    /// Rejects a schema that is incompatible with the replication groups.
     pub(crate) fn check_schema(&self, schema: &Schema) -> Result<(), String> {
         for group in self.groups.values() {
             for Share { table, name, .. } in group.ranges.iter().map(|range| &range.share) {
@@ -173,7 +175,7 @@ impl GeoState {
         Ok(())
     }
 
-    /// Decides about the operations of a transaction, and gives them their fences and origins.
+    /// Decides whether to admit a transaction's operations, and assigns their fences and origins.
     pub fn admit(&self, site: SiteId, ops: &mut [RowOp]) -> Admission {
         if ops.iter().any(|op| !Origin::is_local(op.origin)) {
             for op in ops {
@@ -234,7 +236,8 @@ impl GeoState {
         }
     }
 
-    /// Applies a change of a group. The error is for an administrator; the state is then of no use.
+    /// Applies a change to a group. The error message is meant for an administrator; after an
+    /// error, the state must be discarded.
     pub fn change(
         &mut self,
         name: &str,
@@ -498,7 +501,8 @@ fn change_writer(
     Ok(changed)
 }
 
-/// Completes what has waited for a fence. No write that it forbids has a time after `time`.
+/// Completes the changes that were waiting for a fence. No write that the fence forbids has a
+/// timestamp after `time`.
 fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Watermarks, bool)]) {
     let known = group.clone();
     group.fenced_at = Some(time);
@@ -515,7 +519,7 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
         let may_have = |(cell, after): &(String, TxClock)| {
             *cell == known.me || *is_syncing || *after < known.reached(marks, cell)
         };
-        // A span that is gone has made links skip writes that count after all.
+        // If a span has disappeared, links have skipped writes that turned out to be valid.
         if divergent_writes.difference(&range.known_divergent_writes).any(may_have)
             || !range.known_divergent_writes.is_subset(&divergent_writes)
         {
@@ -525,7 +529,7 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
             Some(WriterChange::HandOver { to }) if range.cleaning.is_none() => {
                 epochs.add(site, false, &to, [(known.me.clone(), time)].into());
             }
-            // Without a first copy, all that the writer has ever written would be a divergent
+            // Without an initial copy, all that the writer has ever written would be a divergent
             // write.
             Some(WriterChange::TakeOver { lost }) if marks.has_any() => {
                 let ends = lost.iter().map(|cell| (cell.clone(), known.reached(marks, cell))).collect();

@@ -5,17 +5,18 @@ use serde::{Deserialize, Serialize};
 use skein_model::{Origin, SiteId, TxClock};
 use std::collections::BTreeMap;
 
-/// For each site, the origin time up to which a cell has applied all writes of a range of keys.
+/// For each site, the origin timestamp up to which a cell has applied all writes of a range of
+/// keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermarks(pub BTreeMap<SiteId, TxClock>);
 
 impl Watermarks {
-    /// The watermark of a site; zero if nothing of it has arrived.
+    /// The watermark of a site; zero if nothing has been received from it.
     pub fn of(&self, site: SiteId) -> TxClock {
         self.0.get(&site).copied().unwrap_or_default()
     }
 
-    /// Whether anything has arrived, which it does first by a full sync.
+    /// Whether anything has been received. The first data always arrives through a full sync.
     pub fn has_any(&self) -> bool {
         self.0.values().any(|time| *time != TxClock::ZERO)
     }
@@ -25,24 +26,24 @@ impl Watermarks {
         origin.time <= self.of(origin.site)
     }
 
-    /// The same watermarks with that of one site at least at this time.
+    /// Returns these watermarks, with one site's watermark raised to at least this timestamp.
     pub fn with(mut self, site: SiteId, time: TxClock) -> Watermarks {
         self.0.insert(site, self.of(site).max(time));
         self
     }
 }
 
-/// The sites that this cell has and had.
+/// This cell's current and former sites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Home {
-    /// The present site.
+    /// The current site.
     pub site: SiteId,
-    /// The site of the cell from whose backup this one was restored, and the restored moment.
+    /// The site of the cell from whose backup this cell was restored, and the restore point.
     pub former: Option<(SiteId, TxClock)>,
 }
 
 impl Home {
-    /// The site that wrote the local versions of this time.
+    /// The site that wrote the local versions with this timestamp.
     pub fn at(self, time: TxClock) -> SiteId {
         self.former.filter(|(_, until)| time <= *until).map_or(self.site, |(site, _)| site)
     }

@@ -1,15 +1,14 @@
-//! The bootstrap of a cell: one host puts the first atlas in force, after it has asked all hosts
-//! that it can reach.
+//! Cell bootstrap: one host installs the first atlas, after consulting all hosts that it can reach.
 //!
-//! The founder is the first host of cohort 0. It asks every host for a promise to found no other
-//! cell for a while, and learns the hosts' directories from the replies. It saves what it is about
-//! to do. Then it begins the catalog's group with itself as the only voter, and writes the
-//! bootstrap as the first entry. After a crash it continues from what it saved.
+//! The founder is the first host of cohort 0. It asks every host to promise not to bootstrap
+//! another cell for a while, and learns the hosts' directories from the replies. It persists its
+//! intent, initialises the catalog's Raft group with itself as the only voter, and writes the
+//! bootstrap as the first entry. After a crash, it resumes from the persisted intent.
 //!
-//! If two hosts begin at the same time, each sees the promises that the other has. Both give up,
-//! and try again after different delays. Hosts that cannot reach each other may still found two
-//! cells. Their peers notice that when they meet, because the bootstraps have different IDs. They
-//! refuse each other and report it.
+//! If two hosts start at the same time, each sees the promises made to the other. Both back off,
+//! and retry after different delays. Hosts that cannot reach each other may still bootstrap two
+//! cells. Their peers detect this when they connect, because the bootstrap IDs differ; they reject
+//! each other and report the conflict.
 
 use crate::command::{Bootstrap, Command, Outcome, Refusal, Request, Requester};
 use crate::errors::CatalogError;
@@ -28,10 +27,10 @@ use tokio::time::{Instant, timeout_at};
 const PROMISE: Duration = Duration::from_secs(10);
 /// The timeout for the replies of all hosts.
 const ASK_FOR: Duration = Duration::from_secs(2);
-/// How long the hosts of an atlas are looked for before they count as unknown.
+/// How long to look for the hosts of an atlas before treating them as unknown.
 const FIND_FOR: Duration = Duration::from_secs(3);
-/// The timeout of the first election. A single voter elects itself at once, so the time is for its
-/// disk.
+/// The timeout for the first election. A single voter elects itself immediately, so this only
+/// allows for disk latency.
 const ELECT_FOR: Duration = Duration::from_secs(10);
 
 /// This peer's part in a bootstrap.
@@ -144,8 +143,8 @@ impl Inner {
         }
     }
 
-    /// Changes the atlas of a founded cell. A peer that has just started joins within moments, so
-    /// the call waits for unknown hosts that long.
+    /// Changes the atlas of a bootstrapped cell. Waits briefly for unknown hosts, because a peer
+    /// that has just started joins within moments.
     async fn put_cohorts(
         &self,
         by: Option<Requester>,
@@ -166,7 +165,7 @@ impl Inner {
     }
 
     /// Bootstraps the cell with these cohorts, as their first host. If the cell turns out to be
-    /// founded, changes its atlas.
+    /// bootstrapped already, changes its atlas.
     pub(crate) async fn bootstrap(
         &self,
         by: Option<Requester>,
@@ -199,8 +198,8 @@ impl Inner {
         type Members = BTreeMap<HostId, StoreId>;
         let lacks_some = |found: &Members| wanted.iter().any(|host| !found.contains_key(host));
         let members = loop {
-            // In this order, because a host is added to the hailed ones before its name counts as
-            // answered.
+            // The order matters, because a host is added to the hailed set before its name is
+            // marked as having responded.
             let hails_unknown = self.link.hails_unknown_hosts();
             let hailed = self.link.hailed();
             let asked: BTreeSet<HostId> = wanted.union(&hailed).copied().collect();
@@ -297,7 +296,7 @@ impl Inner {
         let reached = self.machine.state().borrow().clone();
         self.known.learn(reached).await?;
         if let Err(error) = self.forget_intent().await {
-            // The bootstrap is repeated after a restart, and then found to be done.
+            // The bootstrap is retried after a restart, and then found to be done.
             tracing::warn!(%error, "cannot delete the record of the completed bootstrap; the next start does it");
         }
         // The file exists from now on: a directory that has rows but no catalog is damaged.
@@ -308,7 +307,7 @@ impl Inner {
     }
 
     /// Continues a bootstrap that a crash interrupted. If it had not taken effect and others have
-    /// founded the cell since, it is dropped.
+    /// bootstrapped the cell since, it is dropped.
     pub(crate) async fn resume(&self, bootstrap: Bootstrap, deadline: Instant) -> Result<(), CatalogError> {
         // A term means that the group has begun, so the bootstrap may have taken effect.
         let begun = self.group().role().borrow().term != 0;
@@ -393,8 +392,8 @@ impl Inner {
         Ok(Asked::Free(members))
     }
 
-    /// Releases the promises of all hosts, without waiting for them. Promises also expire by
-    /// themselves.
+    /// Releases the promises of all hosts, without waiting for their replies. Promises also expire
+    /// automatically.
     fn release_all_hosts(&self) {
         self.bootstrap.release(self.me.host);
         let until = Instant::now() + ASK_FOR;

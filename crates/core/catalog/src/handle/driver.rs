@@ -13,12 +13,12 @@ use tokio::time::Instant;
 
 /// The delay before a retry, and between checks for missed changes.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The timeout of a command of the supervisor.
+/// The timeout for a command of the supervisor.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay between two steps of a membership change.
 const STEP: Duration = Duration::from_millis(250);
-/// The delay between two checks of members that are as wanted.
+/// The interval between checks while the membership is already correct.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
 pub(crate) fn start(inner: &Arc<Inner>) -> Vec<JoinHandle<()>> {
@@ -59,7 +59,7 @@ async fn keep(inner: Arc<Inner>) {
     }
 }
 
-/// Lets moving cohorts reach their next state, while this peer leads the catalog.
+/// Advances moving cohorts to their next state while this peer leads the catalog.
 async fn supervise(inner: Arc<Inner>) {
     let mut role = inner.group().role();
     let mut state = inner.machine.state();
@@ -145,7 +145,7 @@ async fn gather_members(inner: Arc<Inner>) {
                 reported = Some(current);
             }
         }
-        // A silent member may return with another replica.
+        // An unresponsive member may return with a different replica.
         let is_silent = |member: &MemberStatus| member.silent.is_none_or(|silent| PAUSE < silent);
         let pause = match settled {
             false => STEP,

@@ -21,8 +21,8 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 const PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
-/// The number of hosts that are no members and are asked in each round. They may know members that
-/// this peer does not know.
+/// The number of non-member hosts queried in each round. They may know members that this peer does
+/// not.
 const STRANGERS: usize = 3;
 /// How long a change waits until the connected peers have learned it.
 const SPREAD_WITHIN: Duration = Duration::from_millis(500);
@@ -49,8 +49,8 @@ impl Inner {
         round
     }
 
-    /// Repeats the request until the leader answers or the deadline passes. Repetition is safe,
-    /// because a change has an ID.
+    /// Retries the request until the leader responds or the deadline passes. Retries are
+    /// idempotent, because each change has an ID.
     pub(crate) async fn ask_leader(
         &self,
         mut ask: CatalogCall,
@@ -132,8 +132,8 @@ impl Inner {
         deadline: Instant,
     ) -> Result<CatalogReply, LinkError> {
         if host == self.me.host {
-            // Boxed, because the answer to a bootstrap asks other hosts in turn, and the future
-            // would contain itself.
+            // Boxed, because handling a bootstrap queries other hosts in turn, which makes the
+            // future recursive.
             return Ok(Box::pin(self.answer_ask(host, ask, deadline)).await);
         }
         let answer = self.link.ask(host, link::encode(&ask), deadline);
@@ -329,7 +329,7 @@ impl Inner {
         }
         let reached = self.machine.state().borrow().clone();
         if index <= reached.version {
-            // The state cannot be of another bootstrap, because it is this peer's own.
+            // The state cannot belong to another bootstrap, because it is this peer's own.
             let _ = self.known.learn(reached).await;
             return;
         }
@@ -338,14 +338,14 @@ impl Inner {
         if let Ok(CatalogReply::State(Some(state))) =
             self.ask(leader, CatalogCall::State { have }, until).await
         {
-            // The state cannot be of another bootstrap, because the leader accepted this peer's
+            // The state cannot belong to another bootstrap, because the leader accepted this peer's
             // change.
             let _ = self.known.learn(state).await;
         }
     }
 
-    /// Sends the state known here to the connected peers. Those that do not answer soon learn it by
-    /// gossip.
+    /// Pushes this peer's state to the connected peers. Those that do not respond promptly learn it
+    /// by gossip.
     pub(crate) async fn spread(&self, deadline: Instant) {
         let version = self.known.state().version;
         let until = deadline.min(Instant::now() + SPREAD_WITHIN);
@@ -354,7 +354,7 @@ impl Inner {
         futures_util::future::join_all(learned).await;
     }
 
-    /// Asks all reachable hosts for a state. Returns whether the cell is founded.
+    /// Asks all reachable hosts for a state. Returns whether the cell is bootstrapped.
     pub(crate) async fn look_around(&self, deadline: Instant) -> Result<bool, CatalogError> {
         let until = deadline.min(Instant::now() + TIMEOUT);
         let hosts: Vec<HostId> =

@@ -12,20 +12,20 @@ use skein_model::{HostId, Value};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The timeout of one member for a read that any member may answer.
+/// The per-member timeout for a read that any member can serve.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// The pause before all members are asked again.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long one member holds a watch before another one is asked.
 const WATCH_TURN: Duration = Duration::from_secs(5);
 
-/// How fresh a read has to be.
+/// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
     /// Includes every change acknowledged before the read.
     Linearizable,
-    /// The content of any member of the catalog, first of this peer if it is one. It may be behind,
-    /// and is available without a leader.
+    /// Reads from any member of the catalog, preferring this peer. The result may be stale, but is
+    /// available without a leader.
     Local,
 }
 
@@ -93,7 +93,7 @@ impl Catalog {
                     if changed || until <= Instant::now() {
                         return Ok(entry);
                     }
-                    // The member answered early, because its replica is closing.
+                    // The member responded early, because its replica is closing.
                     if began.elapsed() < WATCH_TURN.min(left) {
                         tokio::time::sleep(PAUSE).await;
                     }
@@ -104,7 +104,7 @@ impl Catalog {
         Err(odd_answer())
     }
 
-    /// The latest changes of the cell that users made, the oldest first.
+    /// The latest changes of the cell that users made, oldest first.
     pub async fn audit(&self, deadline: Instant) -> Result<Vec<AuditRecord>, CatalogError> {
         match self.inner.read_keys(CatalogCall::Audit, Freshness::Linearizable, deadline).await? {
             CatalogReply::Audit(records) => Ok(records),
@@ -125,7 +125,7 @@ impl Catalog {
         self.change(Command::PutKey { key: key.to_owned(), value, expect }, deadline).await
     }
 
-    /// Removes a key. The outcome says whether it was there.
+    /// Removes a key. The outcome indicates whether it was there.
     pub async fn delete_key(
         &self,
         key: &str,
@@ -196,7 +196,7 @@ impl Inner {
         deadline.min(Instant::now() + wait + TIMEOUT)
     }
 
-    /// Answers requests about keys on this peer.
+    /// Handles key-value requests on this peer.
     pub(crate) async fn answer_keys(&self, ask: CatalogCall, deadline: Instant) -> CatalogReply {
         let fresh =
             matches!(ask, CatalogCall::Get { fresh: true, .. } | CatalogCall::List { fresh: true, .. });

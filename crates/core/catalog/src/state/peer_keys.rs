@@ -18,7 +18,7 @@ pub struct PeerKeys {
     revoked: BTreeSet<HostId>,
 }
 
-/// The keys that a host has shown.
+/// The keys that a host has presented.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HostKeys {
     all: BTreeSet<PeerKey>,

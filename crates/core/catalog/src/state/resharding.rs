@@ -1,17 +1,17 @@
 //! The catalog's record of an online resharding, which changes the number of cohorts.
 //!
-//! While the number changes from n to m, the rows are divided into numbered *slices*, as
-//! many as the larger of the two numbers. Each slice moves by itself from an old cohort to a new
-//! one. [`skein_cohort::ownership`] explains why two cohorts never answer for the same row. The old
-//! cohorts stay in the atlas, settled, until all slices have moved. Then the new cohorts replace
-//! them, all at once. The hosts of the new cohorts begin their groups when the resharding begins.
+//! While the number changes from n to m, the rows are divided into max(n, m) numbered *slices*.
+//! Each slice moves independently from an old cohort to a new one. [`skein_cohort::ownership`]
+//! explains why two cohorts never serve the same row. The old cohorts stay in the atlas, settled,
+//! until all slices have moved, and then the new cohorts replace them all at once. The hosts of the
+//! new cohorts initialise their Raft groups when the resharding begins.
 //!
 //! * *issuing*: a majority of every old and new cohort learns where rows may soon be.
 //! * *moving*: rows are imported.
-//! * *cancelled*: an administrator set another target. The new cohorts import nothing more, and
-//!   the old ones answer again for what was frozen. If no new cohort has taken over a slice, the
-//!   resharding ends without effect. Otherwise it has to be completed, because those rows have
-//!   moved. The last target is carried out afterwards.
+//! * *cancelled*: an administrator set a different target. The new cohorts stop importing, and the
+//!   old ones resume serving the frozen slices. If no new cohort has taken over a slice, the
+//!   resharding ends without effect. Otherwise it must be completed, because those rows have moved.
+//!   The latest target is applied afterwards.
 
 use super::{CatalogState, StateFault};
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// The phases of a resharding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReshardPhase {
-    /// Peers learn of it.
+    /// The resharding is being announced to the peers.
     Issuing,
     /// Rows are imported.
     Moving,
@@ -37,21 +37,22 @@ pub struct NewCohort {
     pub group: RaftGroupId,
     /// The hosts that will hold its rows.
     pub hosts: BTreeSet<HostId>,
-    /// The replicas that begin the group. Empty if a majority of their directories was lost after
-    /// the resharding was cancelled.
+    /// The group's initial members. Empty if a majority of their directories was lost after the
+    /// resharding was cancelled.
     pub founders: BTreeMap<HostId, StoreId>,
-    /// Whether the group has begun.
+    /// Whether the group has been initialised.
     pub begun: bool,
 }
 
 impl NewCohort {
-    /// Whether the group has lost its majority for good. Then the leader of an old cohort has to
-    /// return what was frozen for it.
+    /// Whether the group has permanently lost its majority. If so, the leader of an old cohort must
+    /// reclaim the slices that were frozen for it.
     pub fn is_lost(&self) -> bool {
         self.founders.is_empty()
     }
 
-    /// Uses a new group, which has not begun. Reports about the previous group no longer count.
+    /// Switches to a new, uninitialised Raft group. Reports about the previous group are then
+    /// ignored.
     pub(crate) fn begin_anew(&mut self, next_group: &mut RaftGroupId) {
         self.group = *next_group;
         self.begun = false;
@@ -70,7 +71,7 @@ pub struct Resharding {
     pub cohorts: Vec<NewCohort>,
     /// The slices that their new cohorts have taken over.
     pub opened: BTreeSet<u32>,
-    /// After a cancellation: the groups that import nothing more and have returned everything.
+    /// After a cancellation, the groups that have stopped importing and have returned everything.
     pub dropped: BTreeSet<RaftGroupId>,
 }
 
@@ -99,7 +100,7 @@ pub struct SliceMove {
 }
 
 impl CatalogState {
-    /// The slices of the present resharding, in order. Empty if there is none.
+    /// The slices of the current resharding, in order. Empty if there is none.
     pub fn slice_moves(&self) -> Vec<SliceMove> {
         let Some(change) = &self.resharding else { return Vec::new() };
         let (old, new, all) = (self.cohorts.len(), change.cohorts.len(), change.slice_count(self) as usize);
@@ -145,7 +146,8 @@ impl CatalogState {
     }
 }
 
-/// Checks the rules of a resharding, for states that come from a disk or another peer.
+/// Validates the invariants of a resharding, for states read from disk or received from another
+/// peer.
 pub(super) fn check(state: &CatalogState, change: &Resharding) -> Result<(), StateFault> {
     let new = change.cohorts.len();
     if !new.is_power_of_two() || !state.atlas.is_settled() {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 const FIRST: u64 = 0x1000;
 /// The server reserves the IDs from here on.
 const RESERVED: u64 = 0xFFFF_FFFF_0000_0000;
-/// The largest number of ranges. Beyond it the smallest gap is closed, and its IDs count as used.
+/// The maximum number of ranges. Beyond it the smallest gap is closed, and its IDs count as used.
 const RANGES_MAX: usize = 1000;
 
 /// A growing set of IDs, as ranges by their first ID. There is a gap between any two ranges.

@@ -5,16 +5,17 @@ use serde::{Deserialize, Serialize};
 use skein_model::{Schema, TableId, TxClock};
 use std::collections::BTreeMap;
 
-/// The most names that are remembered while no table has them. The oldest ones are forgotten.
+/// The maximum number of unused names to remember. The oldest are forgotten first.
 const VACANT_MAX: usize = 1000;
 
 /// The history of table names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableNames {
-    /// The names that no table has now, oldest first. Each comes with its last table, and with the
-    /// time at which that table had taken it over, if it had.
+    /// The names that are currently unused, oldest first. Each is stored with its last table and,
+    /// if that table took the name from another, the timestamp at which it did so.
     vacant: Vec<(String, TableId, Option<TxClock>)>,
-    /// The tables whose present name belonged to another table before, and since when they have it.
+    /// The tables whose current name previously belonged to another table, with the timestamp at
+    /// which they acquired it.
     taken_over: BTreeMap<TableId, TxClock>,
 }
 

@@ -20,7 +20,7 @@ struct TestCatalog {
 }
 
 impl TestCatalog {
-    /// A founded cell of hosts 1..=9.
+    /// A bootstrapped cell of hosts 1..=9.
     fn with(cohorts: &[&[u64]]) -> TestCatalog {
         let mut test = TestCatalog { content: Content::default(), observed: Observed::default(), index: 0 };
         test.command(Command::Bootstrap(Bootstrap {

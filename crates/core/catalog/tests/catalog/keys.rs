@@ -81,7 +81,7 @@ async fn a_change_whose_answer_was_lost_is_made_once() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         world.net.heal();
     };
-    // If the catalog forgot the first attempt, the repetition would report that the key exists.
+    // If the catalog forgot the first attempt, the retry would report that the key exists.
     let (put, ()) = tokio::join!(world.at(2).put_key("k", value("1"), KeyExpect::Absent, soon()), heal);
     let entry = world.at(1).get_key("k", Freshness::Linearizable, soon()).await.unwrap().unwrap();
     assert_eq!(put.unwrap().version, entry.version);

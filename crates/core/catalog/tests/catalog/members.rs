@@ -186,7 +186,7 @@ async fn reads_of_the_present_never_go_back_while_leaders_change() {
                     assert!(version < put.version);
                     version = put.version;
                 }
-                // A peer that cannot reach the leader waits in vain, and nothing has changed.
+                // A peer that cannot reach the leader times out, and nothing changes.
                 Err(CatalogError::NotLed { .. }) => assert_eq!(round % 2, 1),
                 Err(error) => panic!("seed {seed}, round {round}: {error}"),
             }

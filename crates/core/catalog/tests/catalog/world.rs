@@ -26,7 +26,7 @@ pub struct Net {
     up: Mutex<BTreeMap<HostId, (StoreId, Catalog)>>,
     /// Pairs of sender and receiver between which messages are lost.
     cut: Mutex<BTreeSet<(HostId, HostId)>>,
-    /// Hosts that a founded cell does not admit.
+    /// Hosts that a bootstrapped cell does not admit.
     turned_away: Mutex<BTreeSet<HostId>>,
 }
 
@@ -178,7 +178,7 @@ struct Running {
 pub struct World {
     pub net: Arc<Net>,
     running: BTreeMap<u64, Running>,
-    /// Each start needs another seed, or its requests would have the IDs of earlier ones.
+    /// Each start needs a different seed, or its requests would reuse earlier IDs.
     starts: u64,
 }
 
@@ -204,7 +204,7 @@ impl World {
         world
     }
 
-    /// Peers 1, 2, … of a founded cell, all in its only cohort.
+    /// Peers 1, 2, … of a bootstrapped cell, all in its only cohort.
     pub async fn bootstrapped(hosts: &[u64]) -> World {
         let world = World::of(hosts).await;
         world.at(hosts[0]).put_atlas(None, vec![settled(hosts)], None, soon()).await.unwrap();
@@ -256,7 +256,7 @@ impl World {
         self.at(host).state().borrow().clone()
     }
 
-    /// Ends a peer at once. `keep` decides what is left on its disks.
+    /// Stops a peer abruptly. `keep` decides what is left on its disks.
     async fn end(&mut self, host: u64, keep: impl FnOnce(&Disks) -> Disks) -> Disks {
         let running = self.running.remove(&host).unwrap();
         self.net.up().remove(&HostId(host));
@@ -308,7 +308,7 @@ fn group_options(me: ReplicaAddr, peers: Arc<dyn Peers>) -> GroupOptions {
     }
 }
 
-/// Stands for gossip: tells all peers of newer versions, and which host uses which.
+/// Simulates gossip: notifies all peers of newer versions, and of the version that each host uses.
 async fn gossip(net: Arc<Net>, me: HostId, catalog: Catalog) {
     loop {
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often [`Admin::change_access`] looks whether all peers use a change.
+/// How often [`Admin::change_access`] checks whether all peers have applied a change.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// The result of a change of users or tokens.
@@ -16,16 +16,17 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 pub struct AccessChanged {
     /// The version of the access list.
     pub version: u64,
-    /// The peers that did not use the change in time. They will, once they can be reached.
+    /// The peers that did not apply the change in time. They will apply it once they are reachable.
     pub waits_for: BTreeSet<HostId>,
 }
 
 impl Admin {
-    /// Changes users or tokens. Returns once the change is durable and in force on all peers, or at
-    /// the deadline if some cannot be reached.
+    /// Changes users or tokens. Returns once the change is durable and in effect on all peers, or
+    /// at the deadline if some cannot be reached.
     ///
-    /// Errors: those of the catalog. Nothing has changed, except perhaps after
-    /// [`CatalogError::Unknown`].
+    /// # Errors
+    ///
+    /// Any catalog error. Nothing has changed, except possibly after [`CatalogError::Unknown`].
     pub fn change_access(
         &self,
         change: AccessChange,

@@ -53,11 +53,13 @@ impl Monitor {
 }
 
 impl Admin {
-    /// Replaces the schema. Returns its new version once the change is durable, and in force on
+    /// Replaces the schema. Returns its new version once the change is durable, and in effect on
     /// this peer. With `if_version`, only while the schema has that version.
     ///
-    /// Errors: those of the text and of the catalog. Nothing has changed, except perhaps after
-    /// [`CatalogError::Unknown`].
+    /// # Errors
+    ///
+    /// Fails if the text is invalid, or with a catalog error. Nothing has changed, except possibly
+    /// after [`CatalogError::Unknown`].
     pub fn put_schema<'a>(
         &'a self,
         text: &'a str,
@@ -74,10 +76,12 @@ impl Admin {
     }
 
     /// Sets target cohorts. Returns the atlas's new version once the change is durable, and in
-    /// force on this peer. With `if_version`, only while the atlas has that version.
+    /// effect on this peer. With `if_version`, only while the atlas has that version.
     ///
-    /// Errors: those of the targets and of the catalog. Nothing has changed, except perhaps after
-    /// [`CatalogError::Unknown`].
+    /// # Errors
+    ///
+    /// Fails if the targets are invalid, or with a catalog error. Nothing has changed, except
+    /// possibly after [`CatalogError::Unknown`].
     pub fn put_atlas(
         &self,
         targets: Vec<Cohort>,
@@ -103,7 +107,7 @@ impl Admin {
         })
     }
 
-    /// Refuses an atlas that gives a host more replicas than its log can hold, because that would
+    /// Rejects an atlas that gives a host more replicas than its log can hold, because that would
     /// stop the host. Assumes that all peers have segments of the same size.
     fn check_replicas_fit(&self, targets: &[Cohort]) -> Result<(), PutAtlasError> {
         let (atlas, max) = (self.atlas(), self.peer.options.log_options().groups_max());
@@ -125,11 +129,13 @@ impl Admin {
         }
     }
 
-    /// Declares a host's directory lost for good, so that the host may return with another one.
-    /// Returns whether the directory was known.
+    /// Declares a host's directory permanently lost, so that the host may rejoin with a different
+    /// one. Returns whether the directory was known.
     ///
-    /// Errors: [`CatalogError::StillNeeded`], and those of the catalog. Nothing has changed, except
-    /// perhaps after [`CatalogError::Unknown`].
+    /// # Errors
+    ///
+    /// [`CatalogError::StillNeeded`], or any other catalog error. Nothing has changed, except
+    /// possibly after [`CatalogError::Unknown`].
     pub fn forget(&self, host: HostId, deadline: Instant) -> BoxFuture<'_, Result<bool, CatalogError>> {
         Box::pin(async move {
             self.peer.check_not_needed(host, deadline).await?;
@@ -170,7 +176,7 @@ impl Admin {
     }
 }
 
-/// Why a schema was not put in force.
+/// Why a schema was not applied.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PutSchemaError {
@@ -192,7 +198,7 @@ pub enum PutAtlasError {
     /// The atlas does not have the expected version. Nothing changed.
     #[error("the atlas is at version {current}, not {expected}")]
     Stale {
-        /// The present version.
+        /// The current version.
         current: u64,
         /// The expected version.
         expected: u64,

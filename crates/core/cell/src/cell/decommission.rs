@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// By then, a cohort that lost its leader has another one.
+/// The time within which a cohort that lost its leader elects a new one.
 const ELECTED_WITHIN: Duration = Duration::from_secs(3);
 /// The interval between checks for a leader.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
@@ -34,7 +34,9 @@ enum Needed {
 impl PeerState {
     /// Checks that no cohort needs the directory of a host.
     ///
-    /// Errors: [`CatalogError::StillNeeded`].
+    /// # Errors
+    ///
+    /// [`CatalogError::StillNeeded`] if the directory is still needed.
     pub(crate) async fn check_not_needed(&self, host: HostId, deadline: Instant) -> Result<(), CatalogError> {
         let until = deadline.min(Instant::now() + ELECTED_WITHIN);
         loop {
@@ -70,7 +72,7 @@ impl PeerState {
     }
 }
 
-/// Why the directory of a host is needed, as far as the catalog cannot know it. `led` has the
+/// Why a host's directory is needed, for reasons that the catalog cannot detect. `led` holds the
 /// leaders' reports.
 fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedStatus>) -> Option<Needed> {
     if !state.members.contains_key(&host) {
@@ -88,7 +90,7 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
         };
         let voters = || status.replicas.iter().filter(|replica| replica.votes);
         let others = || voters().filter(|replica| replica.host != host);
-        // While a replica is rebuilt, its predecessor is still a voter, but does not answer.
+        // While a replica is being rebuilt, its predecessor is still a voter, but does not respond.
         let rebuilt = |host| status.replicas.iter().any(|it| it.host == host && !it.votes);
         let (stay, lost): (Vec<_>, Vec<_>) = others().partition(|replica| {
             state.members.get(&replica.host) == Some(&replica.store) && !rebuilt(replica.host)
@@ -146,9 +148,9 @@ mod tests {
             needed(&state, HostId(2), &all),
             Some(Needed::Filling(group, BTreeSet::from([HostId(3)])))
         );
-        // Itself it may lose that again.
+        // Host 3 itself can safely lose that directory again.
         assert_eq!(needed(&state, HostId(3), &all), None);
-        // Or its replica is rebuilt in the same one.
+        // The same applies if its replica is being rebuilt in the same directory.
         let mut rebuilt = leaders([led(group, &[(1, 101), (2, 102), (3, 203), (3, 203)])]);
         rebuilt.get_mut(&group).unwrap().replicas[3].votes = false;
         assert!(needed(&state, HostId(2), &rebuilt).is_some());

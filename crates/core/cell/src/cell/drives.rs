@@ -17,12 +17,12 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The largest number of drives of one peer.
+/// The maximum number of drives of one peer.
 const DRIVES_MAX: usize = 64;
 /// How long the list waits for the size of a drive's stores.
 const MEASURED_WITHIN: Duration = Duration::from_secs(1);
 
-/// A change that was checked.
+/// A validated change to the drives.
 #[derive(Default)]
 struct DrivePlan {
     /// The new drives, with their free bytes.
@@ -45,7 +45,8 @@ impl Admin {
         for group in self.peer.catalog_state().cohorts.iter().map(|facts| facts.group) {
             let cohort = self.peer.groups.get(group).ok_or("a cohort did not start")?;
             cohort.checkpoint().await.map_err(|error| error.to_string())?;
-            // With a whole log, a replica that joins later would get that instead of the rows.
+            // If the log were complete, a replica that joins later would receive the log instead of
+            // the rows.
             self.peer.log.group(group.0).state().purged.ok_or("the log of a cohort was not purged")?;
             stores.push((group, cohort.rows()));
         }
@@ -70,7 +71,7 @@ impl Admin {
         })
     }
 
-    /// The errors for which [`Admin::change_drives`] would call a change invalid.
+    /// The validation errors that [`Admin::change_drives`] would report for a change.
     pub fn check_drive_change(&self, change: DriveChange) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let peer = self.peer.clone();
@@ -79,11 +80,11 @@ impl Admin {
     }
 
     /// Changes the drives durably. Attached drives are usable on return. Replicas move in the
-    /// background, also after a restart.
+    /// background, even after a restart.
     pub fn change_drives(&self, change: DriveChange) -> BoxFuture<'_, Result<(), DriveChangeError>> {
         Box::pin(async move {
             let peer = self.peer.clone();
-            // A task of its own keeps the lock if the caller gives up.
+            // Run in a separate task, so that the lock stays held if the caller is cancelled.
             let changed = tokio::spawn(async move {
                 let set = peer.drive_set.clone();
                 let _alone = set.drive_changes.lock().await;

@@ -15,8 +15,8 @@ use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_transport::CallError;
 use tokio::time::Instant;
 
-/// Rows of a cohort that this peer leads. Another term or another number of slices gives another
-/// value.
+/// The rows of a cohort that this peer leads. The value changes with the term and with the number
+/// of slices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LedSlice {
     /// The rows.
@@ -50,7 +50,7 @@ impl Cell {
         Some(self.peer.router.replica(led.group)?.event_arrivals(led.slice))
     }
 
-    /// The alerts that are present on this peer.
+    /// The active alerts on this peer.
     pub fn alerts(&self) -> &Alerts {
         &self.peer.alerts
     }
@@ -65,8 +65,8 @@ impl Cell {
         self.peer.start_job(job, OnStop::Cancel);
     }
 
-    /// Sets the function that answers [`Cell::ask`] on this peer. Only the first call for a service
-    /// counts. The function must not keep the cell alive.
+    /// Registers the handler for [`Cell::ask`] on this peer. Only the first call for a service has
+    /// any effect. The handler must not keep the cell alive.
     pub fn serve(
         &self,
         service: Service,
@@ -75,7 +75,8 @@ impl Cell {
         self.peer.services.register(service, Box::new(move |request| Box::pin(handler(request).map(Ok))));
     }
 
-    /// Sends a request to a service on another peer. The error tells whether it may have arrived.
+    /// Sends a request to a service on another peer. The error indicates whether the request may
+    /// have arrived.
     pub fn ask(
         &self,
         service: Service,
@@ -91,7 +92,7 @@ impl Cell {
         TxClock(self.peer.wall())
     }
 
-    /// A random number. It is not fit for secrets.
+    /// A random number. It is not cryptographically secure.
     pub fn random_u64(&self) -> u64 {
         self.peer.random_u64()
     }

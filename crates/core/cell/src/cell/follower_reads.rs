@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cell {
-    /// Reads a row from this peer's replica at a closed time. `None` if another replica has to be
-    /// asked.
+    /// Reads a row from this peer's replica at a closed timestamp. `None` if another replica must
+    /// be asked.
     pub(crate) fn read_here(
         &self,
         routes: &Routes,
@@ -43,8 +43,8 @@ impl Cell {
         }
     }
 
-    /// The latest time that is closed in this peer's replicas of all these slices, and includes all
-    /// writes acknowledged at least `age` ago. `None` if there is none yet.
+    /// The latest timestamp that is closed in this peer's replicas of all these slices, and covers
+    /// all writes acknowledged at least `age` ago. `None` if there is none yet.
     pub(crate) fn recent_of_all(&self, routes: &Routes, slices: &[usize], age: Duration) -> Option<TxClock> {
         let here: Option<Vec<&Cohort>> =
             slices.iter().map(|slice_index| routes.local(*slice_index)).collect();
@@ -56,8 +56,9 @@ impl Cell {
         here.iter().all(|cohort| shows(cohort, at, age)).then_some(at)
     }
 
-    /// Reads one row, at most `age` out of date: every write that was acknowledged earlier is
-    /// included. If this peer's replica is not that fresh, this is a read of the present.
+    /// Reads one row with a staleness of at most `age`: every write acknowledged before then is
+    /// included. If this peer's replica is not fresh enough, falls back to reading the current
+    /// state.
     pub async fn read_recent(
         &self,
         table: TableId,
@@ -68,8 +69,8 @@ impl Cell {
         let routes = self.peer.router.routes(deadline).await?;
         let slice_index = routes.slice_for(row_hash(table, &key));
         let here = |cohort: &Cohort| {
-            // Also recorded if this peer leads, because it may lose its majority later and still
-            // answer such reads.
+            // Recorded even if this peer leads, because it may later lose its majority and still
+            // serve such reads.
             if let Some(group) = routes.group(slice_index) {
                 self.peer.read_demand.note(group);
             }
@@ -77,7 +78,7 @@ impl Cell {
         };
         match self.read_here(&routes, slice_index, (table, &key), here) {
             Ok(Some(reply)) => Ok(reply),
-            // An error says that the table was purged after the closed time.
+            // An error means that the table was purged after the closed timestamp.
             Ok(None) | Err(_) => self.read(table, key, None, deadline).await,
         }
     }

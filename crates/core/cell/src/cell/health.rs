@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Why this process has to stop.
+/// Why this process must stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Displaced {
     /// Another process runs with this host's ID, so one of the two directories is a copy. Contains
@@ -30,10 +30,10 @@ pub enum Displaced {
 }
 
 impl Admin {
-    /// Waits until this process has to stop, because another one has taken its place.
+    /// Waits until this process must stop, because another one has taken its place.
     ///
     /// After a restart, the peer's previous connections look like another process until they are
-    /// closed. So the signs have to last for a while.
+    /// closed, so the evidence must persist for a while.
     pub async fn displaced(&self) -> Displaced {
         const CERTAIN_AFTER: Duration = Duration::from_secs(30);
         // Longer than the interval between connection attempts. A single old report proves nothing.
@@ -92,7 +92,8 @@ impl Admin {
     }
 
     /// Limits the memory of the caches and write buffers of all stores. The limits cannot exceed
-    /// those in the options. A lower limit has to be repeated ten times a second to stay in force.
+    /// those in the options. A lower limit must be reapplied ten times a second to remain in
+    /// effect.
     pub fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64) {
         self.peer.drives.set_memory(cache_bytes, write_buffer_bytes);
     }
@@ -147,7 +148,8 @@ impl Monitor {
         Ok(try_join_all(router.places_of(Slice::ALL)?.into_iter().map(list)).await?.concat())
     }
 
-    /// Waits until a local replica can answer reads at a timestamp. False at the deadline.
+    /// Waits until a local replica can serve reads at a timestamp. Returns false if the deadline
+    /// passes.
     pub async fn await_closed(
         &self,
         (group, replica): &(RaftGroupId, Cohort),
@@ -155,7 +157,7 @@ impl Monitor {
         deadline: Instant,
     ) -> bool {
         while replica.closed() < at && Instant::now() < deadline {
-            // A follower gets closed times from its leader for as long as it wants them.
+            // A follower gets closed timestamps from its leader for as long as it wants them.
             if replica.close_time(deadline).await.is_err() {
                 self.peer.read_demand.note(*group);
             }
@@ -167,7 +169,7 @@ impl Monitor {
     /// Whether this peer can serve rows, itself or through other peers.
     pub fn readiness(&self) -> Readiness {
         let peer = &self.peer;
-        // Checked directly, because alerts are a moment late.
+        // Checked directly, because alerts lag slightly.
         let failed =
             || peer.catalog_state().known_groups().find_map(|known| peer.groups.failure(known.group));
         let log = || peer.log.health().err().map(|error| error.to_string());
@@ -181,7 +183,8 @@ impl Monitor {
         why.map_or(Readiness::Ready, Readiness::NotReady)
     }
 
-    /// Updates the metrics that are measured and not counted. Called before metrics are rendered.
+    /// Updates the metrics that are sampled rather than counted. Called before metrics are
+    /// rendered.
     pub fn refresh_metrics(&self) {
         let peer = &self.peer;
         let alerts = peer.alerts.list();

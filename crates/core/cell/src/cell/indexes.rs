@@ -1,4 +1,4 @@
-//! Queries on secondary indexes. `docs/internals/indexes.md` tells how indexes work.
+//! Queries on secondary indexes. `docs/internals/indexes.md` describes how indexes work.
 
 mod reservations;
 
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// How many rows a query reads at the same time, and about how many bytes.
 const READS_AT_ONCE: usize = 16;
 const READ_BYTES_AT_ONCE: usize = 64 << 10;
-/// The most rows and bytes of the index that it reads ahead.
+/// The maximum number of index rows and bytes that a query reads ahead.
 const KEYS_AT_ONCE: usize = 1024;
 const KEY_BYTES_AT_ONCE: usize = 64 << 10;
 
@@ -30,11 +30,11 @@ pub struct IndexQuery {
     pub index: Index,
     /// The keys of the index's rows; see [`IndexKey::keys`].
     pub keys: KeyRange,
-    /// Further index keys that each row has to have.
+    /// Additional index keys that each row must have.
     pub also: Vec<IndexKey>,
     /// The order of the index keys, and of the keys that share one.
     pub order: Order,
-    /// The time; `None` for the present.
+    /// The read timestamp; `None` reads the current state.
     pub at: Option<TxClock>,
 }
 
@@ -45,7 +45,7 @@ pub struct IndexScan {
     scan: Scan,
     /// The keys of the index rows whose rows are not read yet.
     unread: VecDeque<Bytes>,
-    /// How many rows it reads at the same time. The number grows while they are small.
+    /// The number of rows read concurrently. It grows as long as the rows are small.
     width: usize,
 }
 
@@ -72,7 +72,7 @@ fn index_keys_of(index: &Index, value: Option<&Value>) -> Option<Vec<IndexKey>> 
 }
 
 impl IndexScan {
-    /// The time of its rows.
+    /// The timestamp at which the rows are read.
     pub fn until(&self) -> TxClock {
         self.scan.until()
     }
@@ -124,7 +124,7 @@ impl IndexScan {
         Ok(found)
     }
 
-    /// The number of all its rows.
+    /// Counts all rows of the query.
     pub async fn count(mut self) -> Result<u64, RequestError> {
         let mut count = 0;
         while let rows @ 1.. = self.next(KEYS_AT_ONCE, KEY_BYTES_AT_ONCE).await?.len() {

@@ -23,8 +23,8 @@ impl Monitor {
         &self.peer.options.build
     }
 
-    /// Publishes a fact about this host, until it has lasted so long, is retracted, or the process
-    /// ends.
+    /// Publishes a node attribute for this host, until its TTL expires, it is retracted, or the
+    /// process exits.
     pub fn publish_fact(
         &self,
         name: &str,
@@ -34,18 +34,18 @@ impl Monitor {
         self.peer.publish_fact(name, value, lasts)
     }
 
-    /// Retracts a published fact, if it exists.
+    /// Retracts a published node attribute, if it exists.
     pub fn retract_fact(&self, name: &str) -> Result<(), FactError> {
         self.peer.retract_fact(name)
     }
 
-    /// The facts that are published about this host.
+    /// The node attributes published for this host.
     pub fn facts(&self) -> BTreeMap<String, FactValue> {
         self.peer.published_facts()
     }
 
-    /// Asks all peers about their facts. Members of the cell that do not answer count as missing.
-    /// `None` if this peer has too many open queries, or stops.
+    /// Queries the node attributes of all peers. Members that do not respond are reported as
+    /// missing. `None` if this peer has too many open queries or is stopping.
     pub fn query(&self, question: Question) -> BoxFuture<'_, Option<Answer>> {
         Box::pin(async move {
             if self.peer.client.transport().is_none() {
@@ -57,7 +57,7 @@ impl Monitor {
         })
     }
 
-    /// The answer of a peer that has no connections, and so does not gossip.
+    /// The query result on a peer that has no connections, and therefore does not gossip.
     fn answer_alone(&self, question: Question) -> Answer {
         let peer = &self.peer;
         let value = |key: &str| match key {
@@ -81,7 +81,7 @@ impl Monitor {
         self.peer.jobs.list()
     }
 
-    /// How long a durable write has lately taken on the slowest drive of this peer.
+    /// The recent latency of durable writes on this peer's slowest drive.
     pub fn disk_delay(&self) -> Duration {
         let drives = self.peer.drive_set.working();
         let paces = drives.iter().map(|drive| drive.log.pace());

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// The interval between requests for the progress of other peers.
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// The timeout of a peer's answer.
+/// The timeout for a peer's response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 impl PeerState {
@@ -55,7 +55,7 @@ impl Admin {
         })
     }
 
-    /// The progress of all peers with a table's deleted data.
+    /// Each peer's progress in reclaiming a table's deleted data.
     pub fn reclaim_progress(&self, table: TableId) -> BoxFuture<'_, BTreeMap<HostId, PeerReclaim>> {
         Box::pin(async move { self.peer.reclaim_everywhere(AskReclaim { table, begin: false }).await })
     }

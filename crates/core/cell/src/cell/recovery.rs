@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout for a peer's survey. A peer that is connected and slower fails the command.
+/// The timeout for surveying a peer. The command fails if a connected peer takes longer.
 const SURVEY_WITHIN: Duration = Duration::from_secs(5);
-/// The timeout of each step that changes something.
+/// The timeout for each step that changes something.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
 /// How long a completed recovery waits for leaders.
 const LED_WITHIN: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ const SURVEYS_MAX: usize = 32;
 /// Why a recovery was not planned or not completed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryError {
-    /// A peer runs, but has not shown what it has. Nothing changed.
+    /// A peer is running, but did not report its replicas. Nothing changed.
     #[error("host {host} is running, but has not reported its replicas: {why}")]
     Unsurveyed {
         /// The peer.
@@ -46,7 +46,7 @@ pub enum RecoveryError {
     /// The host whose writes are to be kept is unknown or unreachable.
     #[error("the writes of host {0} cannot be kept, because the cell has no such host, or cannot reach it")]
     CannotKeep(HostId),
-    /// The present plan is not the confirmed one. Nothing changed.
+    /// The current plan is not the confirmed one. Nothing changed.
     #[error("the cell has changed since the plan was made")]
     PlanChanged,
     /// The plan cannot be carried out; see [`RecoveryPlan::obstacle`]. Nothing changed.
@@ -57,7 +57,7 @@ pub enum RecoveryError {
     Incomplete(String),
 }
 
-/// What the reachable peers have.
+/// The replicas and catalogs reported by the reachable peers.
 struct CellSurvey {
     newest: Arc<CatalogState>,
     /// The state of each peer's own replica of the catalog.
@@ -96,7 +96,7 @@ impl CellSurvey {
 fn expected_groups(state: &CatalogState, reports: &ReplicaReports) -> Vec<ExpectedGroup> {
     // The catalog's group has the lowest ID, so it comes first, and records the recovery.
     let mut groups: BTreeMap<RaftGroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
-    // A group accepts writes before the catalog records that it has begun.
+    // A group accepts writes before the catalog records that it is initialised.
     let has_entries = |group: &RaftGroupId| {
         let summaries = reports.values().filter_map(|it| it.get(group)?.summary.as_ref());
         summaries.map(|it| it.last.1).any(|entries| 0 < entries)
@@ -112,8 +112,8 @@ fn expected_groups(state: &CatalogState, reports: &ReplicaReports) -> Vec<Expect
 }
 
 impl Admin {
-    /// Returns what [`Admin::recover`] would do now, and changes nothing. Where replicas have
-    /// conflicting writes, those stay that agree with the first host in `keep` that has one.
+    /// A dry run of [`Admin::recover`]. Where replicas have conflicting writes, keeps those that
+    /// agree with the first host in `keep` that has a replica.
     ///
     /// # Errors
     ///
@@ -265,7 +265,7 @@ impl Admin {
         let (body, deadline) =
             (wire::encode(step).map_err(|e| failed(e.to_string()))?, Instant::now() + within);
         if host == self.host() {
-            // A task of its own completes the step even if the operator's request is dropped.
+            // A separate task completes the step even if the operator's request is dropped.
             let peer = self.peer.clone();
             let step = tokio::spawn(async move { peer.recovery_step(body).await });
             let done = tokio::time::timeout_at(deadline, step).await.map_err(|e| failed(e.to_string()))?;

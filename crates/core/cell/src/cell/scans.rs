@@ -24,9 +24,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cell {
-    /// Starts a scan that is at most `age` out of date: every write that was acknowledged earlier
-    /// is included. If this peer's replicas are not that fresh, this is a scan of the present. An
-    /// upper bound in the request takes precedence.
+    /// Starts a scan with a staleness of at most `age`: every write acknowledged before then is
+    /// included. If this peer's replicas are not fresh enough, scans the current state. An upper
+    /// bound in the request takes precedence.
     pub async fn scan_recent(
         &self,
         mut request: ScanRequest,
@@ -48,7 +48,7 @@ impl Cell {
         self.scan(request, deadline).await
     }
 
-    /// Starts a scan, and settles one time for all cohorts that have rows of the slice.
+    /// Starts a scan, and chooses one timestamp for all cohorts that have rows of the slice.
     pub fn scan(&self, request: ScanRequest, deadline: Instant) -> BoxFuture<'_, Result<Scan, RequestError>> {
         Box::pin(async move {
             let deadline =
@@ -122,7 +122,7 @@ impl Cell {
             let until = scan.until();
             return Ok(Scan { rows: ScanRows::Here(scan, cohort.clone()), rest: rest(places, until) });
         }
-        // A closed time needs no promise.
+        // A closed timestamp needs no promise.
         let closed_here = |place: &Place| {
             let replica = router.replica(place.group);
             replica.zip(window.until).is_some_and(|(replica, until)| until <= replica.closed())
@@ -141,8 +141,8 @@ impl Cell {
         Ok(Scan { rows: ScanRows::Merged(rest.from(&rest.start, &closed)), rest })
     }
 
-    /// A time at which several rows can be read together. It includes every write acknowledged
-    /// before the call.
+    /// A timestamp at which several rows can be read consistently. It covers every write
+    /// acknowledged before the call.
     pub async fn present_of(
         &self,
         rows: &[(TableId, Bytes)],
@@ -173,8 +173,8 @@ impl Cell {
         self.present(&places?, slices.len() < routes.len(), deadline).await
     }
 
-    /// One time for all places that includes every write acknowledged before. `beyond` says whether
-    /// there are other places.
+    /// A single timestamp for all places that covers every previously acknowledged write. `beyond`
+    /// indicates whether there are other places.
     async fn present(
         &self,
         places: &[Place],
@@ -196,7 +196,8 @@ impl Cell {
         Ok(self.peer.issued.note(cut.map_err(no_cut)?))
     }
 
-    /// Has all leaders promise a time. With `None`, returns the present of the only cohort.
+    /// Asks all leaders to promise a timestamp. With `None`, returns the current timestamp of the
+    /// only cohort.
     async fn promised(
         &self,
         places: &[Place],
@@ -251,8 +252,8 @@ struct Rest {
 }
 
 impl Rest {
-    /// Reads the rows from a position on. `closed` says for each place whether the scan's time is
-    /// known to be closed there.
+    /// Reads the rows starting at a position. `closed` indicates, for each place, whether the
+    /// scan's timestamp is known to be closed there.
     fn from(&self, from: &ScanPosition, closed: &[bool]) -> Merge {
         let source = |(place, closed): (&Place, &bool)| {
             let (router, read_demand, spec) =
@@ -269,8 +270,8 @@ impl Scan {
         self.rest.spec.window.until
     }
 
-    /// The first key of which not all versions were returned, as far as known. `None` at the end.
-    /// For ascending scans only.
+    /// The first key that may still have versions to return. `None` at the end. For ascending scans
+    /// only.
     pub fn position(&self) -> Option<Bytes> {
         match &self.rows {
             ScanRows::Here(scan, _) => scan.position().map(|position| position.key.clone()),
@@ -289,7 +290,8 @@ impl Scan {
         }
     }
 
-    /// The number of versions of the whole scan. The leaders count them, so no row travels.
+    /// Counts the versions in the whole scan. The leaders do the counting, so no rows are
+    /// transferred.
     pub async fn count(self) -> Result<u64, RequestError> {
         cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await
     }
@@ -300,8 +302,8 @@ impl Scan {
         &self.rest.meter
     }
 
-    /// The approximate largest size of the rows that the scan keeps in memory, without those that
-    /// it returns and the values on its meter. 0 at the end.
+    /// An approximate upper bound on the bytes of rows that the scan buffers, excluding returned
+    /// rows and the values charged to its meter. 0 at the end.
     pub fn held_bytes_max(&self) -> usize {
         match &self.rows {
             ScanRows::Here(..) => 0,

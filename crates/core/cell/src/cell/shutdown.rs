@@ -8,7 +8,7 @@ use skein_storage::blocking;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After this time, a write to the disk hangs.
+/// A disk write that takes longer than this is considered hung.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
 /// The timeout for closing. Writing the memory to disk may take a while.
 const CLOSED_WITHIN: Duration = Duration::from_secs(60);
@@ -16,12 +16,12 @@ const CLOSED_WITHIN: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(200);
 
 impl Cell {
-    /// Hands over everything that this peer leads, waits for running work for at most `grace`, and
-    /// closes the log and the store.
+    /// Transfers all of this peer's leaderships, waits at most `grace` for running work, and closes
+    /// the log and the store.
     ///
-    /// Returns `false` if the disk does not respond. Then the process has to end without dropping
-    /// the cell, because the drop would wait for the disk. After `true` within `grace`, nothing of
-    /// this cell uses the directory any more.
+    /// Returns `false` if the disk does not respond. The process must then exit without dropping
+    /// the cell, because the drop would wait for the disk. If it returns `true` within `grace`, no
+    /// part of this cell uses the directory any more.
     pub fn shutdown(&self, grace: Duration) -> BoxFuture<'_, bool> {
         Box::pin(self.close_unless_disk_hangs(grace))
     }
@@ -79,10 +79,10 @@ impl Cell {
 }
 
 impl Admin {
-    /// Prepares a peer for its end: hands over everything that it leads, within the given time, and
-    /// tells the other peers that it leads nothing until its next start. Rows are still served, so
-    /// clients hardly notice. But a request for a cohort without a leader fails after a second,
-    /// because it would delay the end.
+    /// Prepares a peer for shutdown: transfers all its leaderships within the given time, and
+    /// announces that it will not lead until its next start. Rows are still served, so clients
+    /// hardly notice. However, a request for a leaderless cohort fails after a second, because it
+    /// would delay the shutdown.
     pub fn step_down(&self, within: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.peer.gossip.leave();

@@ -50,17 +50,17 @@ use tokio::time::Instant;
 const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(20);
 /// How long a peer waits for another one's clock before it may lead.
 const COMPARED_WITHIN: Duration = Duration::from_secs(1);
-/// How long a start waits for the newest catalog.
+/// How long startup waits for the newest catalog.
 const CATALOG_WITHIN: Duration = Duration::from_secs(2);
-/// The number of concurrent chunks of scans for each processor. One may wait for the disk while
-/// another one computes.
+/// The number of scan chunks read concurrently per CPU. One can wait for the disk while another
+/// uses the CPU.
 const SCANS_PER_PROCESSOR: usize = 2;
 
 impl Cell {
     /// Opens the store and repairs what a crash may have left. If the atlas names only this host,
     /// rows are served when this returns. Otherwise the peer looks for others in the background.
     ///
-    /// `docs/FORMAT.md` describes the store's directory.
+    /// `docs/format/index.md` describes the store's directory.
     pub fn open(options: CellOptions) -> BoxFuture<'static, Result<Cell, OpenError>> {
         // Without the box, each calling crate would compile all tasks of a peer again.
         Box::pin(Cell::assemble(options))
@@ -139,7 +139,7 @@ impl Cell {
 
     async fn start(&self, inbox: Inbox) -> Result<(), OpenError> {
         let peer = &self.peer;
-        // The catalog and the opened replicas answer from the first connection on.
+        // The catalog and the opened replicas serve requests from the first connection onwards.
         peer.register_services();
         let (mut gossip, mut lan) = (None, None);
         if let Some(listen) = peer.options.peer_addr {
@@ -166,8 +166,8 @@ impl Cell {
             self.bootstrap_alone().await?;
         }
         if 1 < peer.catalog_state().members.len() && peer.client.transport().is_some() {
-            // A replica that is its cohort's only voter leads at once, and assigns times by this
-            // machine's clock.
+            // A replica that is its cohort's only voter leads immediately, and assigns timestamps
+            // from this machine's clock.
             peer.clocks.compared(COMPARED_WITHIN).await;
             // Tables may have been renamed while this peer was off. If the catalog has no majority,
             // the peer uses the state that it knows.
@@ -258,7 +258,7 @@ impl Cell {
         Ok(transport)
     }
 
-    /// Founds a cell with this host alone, unless there is an atlas already.
+    /// Bootstraps a cell with this host alone, unless there is an atlas already.
     async fn bootstrap_alone(&self) -> Result<(), OpenError> {
         let peer = &self.peer;
         let host = peer.me().host;

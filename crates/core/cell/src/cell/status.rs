@@ -34,8 +34,8 @@ impl Monitor {
         Box::pin(async move { self.status_lately(deadline, Duration::ZERO).await })
     }
 
-    /// As [`Monitor::status`], but the reports may be up to `age` old. So leaders are asked at most
-    /// that often, however many clients ask this peer.
+    /// Like [`Monitor::status`], but the reports may be up to `age` old. So leaders are asked at
+    /// most that often, however many clients ask this peer.
     pub fn status_lately(&self, deadline: Instant, age: Duration) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move {
             let peer = &self.peer;
@@ -211,7 +211,7 @@ impl Monitor {
         let info = self.peer.catalog.info();
         let peers = self.peers();
         let own = self.peer.catalog.group().status();
-        // The leader's report counts unless this peer's replica knows a later term.
+        // Use the leader's report unless this peer's replica knows a later term.
         let reported = reported.filter(|(_, led)| info.term <= led.term);
         let votes: BTreeMap<HostId, bool> = match reported {
             Some((_, led)) => led.replicas.iter().map(|it| (it.host, it.votes)).collect(),

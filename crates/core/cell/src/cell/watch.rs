@@ -1,19 +1,20 @@
 //! Watches (change feeds): an unbounded stream of the writes to a table or a key range, in
 //! timestamp order, from a given timestamp on.
 //!
-//! A watcher first receives the versions in the stored history after its start time, in one pass
-//! over the rows (`catch_up`); the oldest version of each row comes first. Then it follows new
-//! writes (`live`): it reads recent changes from each cohort and merges them by time. A replica
-//! remembers recent changes while there are watchers (`cohort/src/replica/recent.rs`). If a cohort
-//! does not remember enough, there is another pass over the history.
+//! A watcher first receives the versions in the stored history after its start timestamp, in one
+//! pass over the rows (`catch_up`), with the oldest version of each row first. It then follows new
+//! writes (`live`) by reading recent changes from each cohort and merging them by timestamp. A
+//! replica buffers recent changes while there are watchers (`cohort/src/replica/recent.rs`). If a
+//! cohort's buffer does not reach back far enough, the watch makes another pass over the history.
 //!
-//! **No gap and no duplicate.** From time to time the watcher receives a *closed* time. It has then
-//! received every version at or before that time and none after it, and no more will be written
-//! there. A client that continues from a closed time, through any peer, misses nothing and receives
-//! nothing twice. Between two closed times there are only whole transactions.
+//! **No gaps and no duplicates.** The watcher periodically receives a *closed* timestamp. By then
+//! it has received every version at or before that timestamp and none after it, and no more will be
+//! written at or before it. A client that resumes from a closed timestamp, through any peer, misses
+//! nothing and receives nothing twice. Only whole transactions appear between two closed
+//! timestamps.
 //!
-//! **Memory.** If the client does not read, nothing more is fetched. In memory are one chunk of
-//! each cohort, [`HELD_BYTES`] together, and during a pass the rows in `catch_up`.
+//! **Memory.** Nothing more is fetched while the client is not reading. The watch buffers one chunk
+//! per cohort, totalling [`HELD_BYTES`], plus the rows in `catch_up` during a pass.
 
 use crate::cell::Cell;
 use crate::cell::scans::cohort_rows::CohortRows;
@@ -38,11 +39,11 @@ mod live;
 
 /// The memory for the chunks of all cohorts while a watcher follows new writes.
 pub(crate) const HELD_BYTES: usize = 128 << 10;
-/// The longest interval between closed times, if there is a new one.
+/// The maximum interval between closed timestamps, if there is a new one.
 const HEARTBEAT: Duration = Duration::from_secs(1);
-/// The timeout for settling the end of a pass over the history.
+/// The timeout for choosing the end timestamp of a pass over the history.
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
-/// The interval between checks whether a time is closed.
+/// The interval at which to check whether a timestamp is closed.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 /// The pause between two passes, if the first one did not reach the remembered changes.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
@@ -52,7 +53,7 @@ const PASS_PAUSE: Duration = Duration::from_millis(500);
 pub struct WatchRequest {
     /// The table.
     pub table: TableId,
-    /// Versions after this time. `None` stands for the present. With time zero, the watch starts
+    /// Watch versions after this timestamp; `None` means now. With timestamp zero, the watch starts
     /// with all versions that the table still has, for example to make a copy.
     pub since: Option<TxClock>,
     /// First key, inclusive; empty for the start of the table.
@@ -66,16 +67,16 @@ pub struct WatchRequest {
 /// An event of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
-    /// Versions; those of one row are in the order of time.
+    /// A batch of versions. The versions of each row are in timestamp order.
     Rows(Vec<ScanRow>),
-    /// All versions at or before this time have been returned, and none after it.
+    /// All versions at or before this timestamp have been returned, and none after it.
     Closed(TxClock),
 }
 
 /// A running watch. Dropping it ends the watch.
 pub struct Watch {
     source: WatchSource,
-    /// The last returned closed time.
+    /// The last returned closed timestamp.
     closed: Option<TxClock>,
     /// When it was returned.
     said: Instant,
@@ -132,8 +133,8 @@ impl WatchSource {
         self.at.iter().map(|place| self.router.place_again(place)).collect()
     }
 
-    /// Has all leaders promise one time near the present. Every later write of these cohorts gets a
-    /// later time.
+    /// Asks all leaders to promise one timestamp close to the current time. Every subsequent write
+    /// in these cohorts gets a later timestamp.
     async fn settle(&self, deadline: Instant) -> Result<TxClock, RequestError> {
         let places = self.places()?;
         let promise = |place, at| async move {
@@ -152,8 +153,8 @@ impl WatchSource {
         Ok(until)
     }
 
-    /// Waits until no undecided write can get a time at or before `at`. A transaction over several
-    /// cohorts gets its time before it is decided.
+    /// Waits until no undecided write can get a timestamp at or before `at`. A multi-cohort
+    /// transaction gets its timestamp before it is decided.
     async fn reach(&self, at: TxClock, deadline: Instant) -> Result<(), RequestError> {
         let from = ChangesAt::after(at);
         let reached = self.places()?.into_iter().map(|place| {
@@ -164,7 +165,7 @@ impl WatchSource {
                 loop {
                     let pull = pulls.clone().once(place.clone(), from.clone(), 1, Duration::ZERO);
                     match tokio::time::timeout_at(deadline, pull).await.map_err(|_| late())?? {
-                        // No later time is closed yet.
+                        // No later timestamp is closed yet.
                         Changes::Written { upto, .. } if upto == from => {}
                         Changes::Written { .. } | Changes::Forgotten { .. } => return Ok(()),
                     }
@@ -207,8 +208,10 @@ impl WatchSource {
 impl Cell {
     /// Starts a watch.
     ///
-    /// Errors: [`RequestError::Gone`] if versions after `since` may be gone already, unless `since`
-    /// is zero. Others if the cohorts' leaders cannot be asked.
+    /// # Errors
+    ///
+    /// [`RequestError::Gone`] if versions after `since` may already be gone, unless `since` is
+    /// zero. Other errors if the cohorts' leaders cannot be reached.
     pub fn watch(
         &self,
         request: WatchRequest,
@@ -242,8 +245,8 @@ impl Cell {
             let mut watch =
                 Watch { source, closed, said, rows_since: false, stage, pass_again: false, _count };
             if watch.closed.is_none() {
-                // Returned at once, so that the client knows from which time on it receives
-                // everything.
+                // Returned immediately, so that the client knows the timestamp from which it
+                // receives every write.
                 watch.closed = Some(since.prev());
                 watch.rows_since = true;
             }
@@ -267,7 +270,7 @@ impl WatchSource {
         let (began, mut remembered) = (Instant::now(), true);
         for changes in join_all(first).await {
             match changes {
-                // From time zero on, the existing versions are enough.
+                // A watch from timestamp zero needs only the versions that still exist.
                 Ok(Err(RequestError::Gone { .. })) if since == TxClock::ZERO => remembered = false,
                 Ok(changes) => remembered &= matches!(changes?, Changes::Written { .. }),
                 Err(_) => return Err(RequestError::TimedOut { waited: began.elapsed() }),
@@ -289,9 +292,13 @@ impl Watch {
 
     /// Waits for the next event. Returns at most `rows_max` versions, and about `bytes_max` bytes.
     ///
-    /// Cancel safe. Errors: [`RequestError::Gone`] if the client was so slow, or a pass took so
-    /// long, that the needed history is gone. Others if the cell's cohorts have changed or cannot
-    /// be asked. The client can start a new watch from the last closed time.
+    /// Cancel safe.
+    ///
+    /// # Errors
+    ///
+    /// [`RequestError::Gone`] if the client was so slow, or a pass took so long, that the required
+    /// history is gone. Other errors if the cell's cohorts have changed or cannot be reached. The
+    /// client can start a new watch from the last closed timestamp.
     pub async fn next(&mut self, rows_max: usize, bytes_max: usize) -> Result<WatchEvent, RequestError> {
         loop {
             match &mut self.stage {

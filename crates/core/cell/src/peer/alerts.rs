@@ -1,4 +1,4 @@
-//! The alerts that are present on this peer. The health check, `skein status`, the metrics and the
+//! The alerts that are active on this peer. The health check, `skein status`, the metrics and the
 //! log all report from this one list, so they cannot disagree.
 //!
 //! A component raises an alert when it finds a fault and clears it when the fault is gone. Raising
@@ -26,8 +26,8 @@ impl Alerts {
         locked(&self.raised)
     }
 
-    /// Raises an alert, or updates its text. Logs a new alert at once and a lasting one every
-    /// minute.
+    /// Raises an alert, or updates its text. A new alert is logged immediately, and an ongoing one
+    /// at the reminder interval of its kind.
     pub fn raise(&self, kind: AlertKind, subject: impl ToString, detail: impl Into<String>) {
         let (subject, detail, now) = (subject.to_string(), detail.into(), Instant::now());
         let mut raised = self.raised();

@@ -2,10 +2,10 @@
 //! and a rate limit. A peer refreshes before it responds that something is unknown, because it may
 //! have missed a change.
 //!
-//! A change of the catalog is acknowledged when a majority of its members has it; the other peers
-//! receive it a moment later. One question at a time is under way, and all requests that arrived
-//! before it began share its answer. So a flood of wrong names costs the leader at most one
-//! question every [`EVERY`].
+//! A catalog change is acknowledged when a majority of the catalog's members has it; the other
+//! peers receive it a moment later. Only one refresh is in flight at a time, and all requests that
+//! arrived before it began share its response. A flood of unknown names therefore costs the leader
+//! at most one request every [`EVERY`].
 
 use crate::peer::routing::router::Router;
 use skein_catalog::{Catalog, CatalogError, Refusal};
@@ -13,7 +13,7 @@ use skein_cohort::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The timeout of one request, including an election.
+/// The timeout for one request, including an election.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between requests of one peer, after the first [`BURST`] requests.
 const EVERY: Duration = Duration::from_millis(10);
@@ -36,8 +36,8 @@ struct LastQuestion {
 }
 
 impl LastQuestion {
-    /// The answer for a call that arrived at this time. A failure also counts for calls that
-    /// arrived while the request was under way.
+    /// The result for a call that arrived at this instant. A failure also applies to calls that
+    /// arrived while the request was in flight.
     fn answer_for(&self, arrived: Instant) -> Option<Result<(), RequestError>> {
         let counts = arrived < self.began || (self.answer.is_err() && arrived < self.ended);
         counts.then(|| self.answer.clone())
@@ -47,7 +47,7 @@ impl LastQuestion {
 /// Limits the rate of requests.
 #[derive(Default)]
 struct QuestionPacer {
-    /// When all requests so far are covered by the rate.
+    /// The instant at which the rate limit will have paid for all requests so far.
     paid: Option<Instant>,
 }
 
@@ -102,7 +102,7 @@ mod tests {
         let waits: Vec<Duration> = (0..BURST + 3).map(|_| pace.next(now) - now).collect();
         assert!(waits[..BURST as usize].iter().all(Duration::is_zero), "{waits:?}");
         assert_eq!(waits[BURST as usize..], [EVERY, 2 * EVERY, 3 * EVERY]);
-        // After a while they are free again.
+        // The burst allowance is restored after a while.
         let later = now + 2 * BURST * EVERY;
         assert_eq!(pace.next(later), later);
     }

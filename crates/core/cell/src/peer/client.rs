@@ -24,12 +24,12 @@ pub(crate) struct PeerClient {
     gossip: Gossip,
 }
 
-/// What is known of the peers that an operator told this peer to look for.
+/// The results of contacting the seed peers that an operator specified.
 pub(crate) struct HailResults {
     /// The other hosts that were named by ID, or found behind a name.
     pub(crate) hosts: BTreeSet<HostId>,
-    /// The names with an address that has not answered, and the file of names if it is faulty; each
-    /// with the text of its alert. `None` before the first attempt.
+    /// The names with an address that has not responded, and the file of names if it is faulty;
+    /// each with the text of its alert. `None` before the first attempt.
     pub(crate) unanswered: Option<BTreeMap<String, String>>,
     /// Why multicast has found no peer, as long as this peer needs one.
     pub(crate) unfound: Option<String>,
@@ -57,7 +57,7 @@ impl PeerClient {
         self.transport.get()
     }
 
-    /// Sends a request to a host, and reports to gossip whether the host answered.
+    /// Sends a request to a host, and reports to gossip whether the host responded.
     pub(crate) async fn request(
         &self,
         to: HostId,
@@ -146,7 +146,7 @@ impl CatalogLink for PeerClient {
             client.request(to, Service::Catalog, body, deadline).await.map_err(|error| match error {
                 CallError::NotSent { why, .. } => LinkError::NotSent(why),
                 CallError::NoAnswer { why, .. } => LinkError::NoAnswer(why),
-                // The peer refused the request before it did anything.
+                // The peer rejected the request before it did anything.
                 CallError::Failed(failure)
                     if matches!(failure.code, failure::REFUSED | failure::NOT_READY) =>
                 {

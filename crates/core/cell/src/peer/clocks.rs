@@ -1,13 +1,13 @@
 //! Clock skew detection: compares this machine's wall clock with the clocks of the connected peers.
 //!
 //! Each clock is represented by its *origin*: the time that it showed, or would have shown, when
-//! this process began. The origin changes only when the clock is set. So a peer's clock need not be
+//! this process began. The origin changes only when the clock is set, so a peer's clock need not be
 //! read each time this machine's clock is. If this machine's clock jumps, the next reading already
 //! shows it, before a wrong time is used.
 //!
-//! **The cell's time** is the median of all known clocks. Of an even number of clocks, the earlier
-//! half decides. A clock that is ahead does harm that cannot be undone, and one that is behind does
-//! not. So if two peers disagree, the one with the later clock counts as wrong.
+//! **The cell's time** is the median of all known clocks. With an even number of clocks, the lower
+//! median is used, because a clock that is ahead does irreversible harm, whereas one that is behind
+//! does not. If two peers disagree, the one with the later clock is therefore considered wrong.
 
 use skein_cohort::WallClock;
 use skein_model::locked;
@@ -81,7 +81,7 @@ impl Clocks {
 
     /// Returns when another clock is known, or after `within`.
     pub(crate) async fn compared(&self, within: Duration) {
-        // If no other peer is connected, this machine's clock has to do.
+        // If no other peer is connected, fall back to this machine's clock.
         let _ = tokio::time::timeout(within, self.compared.notified()).await;
     }
 
@@ -153,7 +153,8 @@ impl Clocks {
         let cells = own.max(from).min(to);
         self.lock(&self.debounce).see(now, cells);
         let offset = own - cells;
-        // A clock that was wrong has to come closer before it counts as right again.
+        // Hysteresis: a clock that was wrong must come closer before it is considered correct
+        // again.
         let limit = if self.is_off() { OFF_MICROS / 2 } else { OFF_MICROS };
         self.off.store(limit < offset.abs(), Ordering::Relaxed);
         (offset, 1 + self.lock(&self.peers).len())
@@ -192,8 +193,8 @@ fn between(others: &[i64]) -> (i64, i64) {
     (below.copied().unwrap_or(i64::MIN), others.get(middle).copied().unwrap_or(i64::MAX))
 }
 
-/// The earliest origin that the cell's time had recently. So a time that is set forward counts only
-/// after it has lasted. Pure.
+/// Tracks the earliest recent origin of the cell's time, so that a forward jump takes effect only
+/// once it has persisted. Pure.
 #[derive(Debug)]
 struct Debounce {
     settled_after: Duration,
@@ -242,7 +243,7 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// A clock that a test sets, by so much off the true time.
+    /// A clock whose offset from the true time is set by the test.
     fn clocks() -> (Arc<Clocks>, Arc<AtomicI64>, Instant) {
         let (offset, began) = (Arc::new(AtomicI64::new(0)), Instant::now());
         let set = offset.clone();

@@ -17,7 +17,7 @@ pub(crate) struct DiskHealth(Mutex<DiskReadings>);
 
 #[derive(Default)]
 struct DiskReadings {
-    /// Since when this peer gives up its leaderships.
+    /// When this peer began giving up its leaderships.
     aside: Option<Instant>,
     /// How long a write has been hanging, and the text for the operator.
     hangs: Option<(Duration, String)>,
@@ -46,8 +46,8 @@ impl DiskHealth {
         self.readings().hangs.is_some()
     }
 
-    /// Why load balancers should skip this peer. Reads still work, so if no other peer is known to
-    /// be better, that takes a while.
+    /// Why load balancers should skip this peer. Reads still work, so this is reported only after a
+    /// delay if no other peer is known to be healthier.
     pub(crate) fn not_ready(&self) -> Option<String> {
         let readings = self.readings();
         let (waiting, why) = readings.hangs.as_ref()?;

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 /// The interval between measurements.
 pub(crate) const PERIOD: Duration = Duration::from_millis(200);
-/// For this long a drive counts as full after it was full for a moment, because other peers learn
-/// of it and take over leaderships.
+/// A drive that was briefly full is treated as full for this long, while other peers learn of it
+/// and take over leadership.
 const FULL_FOR: Duration = Duration::from_secs(10);
 
 /// The latest measurement.
@@ -30,7 +30,7 @@ impl DiskSpace {
         space
     }
 
-    /// Measures the free space, of which at most `left` bytes count.
+    /// Measures the free space, capped at `left` bytes.
     pub(crate) fn look_within(&self, left: u64) {
         // A failed measurement must not stop writes. If the disk is full, the write itself fails.
         let free = self.disk.free_bytes().unwrap_or(u64::MAX).min(left);
@@ -49,7 +49,7 @@ impl DiskSpace {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
     }
 
-    /// Fails if less is free than the reserve for checkpoints and compaction.
+    /// Fails if the free space is below the reserve for checkpoints and compaction.
     pub(crate) fn check(&self) -> Result<(), String> {
         let free = self.free.load(Ordering::Relaxed);
         if free < self.reserve {
@@ -78,8 +78,8 @@ impl DiskSpace {
         bytes <= self.free.load(Ordering::Relaxed).saturating_sub(self.reserve)
     }
 
-    /// As [`DiskSpace::has_room_for`], for work that frees more than it uses. On a full drive,
-    /// where writes are refused anyway, it may use half of the reserve.
+    /// Like [`DiskSpace::has_room_for`], for work that frees more than it uses. On a full drive,
+    /// where writes are rejected anyway, it may use half of the reserve.
     pub(crate) fn has_room_to_free(&self, bytes: u64) -> bool {
         let free = self.free.load(Ordering::Relaxed);
         self.has_room_for(bytes) || free < self.reserve && bytes <= free / 2

@@ -25,7 +25,7 @@ use std::time::Duration;
 /// An additional drive that does not respond for this long has failed.
 pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(120);
 
-/// An error with its cause.
+/// Formats an error together with its cause.
 pub(crate) fn in_words(error: &dyn Error) -> String {
     let text = error.to_string();
     match error.source().map(ToString::to_string) {
@@ -116,7 +116,7 @@ impl DriveSet {
                 return Err(OpenError::OlderThanDrive(table.drives.entry(id).or_default().path.clone()));
             }
             if let Ok(drive) = &opened {
-                // Swapping keeps the paths distinct, also if the other drive is missing.
+                // Swapping keeps the paths distinct, even if the other drive is missing.
                 let old = std::mem::take(&mut table.drives.entry(id).or_default().path);
                 table
                     .drives
@@ -203,7 +203,7 @@ impl DriveSet {
             .inspect_err(|_| self.erase(path, id))
     }
 
-    /// Puts a drive to use that the table lists.
+    /// Activates a drive that is listed in the drive table.
     pub(crate) fn add(&self, drive: Arc<Drive>) {
         locked(&self.additional).insert(drive.id, Ok(drive));
     }
@@ -220,7 +220,7 @@ impl DriveSet {
     /// Detaches an additional drive, if it drains and has no replicas.
     pub(crate) async fn detach(self: &Arc<Self>, id: u64) -> Result<(), String> {
         let copy = match self.get(id) {
-            // A write that is under way would leave its file behind.
+            // A write in progress would leave its file behind.
             Ok(drive) => {
                 tokio::time::timeout(DEAD_AFTER, drive.recovery_copy.clone().lock_owned()).await.ok()
             }
@@ -252,7 +252,7 @@ impl DriveSet {
         locked(&self.table).clone()
     }
 
-    /// Whether a write of the table is under way.
+    /// Whether a write of the table is in progress.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.try_lock().is_err()
     }
@@ -285,7 +285,7 @@ impl DriveSet {
         }
     }
 
-    /// Raises the mark of an additional drive, so that the next start refuses earlier copies of it.
+    /// Raises the mark of an additional drive, so that the next start rejects earlier copies of it.
     /// Unless `always`, does that only if its log has grown. Blocks.
     pub(crate) fn mark(&self, drive: &Drive, always: bool) -> Result<(), String> {
         let mut marked = locked(&drive.marked);

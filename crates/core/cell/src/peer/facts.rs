@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The encoded value of each fact, and when it ends.
+/// The encoded value and the expiry time of each node attribute.
 #[derive(Default)]
 pub(crate) struct PublishedFacts(Mutex<BTreeMap<String, (Bytes, Option<Instant>)>>);
 
@@ -43,7 +43,7 @@ impl PeerState {
         Ok(())
     }
 
-    /// Retracts the facts that have ended.
+    /// Retracts the node attributes that have expired.
     pub(crate) fn expire_facts(&self) {
         let now = Instant::now();
         locked(&self.facts.0).retain(|name, (_, ends)| {
@@ -55,7 +55,7 @@ impl PeerState {
         });
     }
 
-    /// The present facts, by name.
+    /// The current node attributes, by name.
     pub(crate) fn published_facts(&self) -> BTreeMap<String, FactValue> {
         let facts = locked(&self.facts.0);
         facts.iter().filter_map(|(name, (value, _))| Some((name.clone(), decode_fact(value)?))).collect()

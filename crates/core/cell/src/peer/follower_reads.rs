@@ -13,10 +13,10 @@ use tokio::time::Instant;
 
 /// For this long after a read, more reads of the same cohort are expected.
 const INTEREST: Duration = Duration::from_secs(10);
-/// The largest number of groups in one request for closed times.
+/// The maximum number of groups in one request for closed timestamps.
 pub(crate) const GROUPS_MAX: usize = 4096;
-/// The timeout of a leader for its answer. A late answer delays the closed times of other cohorts
-/// by as much.
+/// The timeout for a leader's response. A late response delays the closed timestamps of other
+/// cohorts by the same amount.
 pub(crate) const WITHIN: Duration = Duration::from_millis(700);
 
 /// The cohorts that clients read here although another peer leads. Clones share them.
@@ -53,7 +53,8 @@ impl FollowerReadDemand {
     }
 }
 
-/// The latest closed time of a replica, if it includes all writes acknowledged at least `age` ago.
+/// The latest closed timestamp of a replica, if it includes all writes acknowledged at least `age`
+/// ago.
 pub(crate) fn recent(cohort: &Cohort, age: Duration) -> Option<TxClock> {
     let closed = cohort.closed();
     shows(cohort, closed, age).then_some(closed)

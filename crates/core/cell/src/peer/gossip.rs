@@ -2,8 +2,9 @@
 //! task passes it messages, the time and this peer's node attributes, and carries out its effects.
 //!
 //! The results are published as a [`View`]. The addresses of peers are passed to the transport. A
-//! small file keeps what has to survive a restart. The incarnation of a run is durable in it before
-//! the run sends its first message. Otherwise other peers might take old facts for newer ones.
+//! small file keeps what must survive a restart. The incarnation of a run is durable in it before
+//! the run sends its first message. Otherwise other peers might take old node attributes for newer
+//! ones.
 
 use crate::peer::gossip::hail::Hails;
 use crate::peer::gossip::memory::{BOOK_MAX, Memory};
@@ -39,7 +40,7 @@ pub(crate) use hail::ADDRS_MAX as HAIL_ADDRS_MAX;
 pub(crate) use memory::fuzz as fuzz_memory;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
-// Gossip messages have no version of their own. The handshake of the connection settles it.
+// Gossip messages have no version of their own. The connection handshake determines it.
 const GOSSIP_OF_TRANSPORT: (u16, u8) = (12, 2);
 const _: () = assert!(
     VERSION_MIN == GOSSIP_OF_TRANSPORT.0
@@ -101,13 +102,13 @@ enum Event {
 #[derive(Default)]
 struct GossipRequests {
     facts: BTreeMap<String, Option<Bytes>>,
-    /// Whether the task has ever taken the facts.
+    /// Whether the task has ever taken the node attributes.
     is_taken: bool,
     catalog: Option<(u64, Bytes)>,
     draining: Option<bool>,
     /// Whether this peer is about to stop.
     leaving: bool,
-    /// Hosts that did not answer the last request.
+    /// Hosts that did not respond to the last request.
     failed: BTreeSet<HostId>,
 }
 
@@ -141,7 +142,7 @@ pub(crate) struct Setup {
     pub(crate) seed: u64,
     /// The start of this run in microseconds since the Unix epoch.
     pub(crate) wall: u64,
-    /// Becomes true when this peer stops. The task then says goodbye and ends.
+    /// Becomes true when this peer stops. The task then announces its departure and exits.
     pub(crate) stopping: watch::Receiver<bool>,
 }
 
@@ -165,7 +166,7 @@ impl Gossip {
         let wall = setup.wall;
         let begin = move || {
             let mut memory = Memory::load(&*disk)?;
-            // Later than in every earlier run, also if the directory is new and the host is not.
+            // Greater than in every earlier run, even if an existing host has a new directory.
             memory.incarnation = (memory.incarnation + 1).max(wall / 1000);
             match memory.store(&*disk) {
                 // A full disk must not prevent reads. The wall clock makes the next incarnation
@@ -224,12 +225,12 @@ impl Gossip {
         Ok((tokio::spawn(driver.run(inbox.0, setup.stopping)), draining))
     }
 
-    /// The known facts about other peers. The receiver can wait for changes.
+    /// The known node attributes of other peers. The receiver can wait for changes.
     pub(crate) fn view(&self) -> watch::Receiver<Arc<View>> {
         self.shared.view.subscribe()
     }
 
-    /// The known facts about other peers now.
+    /// The known node attributes of other peers now.
     pub(crate) fn look(&self) -> Arc<View> {
         self.shared.view.borrow().clone()
     }
@@ -271,7 +272,7 @@ impl Gossip {
         self.queue(Event::Unreachable { addr, why });
     }
 
-    /// Reports whether a host answered a request. Only changes are passed on.
+    /// Reports whether a host responded to a request. Only changes are passed on.
     pub(crate) fn reached(&self, host: HostId, answered: bool) {
         let news = {
             let mut requests = self.requests();
@@ -303,9 +304,9 @@ struct Driver {
     rng: Xoshiro256PlusPlus,
     /// The start of the protocol's time.
     began: Instant,
-    /// The same in microseconds since the Unix epoch.
+    /// The same instant, in microseconds since the Unix epoch.
     wall: u64,
-    /// Hosts whose facts in the view are from the last run.
+    /// Hosts whose node attributes in the view are from the last run.
     heard_of: BTreeSet<HostId>,
     view: View,
     view_due: Option<Instant>,
@@ -314,9 +315,9 @@ struct Driver {
     memory: Memory,
     disk: Arc<dyn Disk>,
     remember_due: Option<Instant>,
-    /// The write that is under way. Returns whether it succeeded.
+    /// The write in progress. Returns whether it succeeded.
     remembering: Option<JoinHandle<bool>>,
-    /// Notified when the write that is under way, or the next one, has ended.
+    /// Notified when the write in progress, or the next one, has ended.
     keeping: Vec<oneshot::Sender<()>>,
     asked_to_keep: Vec<oneshot::Sender<()>>,
     queries: queries::OpenQueries,
@@ -361,7 +362,7 @@ impl Driver {
             }
             self.look_at_clock();
         }
-        // Facts that were published just before the end still count.
+        // Attributes published just before shutdown must still be processed.
         self.take_requests();
         self.input(Input::Leave);
         self.remember().await;
@@ -495,7 +496,7 @@ impl Driver {
         self.try_input(input);
     }
 
-    /// As [`Driver::input`]. Returns whether the protocol took the input.
+    /// Like [`Driver::input`]. Returns whether the protocol took the input.
     fn try_input(&mut self, input: Input) -> bool {
         let micros = Instant::now().saturating_duration_since(self.began).as_micros();
         let now = Time(u64::try_from(micros).unwrap_or(u64::MAX));
@@ -552,16 +553,16 @@ impl Driver {
                 self.view.look_at_health(&self.node);
                 self.view_changed();
             }
-            // Facts say which peers exist, so changes of links do not matter.
+            // Node attributes determine which peers exist, so link changes are irrelevant.
             _ => {}
         }
     }
 
-    /// Another process publishes facts under this host's ID.
+    /// Another process publishes node attributes under this host's ID.
     fn quoted(&mut self, facts: &BTreeMap<String, Bytes>) {
         let began =
             facts.get(fact::BEGAN).and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
-        // Without the start time, the facts may be this process's own.
+        // Without the start time, the node attributes may be this process's own.
         let Some(began) = began.filter(|began| *began != self.wall) else { return };
         let now = Instant::now();
         let was_certain = self.view.duplicate.as_ref().is_some_and(|duplicate| duplicate.is_certain(now));
@@ -583,7 +584,7 @@ impl Driver {
         self.remember_due.get_or_insert_with(|| Instant::now() + REMEMBER_PERIOD);
     }
 
-    /// Whether the file lacks the present address of a host.
+    /// Whether the file lacks the current address of a host.
     fn is_unkept(&self, host: HostId) -> bool {
         let Some(addr) = self.view.peers.get(&host).map(|it| it.addr) else { return false };
         !self.memory.book.iter().any(|(known, at, _)| (*known, *at) == (host, addr))

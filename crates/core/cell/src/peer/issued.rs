@@ -1,7 +1,7 @@
 //! The latest timestamp that the cell is known to have issued.
 //!
 //! A cohort that reads at a timestamp, or writes after one, advances its clock to that timestamp.
-//! The same clock expires rows and tokens. So a timestamp from a client reaches a cohort only when
+//! The same clock expires rows and tokens, so a timestamp from a client reaches a cohort only when
 //! it is no longer in the future: the wall clock has passed it, or some leader's clock has. A
 //! client can therefore never advance the latest of the cell's clocks.
 
@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 const FUTURE_MAX: Duration = Duration::from_micros(FUTURE_MAX_MICROS);
-/// The longest wait for a timestamp. A clock that is ahead of the wall clock runs at half speed.
+/// The maximum wait for a timestamp. A clock that is ahead of the wall clock runs at half speed.
 const WAIT_MAX: Duration = Duration::from_micros(3 * FUTURE_MAX_MICROS);
 /// Waiting this long is cheaper than asking the leaders.
 const SHORT_WAIT: Duration = Duration::from_millis(5);
@@ -92,9 +92,8 @@ impl PeerState {
         }
     }
 
-    /// Learns the present from the leaders, until one of them has reached `time` or all have
-    /// answered. Only one poll runs at a time, and the requests that wait for it share the next
-    /// one.
+    /// Polls the leaders for their current timestamps, until one has reached `time` or all have
+    /// responded. Only one poll runs at a time, and the requests waiting for it share the next one.
     async fn poll_leaders(&self, time: TxClock, deadline: Instant) -> Result<(), RequestError> {
         let (issued, router) = (&self.issued, &self.router);
         let started_before = issued.polls.load(Ordering::Acquire);

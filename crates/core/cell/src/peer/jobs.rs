@@ -23,7 +23,7 @@ impl Jobs {
     }
 }
 
-/// What a job tells operators, who see it in `skein job list`. Clones share it.
+/// A job's status for operators, shown by `skein job list`. Clones share it.
 ///
 /// Every user with the permission `observe` can read these texts, so they must not contain keys or
 /// values of rows.
@@ -39,7 +39,7 @@ impl JobReport {
         self.status().progress = Some(text.to_string());
     }
 
-    /// Records an error after which the job continues by itself.
+    /// Records an error after which the job continues automatically.
     pub fn error(&self, error: impl Display) {
         let mut status = self.status();
         tracing::debug!(job = status.name, %error, "a job has met an error; retrying");

@@ -26,10 +26,10 @@ use tokio::sync::Notify;
 
 const NAME: &str = "marks";
 const KIND: Kind = Kind { name: "skein-marks", format: 2, bytes_max: 1 << 20 };
-/// The number of this peer's marks that are kept. If another peer knows an older one, the directory
-/// cannot be checked and counts as the right one.
+/// The number of this peer's marks to keep. If another peer knows an older mark, the directory
+/// cannot be checked and is assumed to be current.
 const OWN_MAX: usize = 256;
-/// The largest number of peers whose marks are kept.
+/// The maximum number of peers whose marks are kept.
 const OTHERS_MAX: usize = 4096;
 /// The lost part may have had marks that no running peer knows. New numbers start this far beyond
 /// the known ones.
@@ -131,7 +131,7 @@ pub(crate) struct Marks {
     writing: tokio::sync::Mutex<()>,
     /// Why all replicas are distrusted, until that is saved.
     accused: Mutex<Option<String>>,
-    /// Notified when a mark of another peer has to be saved.
+    /// Notified when a mark of another peer must be saved.
     heard: Notify,
 }
 
@@ -203,7 +203,7 @@ impl Marks {
         self.change(|saved| saved.draw(id)).await
     }
 
-    /// Returns when a mark of another peer has to be saved.
+    /// Returns when a mark of another peer must be saved.
     pub(crate) async fn heard(&self) {
         self.heard.notified().await;
     }
@@ -340,11 +340,11 @@ mod tests {
         let copy = disk.crash_losing_all();
         let known = start(&disk, 12).await.newest().unwrap();
         assert_eq!(known, Mark { store: ME, number: 2, id: 12 });
-        // The directory that has it goes on for as long as it likes.
+        // The directory that has the mark can keep running indefinitely.
         for id in 100..100 + 2 * OWN_MAX as u64 {
             assert!(start(&disk, id).await.has(known));
         }
-        // The copy has another one in its place.
+        // The copy has a different mark in its place.
         let copied = start(&copy, 13).await;
         assert!(!copied.has(known));
         assert!(!copied.has(Mark { number: 9, ..known }));

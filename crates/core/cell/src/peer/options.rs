@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Checks whether the directory still belongs to this server. The error says why not. Blocks for a
-/// moment.
+/// Checks whether the directory still belongs to this server. The error explains why not. Blocks
+/// for a moment.
 pub type OwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Opens the log of an additional drive.
@@ -54,7 +54,7 @@ pub struct CellOptions {
     /// The TTL of the multicast by which this peer finds others. `None`, or no `secret`, turns
     /// multicast off.
     pub find_ttl: Option<u8>,
-    /// The secret that all peers share. Without `tls`, a peer has to prove it to connect.
+    /// The secret shared by all peers. Without `tls`, a peer must prove knowledge of it to connect.
     pub secret: Option<Secret>,
     /// The name of this release, for the status pages.
     pub build: String,
@@ -66,22 +66,22 @@ pub struct CellOptions {
     pub cache_bytes: u64,
     /// Memory for rows that are not yet written to tables.
     pub write_buffer_bytes: u64,
-    /// The size of a log segment. The largest batch has to fit.
+    /// The size of a log segment. The largest batch must fit.
     pub log_segment_bytes: u64,
     /// Memory for log entries that will soon be applied.
     pub log_cache_bytes: usize,
     /// The store is checkpointed when the log holds this many bytes.
     pub checkpoint_log_bytes: u64,
-    /// Writes are refused while less than this is free on the drive.
+    /// Writes are rejected while the drive's free space is below this.
     pub disk_reserve_bytes: u64,
-    /// The largest number of Raft entries in flight.
+    /// The maximum number of Raft entries in flight.
     pub entries_in_flight_max: usize,
-    /// The number of clients of one replica from which on entries overlap; see
+    /// The number of clients per replica at which entries start to overlap; see
     /// [`CohortOptions`](skein_cohort::CohortOptions).
     pub overlap_from: usize,
-    /// The largest number of transactions that wait for the sequencer.
+    /// The maximum number of transactions that wait for the sequencer.
     pub waiting_max: usize,
-    /// Transactions are refused while others wait longer than this; see
+    /// Transactions are rejected while others wait longer than this; see
     /// [`CohortOptions`](skein_cohort::CohortOptions).
     pub queue_max: Duration,
     /// The memory budget for requests of other peers. The server in front of the cell uses the same
@@ -97,13 +97,13 @@ pub struct CellOptions {
     /// How long history stays readable for a scan after its last request. Less than the default
     /// suits only short scans, as in tests.
     pub scans_kept_for: Duration,
-    /// The shortest time for which a dropped table can be restored.
+    /// The minimum time for which a dropped table can be restored.
     pub dropped_kept_for: Duration,
-    /// The shortest pause between two reclaims of deleted data. The pause is also at least ten
-    /// times as long as the last reclaim.
+    /// The minimum pause between two reclaims of deleted data. The pause is also at least ten times
+    /// as long as the last reclaim.
     pub reclaim_pause: Duration,
-    /// Deleted data is reclaimed at once if it takes this many bytes and a fifth of its keyspace.
-    /// Less of it waits until rewriting the keyspace is worth it.
+    /// Deleted data is reclaimed immediately if it occupies this many bytes and a fifth of its
+    /// keyspace. Smaller amounts wait until rewriting the keyspace is worthwhile.
     pub reclaim_bytes_min: u64,
     /// Creates the connections between peers.
     pub network: Arc<dyn Network>,
@@ -117,21 +117,21 @@ pub struct CellOptions {
     pub log: Option<Log>,
     /// [`Log::open`], unless the caller runs the logs of additional drives itself.
     pub open_log: LogOpener,
-    /// The seed of all random numbers of this peer. `None` uses the system's. Each start needs
-    /// another seed, or IDs repeat.
+    /// The seed for all of this peer's random numbers. `None` uses the system's source. Each start
+    /// needs a different seed, or IDs repeat.
     pub seed: Option<u64>,
     /// The intervals of heartbeats and elections. They must be the same on all peers of a cell.
     pub timing: Timing,
     /// Returns how long the machine has been suspended. `None` where that cannot happen.
     pub suspend_clock: Option<SuspendClock>,
-    /// Whether each read of the present is confirmed by a majority. For machines that may be paused
-    /// without noticing.
+    /// Whether each read of the current state is confirmed by a majority. For machines that may be
+    /// paused without noticing.
     pub confirm_reads: bool,
     /// Whether this peer leads only the cohorts that no other peer can lead.
     pub lead_last: bool,
     /// The wall clock, in microseconds since the Unix epoch.
     pub wall: skein_cohort::WallClock,
-    /// For this long a clock has to run unchanged before retention uses it.
+    /// How long a clock must run without adjustment before retention relies on it.
     pub clock_settles_after: Duration,
     /// Whether the client of a batch over several cohorts waits until the outcome is recorded,
     /// which takes one more entry. For measurements.
@@ -291,10 +291,10 @@ pub enum OpenError {
     /// The drives, or the engine of a store on them, did not open.
     #[error(transparent)]
     Drives(#[from] DrivesError),
-    /// The table of drives could not be read or written.
+    /// The drive table could not be read or written.
     #[error(transparent)]
     DriveTable(FileError),
-    /// The data directory was put back to an earlier time, but this drive was not.
+    /// The data directory was rolled back to an earlier state, but this drive was not.
     #[error("the data directory is an older copy than its drive {}; put back both or neither", .0.display())]
     OlderThanDrive(PathBuf),
     /// The rows could not be read.

@@ -12,13 +12,13 @@ use tokio::time::Instant;
 /// What a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestPhase {
-    /// Its body, and the check of its user.
+    /// The request body, and the check of its user.
     Receive,
     /// A newer catalog.
     Catalog,
     /// A replica on this peer: its queue, locks, disk and majority.
     Replica,
-    /// The answer of another peer.
+    /// The response of another peer.
     Forward,
     /// A leader, after an attempt has failed.
     FindLeader,
@@ -60,7 +60,8 @@ impl RequestPhase {
     }
 }
 
-/// Microseconds in each phase but `Receive`. That is the rest, so a fast request computes nothing.
+/// Microseconds spent in each phase except `Receive`, which is the remainder, so a fast request
+/// computes nothing.
 type Spent = [u32; RequestPhase::ALL.len()];
 
 // The phases of the request that this thread is polling. A task-local value of Tokio took more than
@@ -99,7 +100,8 @@ impl PhaseTimes {
         })
     }
 
-    /// The phases that took any time, for a request that began at `started` and `took` so long.
+    /// The phases with a non-zero duration, for a request that began at `started` and lasted
+    /// `took`.
     pub fn finish(self, started: Instant, took: Duration) -> Vec<(RequestPhase, Duration)> {
         let current = self.current.unwrap_or(RequestPhase::Receive);
         let spent = with_spent(self.spent, current, self.since, started + took);

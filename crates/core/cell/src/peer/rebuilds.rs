@@ -22,15 +22,15 @@ pub(crate) struct RebuildState {
 pub(crate) struct RebuildCase {
     pub(crate) why: String,
     pub(crate) since: Instant,
-    /// What has to happen before the replica can be replaced. `None` once it was.
+    /// What must happen before the replica can be replaced. `None` once it has been replaced.
     pub(crate) waits_for: Option<RebuildWait>,
 }
 
 /// Why a replica cannot be replaced yet.
 pub(crate) enum RebuildWait {
-    /// It will be once this has happened.
+    /// The replica will be replaced once this condition is met.
     For(String),
-    /// It will not be without `skein recover`, for this reason.
+    /// The replica cannot be replaced without `skein recover`, for this reason.
     Operator(&'static str),
 }
 

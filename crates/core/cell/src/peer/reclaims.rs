@@ -29,7 +29,7 @@ impl Reclaims {
         change(self.lock().entry(group).or_default());
     }
 
-    /// Requests a reclaim, or joins one that is under way.
+    /// Requests a reclaim, or joins one in progress.
     pub(crate) fn ask(&self, group: RaftGroupId) {
         self.change(group, |it| {
             let freed = if it.running || it.asked.is_some() { it.freed } else { 0 };

@@ -56,7 +56,7 @@ impl SurveyedReplica {
     }
 }
 
-/// What a peer has.
+/// A peer's report of its catalogs, replicas and connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerSurvey {
     /// The newest catalog that it has learned.
@@ -116,7 +116,7 @@ impl PeerState {
         Ok(Bytes::new())
     }
 
-    /// What the open replica of a group has.
+    /// The summary of a group's open replica.
     pub(crate) fn summary(&self, group: RaftGroupId) -> Option<ReplicaSummary> {
         match group {
             RaftGroupId::CATALOG => Some(self.catalog.group().summary()),

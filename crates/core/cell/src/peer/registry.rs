@@ -28,7 +28,7 @@ type Handler = Box<dyn Fn(PeerRequest) -> PeerResponse + Send + Sync>;
 pub(crate) struct Registry([OnceLock<Handler>; 32]);
 
 impl Registry {
-    /// Sets the handler of a service. Only the first call for a service counts.
+    /// Sets the handler for a service. Only the first call for a service has any effect.
     pub(crate) fn register(&self, service: Service, handler: Handler) {
         let _ = self.0[service as usize].set(handler);
     }

@@ -85,8 +85,8 @@ fn copy_status(progress: &SnapshotProgress) -> CopyStatus {
 const ASK_WITHIN: Duration = Duration::from_millis(1500);
 
 impl PeerState {
-    /// As [`PeerState::reports`], but may return reports that were requested up to `age` ago. A
-    /// caller waits for a request that is already under way, so many concurrent callers cause two
+    /// Like [`PeerState::reports`], but may return reports that were requested up to `age` ago. A
+    /// caller waits for a request that is already in progress, so many concurrent callers cause two
     /// requests at most.
     pub(crate) async fn reports_lately(&self, deadline: Instant, age: Duration) -> Arc<Reports> {
         let now = Instant::now();
@@ -104,8 +104,8 @@ impl PeerState {
         reports
     }
 
-    /// Collects the reports of all hosts of cohorts that can be reached. If two peers claim to lead
-    /// a group, the later term counts. Also looks for the catalog's leader.
+    /// Collects reports from all reachable hosts of cohorts. If two peers claim to lead a group,
+    /// the later term wins. Also looks for the catalog's leader.
     pub(crate) async fn reports(&self, deadline: Instant) -> Reports {
         let deadline = deadline.min(Instant::now() + ASK_WITHIN);
         let state = self.catalog_state();

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// Reports, and when they were requested.
 pub(crate) type LeaderReports = (Instant, Arc<Reports>);
 
-/// The reports of all peers that answered, including this one.
+/// The reports of all peers that responded, including this one.
 #[derive(Default)]
 pub(crate) struct Reports {
     /// The leader of each group, and the group's state.

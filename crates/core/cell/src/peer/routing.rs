@@ -1,7 +1,7 @@
 //! Request routing: sends each request for rows to the leader of their cohort.
 //!
-//! [`routes`] says which cohort has a row, [`find_leader`] asks its replicas until the leader
-//! answers, and [`router`] does both for each request, here or on another peer.
+//! [`routes`] determines which cohort has a row, [`find_leader`] tries its replicas until the
+//! leader responds, and [`router`] combines both for each request, on this or another peer.
 
 pub(crate) mod find_leader;
 pub(crate) mod router;

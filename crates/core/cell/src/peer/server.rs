@@ -111,7 +111,7 @@ impl Handler for PeerServer {
 
     fn clock(&self, from: &PeerInfo, reading: ClockReading) {
         self.clocks.learn(from.identity.host, reading);
-        // The peer has answered, so it has not refused the connection because of an earlier mark.
+        // The peer has responded, so it has not rejected the connection because of an earlier mark.
         if let Some(mark) = from.mark {
             self.marks.learn(from.identity.host, mark, true);
         }
@@ -137,7 +137,7 @@ impl Handler for PeerServer {
             Ok((group, from, body)) if service == Service::Group as u8 => match peer.groups.get(group) {
                 _ if group == RaftGroupId::CATALOG => peer.catalog.group().handle_message(from, body),
                 Some(cohort) => cohort.handle_message(from, body),
-                // The sender notices by itself that it gets no answer.
+                // The sender detects the missing response on its own.
                 None => {}
             },
             Ok(_) => {

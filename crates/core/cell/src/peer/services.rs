@@ -25,10 +25,11 @@ pub(super) fn stopping() -> Failure {
     fail(failure::NOT_READY, "the peer is stopping")
 }
 
-/// The longest delay of requests that a transfer to the preferred leader may cause by applying.
+/// The maximum time for which a transfer to the preferred leader may delay requests while entries
+/// are applied.
 const APPLIES_WITHIN: Duration = Duration::from_millis(500);
 
-/// Answers up to this size are sent without a reservation of memory.
+/// Responses up to this size are sent without a reservation of memory.
 const SMALL_ANSWER_BYTES: usize = 4 << 10;
 
 fn no_room() -> RequestError {
@@ -67,7 +68,7 @@ impl PeerState {
             Box::pin(async move { encode(&peer.is_ready_to_lead(ask?).await) })
         });
         register(Service::Recovery, |peer, request| {
-            // A task of its own completes the step even if the connection breaks.
+            // A separate task completes the step even if the connection breaks.
             let step = tokio::spawn(async move { peer.recovery_step(request.body).await.map_err(refused) });
             Box::pin(async move { step.await.map_err(|error| fail(failure::NOT_READY, error))? })
         });
@@ -78,7 +79,7 @@ impl PeerState {
         PeerRequest { body, deadline, .. }: PeerRequest,
     ) -> Result<Bytes, Failure> {
         let memory = &self.options.memory;
-        // Reserved until the answer is sent, as for a client's request.
+        // Reserved until the response is sent, as for a client's request.
         let permit = memory.try_reserve(body.len());
         let ask: RowCall = wire::decode("request about rows", &body).map_err(refused)?;
         drop(body);
@@ -102,8 +103,8 @@ impl PeerState {
         }
     }
 
-    /// Whether this peer is willing to lead, and its replica applies so many entries soon. A new
-    /// leader serves no request until it has applied its whole log.
+    /// Whether this peer is willing to lead, and its replica will soon have applied this many
+    /// entries. A new leader serves no requests until it has applied its whole log.
     async fn is_ready_to_lead(&self, (group, committed_end): (RaftGroupId, u64)) -> bool {
         let Some(cohort) = self.groups.get(group) else { return false };
         let until = Instant::now() + APPLIES_WITHIN;
@@ -115,7 +116,7 @@ impl PeerState {
 
     /// Handles a mark that another peer knows and this directory lacks. Stops all replicas at once,
     /// and saves the reason in the background. Until that is durable, peers that know such a mark
-    /// are refused.
+    /// are rejected.
     pub(crate) fn handle_missing_mark(&self, by: HostId, missing: Mark) {
         let why = format!("this peer's directory is an older copy: host {by} remembers later writes to it");
         if !self.marks.accuse(&why) {
@@ -147,7 +148,7 @@ impl PeerState {
         self.marks.settle(missing, &groups, why, self.random_u64()).await.map_err(|error| error.to_string())
     }
 
-    /// Returns the closed time of each requested group that this peer leads.
+    /// Returns the closed timestamp of each requested group that this peer leads.
     pub(crate) async fn closed_times(&self, body: Bytes) -> Result<Bytes, Failure> {
         // An ID takes at most ten bytes. The whole of a longer list would take much memory.
         let body = body.slice(..body.len().min(10 * (GROUPS_MAX + 2)));

@@ -52,7 +52,7 @@ pub(crate) struct PeerState {
     /// Whether the disk is good enough for this peer to lead.
     pub(crate) disk_health: DiskHealth,
     pub(crate) random: Arc<Random>,
-    /// The start of the common rhythm in which all groups on this peer send heartbeats.
+    /// The start of the shared schedule on which all groups on this peer send heartbeats.
     pub(crate) heartbeats_from: Instant,
     /// Limits the rate of the copies that this peer sends.
     pub(crate) copy_throttle: Arc<CopyThrottle>,
@@ -71,7 +71,7 @@ pub(crate) struct PeerState {
     pub(crate) services: Registry,
     pub(crate) groups: Groups,
     pub(crate) router: Router,
-    /// The cohorts of which clients read here although another peer leads.
+    /// The cohorts that clients read on this peer although another peer leads them.
     pub(crate) read_demand: FollowerReadDemand,
     pub(crate) routes: watch::Sender<Arc<Routes>>,
     /// What a membership change waits for, by cohort led here.
@@ -87,7 +87,7 @@ pub(crate) struct PeerState {
     pub(crate) this: Weak<PeerState>,
     /// Becomes true when the peer shuts down.
     pub(crate) stopping: watch::Sender<bool>,
-    /// The tasks that have to end before the log closes.
+    /// The tasks that must end before the log closes.
     pub(crate) tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -130,27 +130,27 @@ impl PeerState {
         locked(&self.speeds)
     }
 
-    /// The wall clock in microseconds since the Unix epoch. Where this machine's clock is wrong,
-    /// the other peers' clocks count.
+    /// The wall clock in microseconds since the Unix epoch. If this machine's clock is wrong, the
+    /// other peers' clocks are used instead.
     pub(crate) fn wall(&self) -> u64 {
         self.clocks.now()
     }
 
-    /// The present time of the cell. It is at or after every time that a replica on this peer has
-    /// issued, seen or promised.
+    /// The cell's current timestamp. It is at or after every timestamp that a replica on this peer
+    /// has issued, seen or promised.
     pub(crate) fn now(&self) -> TxClock {
         let routes = self.routes.borrow();
         let times = routes.replicas.values().map(Cohort::now);
         times.max().unwrap_or_else(|| HybridClock::starting_after(TxClock::ZERO).now(self.wall()))
     }
 
-    /// The other peers that do not use this version of the catalog yet, as far as gossip tells.
+    /// The other peers that, according to gossip, do not use this catalog version yet.
     pub(crate) fn behind(&self, version: u64) -> BTreeSet<HostId> {
         let view = self.gossip.look();
         view.peers.iter().filter(|(_, peer)| peer.seen < Some(version)).map(|(host, _)| *host).collect()
     }
 
-    /// Has the router use the present catalog and replicas.
+    /// Updates the router with the current catalog and replicas.
     pub(crate) fn publish_routes(&self) {
         let state = self.catalog_state();
         self.router.leaders().keep(&state.known_groups().map(|known| known.group).collect());

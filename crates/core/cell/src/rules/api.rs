@@ -8,21 +8,21 @@ use skein_model::{HostId, Order, Pick, Refusal, Slice, TableId, TxClock, Value, 
 /// The result of a read of one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
-    /// The time of the read. Every later write of the row gets a later time.
+    /// The read timestamp. Every subsequent write to the row gets a later timestamp.
     pub read_time: TxClock,
-    /// The time of the newest version at or before `read_time`, which may be a tombstone. Zero if
-    /// there is none.
+    /// The timestamp of the newest version at or before `read_time`, which may be a tombstone. Zero
+    /// if there is none.
     pub time: TxClock,
     /// The value of that version. `None` for a tombstone and for a row that was never written.
     pub value: Option<Value>,
-    /// What else is stored of that version.
+    /// The version's metadata.
     pub info: VersionInfo,
 }
 
 /// The outcome of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxOutcome {
-    /// Written with this time, and durable on a majority.
+    /// Committed at this timestamp, and durable on a majority.
     Committed(TxClock),
     /// Not written, and never will be, because a condition did not hold.
     Refused(Refusal),
@@ -43,7 +43,7 @@ impl TxOutcome {
 /// The status of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxStatus {
-    /// Written with this time.
+    /// Committed at this timestamp.
     Committed(TxClock),
     /// Not written, and never will be.
     Aborted,
@@ -58,7 +58,7 @@ pub struct ScanRequest {
     pub window: ScanWindow,
     /// First key, inclusive; empty for the start of the table.
     pub key: Bytes,
-    /// On the first key, start with the newest version at or before this time.
+    /// On the first key, start with the newest version at or before this timestamp.
     pub time: TxClock,
     /// Stop before this key.
     pub end: Option<Bytes>,
@@ -67,12 +67,12 @@ pub struct ScanRequest {
     /// The order of keys. The range is the same in both. [`Order::Descending`] is for
     /// [`Pick::Latest`] only, and ignores `time`.
     pub order: Order,
-    /// Whether only keys and times are wanted. Then all values are empty.
+    /// Whether to return only keys and timestamps, with empty values.
     pub keys_only: bool,
 }
 
 impl ScanRequest {
-    /// The keys that a range of a table has now.
+    /// A request for the current keys in a range of a table.
     pub fn keys(table: TableId, key: Bytes, end: Option<Bytes>) -> ScanRequest {
         let window = ScanWindow { pick: Pick::Latest, since: TxClock::ZERO, until: None };
         ScanRequest {
@@ -123,9 +123,9 @@ pub struct HostWeight {
 /// Whether this peer can serve rows, for the health pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Readiness {
-    /// It can.
+    /// The peer is ready.
     Ready,
-    /// It cannot. The text says why, and what to do.
+    /// The peer is not ready. The text gives the reason and the remedy.
     NotReady(String),
 }
 
@@ -136,9 +136,9 @@ pub struct TableInfo {
     pub id: TableId,
     /// Its name, if the schema gives one.
     pub name: Option<String>,
-    /// The oldest readable time.
+    /// The oldest readable timestamp.
     pub oldest: TxClock,
-    /// What its rows and their history take on this host's disk, estimated.
+    /// The estimated size of the table's rows and their history on this host's disk.
     pub disk_bytes: u64,
     /// Its replaced and deleted values on this host that can still be read, before compression.
     pub history_bytes: u64,

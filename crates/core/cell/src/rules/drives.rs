@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// The ID of the data directory among the drives.
 pub(crate) const PRIMARY: u64 = 0;
 
-/// The sizes that an operator states for a drive.
+/// The sizes that an operator specifies for a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Geometry {
@@ -34,7 +34,8 @@ impl Geometry {
     }
 }
 
-/// The content of the file `drives` in the data directory. It alone says where a replica is.
+/// The content of the file `drives` in the data directory, the sole authority on where each replica
+/// is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveTable {
     /// The drives by ID, including the data directory.
@@ -95,10 +96,10 @@ impl DriveLabel {
     }
 }
 
-/// Why a drive is refused whose mark is ahead of the table.
+/// The reason for rejecting a drive whose mark is ahead of the table.
 pub(crate) const OLDER_DIRECTORY: &str = "the data directory is an older copy than this drive";
 
-/// A change of a peer's drives. It is made as a whole or not at all.
+/// A change to a peer's drives, which is applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DriveChange {
     /// Empty directories that become drives, or draining drives that are to stay.
@@ -115,21 +116,21 @@ pub enum DriveChangeError {
     /// The request has these errors.
     #[error("{}", .0.join("; "))]
     Invalid(Vec<String>),
-    /// Replicas would have no place.
+    /// Some replicas would have no drive to go to.
     #[error("{0}")]
     NoPlace(String),
-    /// The table of drives could not be written. The next start may find the change made.
+    /// The drive table could not be written. The next start may find the change made.
     #[error("{0}")]
     Disk(String),
 }
 
-/// What a drive does.
+/// The state of a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DriveState {
     /// It takes writes and new replicas.
     Ready,
-    /// Its replicas refuse writes.
+    /// Its replicas reject writes.
     Full,
     /// Its replicas move to other drives.
     Draining,
@@ -153,7 +154,7 @@ pub struct DriveStatus {
     pub draining: bool,
     /// Whether it is the data directory.
     pub primary: bool,
-    /// What it does.
+    /// The drive's state.
     pub state: DriveState,
     /// The bytes of the log and the rows.
     pub used_bytes: u64,

@@ -4,16 +4,18 @@ use bytes::Bytes;
 use skein_api::status::FactValue;
 use skein_gossip::query::{Number, Value};
 
-/// The most facts of one host.
+/// The maximum number of node attributes per host.
 const FACTS_MAX: usize = 32;
 /// The longest name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
-/// The most bytes of all facts of one host. Gossip carries 4 KiB, which include the peer's own.
+/// The maximum total size of a host's attributes. Gossip carries 4 KiB, including the peer's own
+/// attributes.
 const BYTES_MAX: usize = 3000;
-/// What gossip needs for a fact besides its name and value, at most.
+/// An upper bound on gossip's overhead per attribute, beyond the name and value.
 const OVERHEAD_BYTES: usize = 12;
 
-/// The keys of the facts that peers publish about themselves. All values but one are text.
+/// The keys of the node attributes that peers publish about themselves. All values but one are
+/// text.
 pub(crate) mod fact {
     /// The address of its HTTP server, `host:port`.
     pub(crate) const HTTP: &str = "http";
@@ -44,7 +46,7 @@ pub(crate) mod fact {
     }
 }
 
-/// Decodes a fact from gossip. `None` for an unknown format.
+/// Decodes a node attribute from gossip. `None` for an unknown format.
 pub(crate) fn decode_fact(bytes: &[u8]) -> Option<FactValue> {
     match Value::from_fact(bytes) {
         Value::Number(Number::Int(number)) => Some(FactValue::Int(number)),
@@ -68,22 +70,22 @@ pub(crate) fn encode_fact(value: FactValue) -> Result<Bytes, FactError> {
     value.map(|value| value.to_bytes()).ok_or(FactError::Value)
 }
 
-/// Why a fact was not published.
+/// Why a node attribute was not published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FactError {
-    /// The name has another form.
+    /// The name is invalid.
     #[error("a name begins with a letter, and has at most {NAME_BYTES_MAX} of a-z, 0-9, '.', '_' and '-'")]
     Name,
-    /// The peer publishes a fact of this name.
+    /// The name is reserved for an attribute that the peer itself publishes.
     #[error("the server publishes this fact itself; choose another name")]
     Reserved,
-    /// The value has another form.
+    /// The value is invalid.
     #[error("a value is a finite number, one line of text, or counts for up to 256 labels of up to 64 bytes")]
     Value,
-    /// The host has its maximum number of facts.
+    /// The host has its maximum number of node attributes.
     #[error("a host has at most {FACTS_MAX} facts; delete one first")]
     TooMany,
-    /// The facts of the host would be too large.
+    /// The node attributes of the host would be too large.
     #[error("all facts of a host may take {BYTES_MAX} bytes; shorten the value, or delete a fact first")]
     TooLarge,
 }

@@ -22,7 +22,7 @@ pub struct DroppedTable {
     pub name: Option<String>,
     /// The settings that it had, as in the text of the schema.
     pub settings: BTreeMap<String, String>,
-    /// For how long it can be restored.
+    /// How long it can be restored.
     pub kept: Retain,
     /// When it was dropped: the time of its row in [`DROPPED_TABLES`].
     #[serde(skip)]
@@ -53,7 +53,7 @@ impl DroppedTable {
 
     /// The transaction for an event of this table, with one marker for each of `slices` slices.
     ///
-    /// It is refused unless the table was dropped at `self.time`, or is in use if that is zero.
+    /// It is rejected unless the table was dropped at `self.time`, or is in use if that is zero.
     pub fn transaction(&self, id: TxId, event: TableEvent, slices: usize) -> Transaction {
         let is_dropped = self.time != TxClock::ZERO;
         let op = match event {

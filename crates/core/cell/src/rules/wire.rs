@@ -5,15 +5,19 @@
 //! [`WireError`] for invalid ones.
 //!
 //! ```text
-//! service GROUP    | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group |
-//! service ROWS     request: postcard of RowCall;   answer: postcard of Result<RowResponse, RequestError>
-//! service STATUS   request: empty;             answer: postcard of HostReport
-//! service CLOSED   request: postcard of Vec<GroupId>; answer: postcard of Vec<Option<Closed>>, in the same order
-//! service RECLAIM  request: postcard of AskReclaim; answer: postcard of PeerReclaim
-//! service MARK     one-way message: postcard of number and ID: (u64, u64)
-//! service SERVER   request and answer: JSON that the HTTP server defines
-//! service RECOVERY request: postcard of RecoveryStep; response: postcard of PeerSurvey, or of ()
-//! service APPS     request and answer: what the crate skein-apps defines
+//! Group        | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group |
+//! Relay        JSON that the HTTP server defines
+//! Catalog      defined by the crate skein-catalog
+//! Apps         defined by the crate skein-apps
+//!
+//!              request, in postcard           response, in postcard
+//! Rows         RowCall                        Result<RowResponse, RequestError>
+//! Status       empty                          HostReport
+//! Closed       Vec<RaftGroupId>               Vec<Option<Closed>>, in the same order
+//! Reclaim      AskReclaim                     PeerReclaim
+//! Mark         number and ID: (u64, u64)      none
+//! Recovery     RecoveryStep                   PeerSurvey, or ()
+//! ReadyToLead  (RaftGroupId, u64)             bool
 //! ```
 
 use crate::rules::api::{TxOutcome, TxStatus};
@@ -48,11 +52,11 @@ pub enum Service {
     Catalog = 3,
     /// The state of a peer and of the cohorts that it leads.
     Status = 4,
-    /// The closed times of cohorts that a peer leads.
+    /// The closed timestamps of cohorts that a peer leads.
     Closed = 7,
     /// The size of a table's deleted data, and requests to free it.
     Reclaim = 8,
-    /// The newest mark of a peer's directory. Has no answer.
+    /// The newest mark of a peer's directory. Has no response.
     Mark = 9,
     /// Administrative requests that one peer passes on to another one.
     Relay = 10,
@@ -64,7 +68,7 @@ pub enum Service {
     ReadyToLead = 13,
 }
 
-/// The largest number of rows in one chunk of a scan.
+/// The maximum number of rows in one chunk of a scan.
 pub(crate) const CHUNK_ROWS_MAX: usize = 10_000;
 /// A chunk of a scan ends when it has this many bytes. Its last row may exceed them.
 pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
@@ -84,7 +88,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
     Ok(bytes.into())
 }
 
-/// Decodes a message, which has to use all bytes.
+/// Decodes a message, which must use all bytes.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
@@ -95,7 +99,7 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
 
 /// Encodes the value of a row that the server keeps for itself.
 pub fn to_value(record: &impl Serialize) -> skein_model::Value {
-    // These types have nothing that cannot be encoded.
+    // Encoding these types cannot fail.
     skein_model::Value {
         content_type: skein_model::ContentType::binary(),
         bytes: encode(record).unwrap_or_default(),
@@ -119,7 +123,7 @@ pub(crate) struct Envelope {
     pub(crate) group: RaftGroupId,
     /// The sending replica.
     pub(crate) from: StoreId,
-    /// The receiving replica. Another one refuses the message.
+    /// The intended recipient. Any other replica rejects the message.
     pub(crate) to: StoreId,
 }
 
@@ -156,7 +160,7 @@ pub(crate) struct RowCall {
     pub(crate) group: RaftGroupId,
     /// How long the sender waits.
     pub(crate) timeout: Duration,
-    /// The version of users and rights by which the sender has checked the request.
+    /// The version of the users and permissions against which the sender checked the request.
     pub(crate) access: u64,
     /// Whether the catalog that the sender knows still names another cohort for the rows.
     pub(crate) ahead: bool,
@@ -165,9 +169,9 @@ pub(crate) struct RowCall {
 }
 
 impl RowCall {
-    /// Refuses a client's request that was checked by older rights than those known here: the user
-    /// may have lost the right meanwhile. Other requests finish work or keep the cell running,
-    /// whatever has become of the user.
+    /// Rejects a client's request that was checked against older permissions than this peer knows,
+    /// because the user may have lost the permission since. Other requests finish existing work or
+    /// keep the cell running, and proceed regardless of the user.
     pub(crate) fn check_access(&self, known: u64) -> Result<(), RequestError> {
         let is_for_a_client = self.request.begins()
             || matches!(
@@ -190,14 +194,14 @@ pub(crate) enum RowRequest {
         table: TableId,
         /// The key.
         key: Bytes,
-        /// The time; `None` for the present.
+        /// The read timestamp; `None` reads the current state.
         at: Option<TxClock>,
     },
     /// Runs a transaction, which may have been sent before.
     Write(Transaction),
     /// Asks for the outcome of a transaction.
     TxStatus(TxId),
-    /// Asks for a time before all later writes to the rows of a slice.
+    /// Requests a timestamp that precedes all subsequent writes to the rows of a slice.
     Promise(Option<TxClock>, Slice),
     /// Reads the next rows of a scan.
     Chunk {
@@ -205,7 +209,7 @@ pub(crate) enum RowRequest {
         spec: Spec,
         /// Where to start.
         position: Position,
-        /// The largest number of rows.
+        /// The maximum number of rows.
         rows: u32,
         /// The approximate size in bytes.
         bytes: u32,
@@ -245,7 +249,7 @@ pub(crate) enum RowRequest {
         spec: Spec,
         /// Where to start.
         position: Position,
-        /// The largest number of rows.
+        /// The maximum number of rows.
         rows: u32,
         /// The approximate size in bytes.
         bytes: u32,
@@ -254,9 +258,9 @@ pub(crate) enum RowRequest {
     Changes {
         /// The rows.
         watched: Watched,
-        /// Where the last answer ended.
+        /// Where the last response ended.
         at: ChangesAt,
-        /// The largest number of rows.
+        /// The maximum number of rows.
         rows: u32,
         /// The approximate size in bytes.
         bytes: u32,
@@ -281,15 +285,15 @@ pub(crate) enum RowRequest {
     },
     /// Writes one row of a table in memory. It must not be sent again if it may have arrived.
     WriteInMemory(Box<MemoryWrite>),
-    /// Lists the tables that may have rows of a slice at a promised time.
+    /// Lists the tables that may have rows of a slice at a promised timestamp.
     Tables(TxClock, Slice),
-    /// Extends the sliding TTL of a row's version with this timestamp, and reads the present.
+    /// Extends the sliding TTL of the row version with this timestamp, and reads the current state.
     ExtendTtl(TableId, Bytes, TxClock),
 }
 
 impl RowRequest {
     /// Whether the request starts new work for a client, which can retry later. Other requests
-    /// finish work or keep the cell running, and are never refused for lack of memory.
+    /// finish work or keep the cell running, and are never rejected for lack of memory.
     pub(crate) fn begins(&self) -> bool {
         matches!(
             self,
@@ -309,13 +313,13 @@ impl RowRequest {
 pub(crate) enum HandoffRequest {
     /// Starts an export, or starts it again.
     Export(ChangeLogScope),
-    /// Reads the next rows, from the host that answered [`HandoffResponse::Exporting`].
+    /// Reads the next rows, from the host that returned [`HandoffResponse::Exporting`].
     Extract {
         /// The rows.
         of: ChangeLogScope,
         /// The ID of the change log.
         change_log: u64,
-        /// Only versions after this time.
+        /// Only versions after this timestamp.
         since: TxClock,
         /// Where to start.
         from: Bytes,
@@ -333,7 +337,7 @@ pub(crate) enum HandoffRequest {
         /// The approximate size in bytes.
         bytes: u32,
     },
-    /// Freezes the rows, so that the old cohort no longer answers for them.
+    /// Freezes the rows, so that the old cohort no longer serves them.
     Freeze(ChangeLogScope),
     /// Returns the rows to the old cohort.
     CancelExport {
@@ -346,16 +350,17 @@ pub(crate) enum HandoffRequest {
     },
 }
 
-/// The answer to a [`HandoffRequest`].
+/// The response to a [`HandoffRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum HandoffResponse {
-    /// To [`HandoffRequest::Export`]: the host that exports the rows, and the start of the export.
+    /// The response to [`HandoffRequest::Export`]: the host that exports the rows, and the start of
+    /// the export.
     Exporting(HostId, ExportStart),
-    /// To [`HandoffRequest::Extract`].
+    /// The response to [`HandoffRequest::Extract`].
     Rows(ExportedRows),
-    /// To [`HandoffRequest::ChangeLog`].
+    /// The response to [`HandoffRequest::ChangeLog`].
     ChangeLog(ChangeLogChunk),
-    /// To any other request.
+    /// The response to any other request.
     Done,
 }
 
@@ -430,63 +435,63 @@ impl From<Row> for ScanRow {
     }
 }
 
-/// The answer to a [`RowRequest`].
+/// The response to a [`RowRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RowResponse {
-    /// To [`RowRequest::Read`].
+    /// The response to [`RowRequest::Read`].
     Read {
-        /// The time of the read.
+        /// The read timestamp.
         read_time: TxClock,
-        /// The time of the version.
+        /// The version's timestamp.
         time: TxClock,
         /// The value.
         value: Option<Value>,
-        /// What else is stored of the version.
+        /// The version's metadata.
         info: VersionInfo,
     },
-    /// To [`RowRequest::Write`].
+    /// The response to [`RowRequest::Write`].
     Written(TxOutcome),
-    /// To [`RowRequest::TxStatus`].
+    /// The response to [`RowRequest::TxStatus`].
     Status(TxStatus),
-    /// To [`RowRequest::Promise`].
+    /// The response to [`RowRequest::Promise`].
     Promised(TxClock),
-    /// To [`RowRequest::Chunk`].
+    /// The response to [`RowRequest::Chunk`].
     Chunk {
         /// The rows, in order.
         rows: Vec<Row>,
         /// Where the next chunk starts; `None` at the end.
         next: Option<Position>,
     },
-    /// To [`RowRequest::Begin`] and [`RowRequest::TxQuery`].
+    /// The response to [`RowRequest::Begin`] and [`RowRequest::TxQuery`].
     TxState(TxState),
-    /// To [`RowRequest::Settled`].
+    /// The response to [`RowRequest::Settled`].
     Noted,
-    /// To [`RowRequest::Cut`].
+    /// The response to [`RowRequest::Cut`].
     Cut(CutResponse),
-    /// To [`RowRequest::Handoff`].
+    /// The response to [`RowRequest::Handoff`].
     Handoff(HandoffResponse),
-    /// To [`RowRequest::Changes`].
+    /// The response to [`RowRequest::Changes`].
     Changed {
-        /// The versions, in the order of time.
+        /// The versions, in timestamp order.
         rows: Vec<Row>,
         /// All versions up to here are included.
         upto: ChangesAt,
     },
-    /// To [`RowRequest::Changes`]: the cohort no longer remembers writes that old.
+    /// The response to [`RowRequest::Changes`]: the cohort no longer remembers writes that old.
     Forgotten {
-        /// Writes after this time are remembered.
+        /// Writes after this timestamp are remembered.
         floor: TxClock,
     },
-    /// To [`RowRequest::Count`].
+    /// The response to [`RowRequest::Count`].
     Counted {
         /// The number of rows.
         rows: u64,
         /// Where to continue; `None` at the end.
         next: Option<Position>,
     },
-    /// To [`RowRequest::WriteInMemory`], with the result of a change.
+    /// The response to [`RowRequest::WriteInMemory`], with the result of a change.
     WrittenInMemory(TxOutcome, Option<Value>),
-    /// To [`RowRequest::Tables`].
+    /// The response to [`RowRequest::Tables`].
     Tables(Vec<TableId>),
 }
 
@@ -510,7 +515,7 @@ pub(crate) struct ImportStatus {
     pub(crate) rows: u64,
     /// Their size in bytes.
     pub(crate) bytes: u64,
-    /// The present bytes per second, if known.
+    /// The current bytes per second, if known.
     pub(crate) bytes_per_second: Option<u64>,
 }
 
@@ -519,7 +524,7 @@ pub(crate) struct ImportStatus {
 pub(crate) struct HostReport {
     /// The groups that it leads.
     pub(crate) led: Vec<LedStatus>,
-    /// The alerts that are present on it.
+    /// The alerts that are active on it.
     pub(crate) alerts: Vec<Alert>,
 }
 

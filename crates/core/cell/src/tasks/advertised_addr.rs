@@ -2,7 +2,7 @@
 //! peer listens on a wildcard address.
 //!
 //! The machine cannot know which of its addresses other peers can reach. A good guess is the source
-//! address of its own packets to another peer, because that peer can answer to it.
+//! address of its own packets to another peer, because that peer can respond to it.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -11,7 +11,7 @@ use skein_api::alerts::AlertKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-/// The timeout for looking up a name. The peer does not start before.
+/// The timeout for resolving a name. Startup waits for the lookup.
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 /// The interval between attempts to look up this peer's own name.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
@@ -82,8 +82,8 @@ impl Job for ResolveOwnAddress {
     }
 }
 
-/// Chooses the address for a peer that listens on all addresses of the family of `listen`.
-/// `finds` says whether it looks for peers by multicast.
+/// Chooses the address for a peer that listens on all addresses of the family of `listen`. `finds`
+/// indicates whether it looks for peers by multicast.
 pub(crate) async fn choose(listen: IpAddr, hail: &[String], finds: bool) -> AdvertisedAddr {
     let found = hail.iter().map(|name| async {
         // A name that is unknown now is looked up again later.
@@ -101,7 +101,7 @@ pub(crate) async fn choose(listen: IpAddr, hail: &[String], finds: bool) -> Adve
     chosen
 }
 
-/// As [`choose`], with the addresses of the hailed hosts, and a function that returns the source
+/// Like [`choose`], with the addresses of the hailed hosts, and a function that returns the source
 /// address for a destination.
 fn choose_by(listen: IpAddr, hailed: &[IpAddr], source: impl Fn(IpAddr) -> Option<IpAddr>) -> AdvertisedAddr {
     // A peer that listens on IPv4 only cannot be reached by IPv6. One that listens on `::` can be

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The timeout for saving addresses.
 const KEEP_WITHIN: Duration = Duration::from_secs(5);
-/// The timeout of one request, and the longest pause between two rounds.
+/// The timeout for one request, and the longest pause between two rounds.
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// The job `spread-catalog`.

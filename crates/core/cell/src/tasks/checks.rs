@@ -22,9 +22,9 @@ use tokio::time::Instant;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long a fault has to last before it is reported.
+/// How long a fault must last before it is reported.
 const GRACE: Duration = Duration::from_secs(2);
-/// The timeout for a peer's answer. A connected peer that is slower still counts as up.
+/// The timeout for a peer's response. A connected peer that is slower still counts as up.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 /// Connected peers are asked in every tenth round, because unused connections are closed.
 const ASK_EVERY: u64 = 10;
@@ -45,7 +45,7 @@ const KINDS: [AlertKind; 8] = [
     AlertKind::DiskFull,
 ];
 
-/// The present faults: kind and subject, with the text.
+/// The current faults: kind and subject, with the text.
 type Faults = BTreeMap<(AlertKind, String), String>;
 
 /// The input of [`faults`].
@@ -56,7 +56,7 @@ struct HealthInputs {
     replicas: BTreeMap<RaftGroupId, bool>,
     /// The watched hosts that cannot be reached, and why.
     unreachable: BTreeMap<HostId, String>,
-    /// The hailed hosts that have not answered since this peer started: their addresses, and why.
+    /// The hailed hosts that have not responded since this peer started: their addresses, and why.
     unanswered: BTreeMap<HostId, (String, String)>,
     /// Why this peer cannot serve any row, if so.
     not_serving: Option<String>,
@@ -86,7 +86,7 @@ impl Job for CheckHealth {
         let look = peer.collect(self.round, &mut self.answered).await;
         self.round += 1;
         if *peer.stopping.borrow() {
-            // A peer that stops closes its connections, which is no fault.
+            // A stopping peer closes its connections, which is not a fault.
             return Ok(Next::Done);
         }
         if !std::mem::replace(&mut self.served, look.not_serving.is_none()) && self.served {
@@ -215,7 +215,7 @@ fn faults(look: &HealthInputs) -> Faults {
     faults
 }
 
-/// The IDs of some hosts, for a text.
+/// Formats a set of host IDs for a message.
 pub(super) fn listed(hosts: &BTreeSet<HostId>) -> String {
     hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
 }
@@ -252,8 +252,8 @@ impl PeerState {
         Some(format!("this peer reaches the leader of no cohort: {why}"))
     }
 
-    /// Collects the input of [`faults`]. `answered` are the hailed hosts that were reached since
-    /// the start.
+    /// Collects the input of [`faults`]. `answered` holds the hailed hosts that have been reached
+    /// since startup.
     async fn collect(&self, round: u64, answered: &mut BTreeSet<HostId>) -> HealthInputs {
         let (me, state) = (self.me().host, self.catalog_state());
         let mut replicas: BTreeMap<RaftGroupId, bool> =
@@ -265,8 +265,8 @@ impl PeerState {
         let hailed: BTreeMap<HostId, &String> = hailed.map(|(host, addr)| (*host, addr)).collect();
         let watched = watched(&state, me);
         let leader = self.check_results.leader();
-        // If no cohort is led here, another peer has to know a leader: the one that knew it last,
-        // or any.
+        // If no cohort is led here, another peer must know a leader: the one that knew it last, or
+        // any.
         let candidates = match leader {
             _ if replicas.values().any(|led| *led) => Vec::new(),
             Some((host, seen)) if seen.elapsed() < 2 * PERIOD => vec![host],
@@ -319,7 +319,7 @@ impl PeerState {
         }
     }
 
-    /// Whether a host leads a cohort, or why it cannot be reached. A host that does not answer in
+    /// Whether a host leads a cohort, or why it cannot be reached. A host that does not respond in
     /// time leads nothing.
     async fn ask_whether_it_leads(&self, host: HostId) -> Result<bool, String> {
         let deadline = Instant::now() + ANSWER_WITHIN;
@@ -343,7 +343,7 @@ mod tests {
     use skein_catalog::fixtures::state_of;
     use skein_model::{Atlas, Cohort, StoreId};
 
-    /// What a peer of a cell with these cohorts finds while all is well.
+    /// The health inputs on a peer of a healthy cell with these cohorts.
     fn look(me: u64, cohorts: &[&[u64]]) -> HealthInputs {
         let mut state = state_of(&[&[1]]);
         let facts = CohortFacts { opened: true, ..state.cohorts[0].clone() };

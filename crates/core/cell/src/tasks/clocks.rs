@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Stored times may be this far ahead of the clock without an alert.
+/// Stored timestamps may be this far ahead of the clock without raising an alert.
 const AHEAD_MICROS: u64 = 30_000_000;
 
 /// The job `compare-clocks`.
@@ -74,7 +74,7 @@ fn length(micros: u64) -> String {
 }
 
 impl PeerState {
-    /// Raises an alert if stored times are far in the future.
+    /// Raises an alert if stored timestamps are far in the future.
     fn check_times(&self) {
         let now = self.wall();
         let latest = self.groups.all().into_iter().map(|(_, cohort)| cohort.now().0).max().unwrap_or(0);

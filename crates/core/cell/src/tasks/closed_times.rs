@@ -1,8 +1,8 @@
 //! Fetches closed timestamps from leaders, so that this peer's replicas can serve follower reads.
 //!
-//! Only the leader of a cohort knows which times are closed. This task asks each leader a few times
-//! a second for all of its cohorts in one message, but only while clients read here. In a cell
-//! without such reads it sends nothing.
+//! Only a cohort's leader knows which timestamps are closed. This task polls each leader a few
+//! times a second, with one message for all of its cohorts, but only while clients read on this
+//! peer. In a cell without such reads, it sends nothing.
 
 use crate::peer::follower_reads::{GROUPS_MAX, WITHIN};
 use crate::peer::handle::Cell;
@@ -39,7 +39,8 @@ impl Job for FetchClosedTimes {
 }
 
 impl PeerState {
-    /// Asks the leaders of these groups for closed times, and passes them to the replicas here.
+    /// Asks the leaders of these groups for closed timestamps, and passes them to the replicas
+    /// here.
     async fn fetch_closed_times(&self, groups: Vec<RaftGroupId>) {
         let mut by_host: BTreeMap<HostId, Vec<RaftGroupId>> = BTreeMap::new();
         let mut led = Vec::new();
@@ -54,7 +55,7 @@ impl PeerState {
             }
         }
         let until = Instant::now() + WITHIN;
-        // A leader remembers its own closed times.
+        // A leader remembers its own closed timestamps.
         let led = join_all(led.iter().map(|cohort| cohort.close_time(until)));
         let asked = by_host.into_iter().flat_map(|(host, groups)| {
             let chunks: Vec<_> = groups.chunks(GROUPS_MAX).map(<[_]>::to_vec).collect();

@@ -1,9 +1,9 @@
 //! Slow-disk detection: transfers this peer's leaderships away when its disk slows the cell down.
 //!
-//! A leader commits only what is on its own disk. So the peer hands over, and asks the others to
-//! avoid it, if the drive is full or has failed, if a write to the log hangs, or if writes take
-//! several times as long as on a majority of the other replicas. The worst drive in use counts.
-//! All cohorts are handed over at the same time, and none waits for another.
+//! A leader commits only entries that are on its own disk. The peer therefore transfers leadership,
+//! and asks the others to avoid it, if the drive is full or has failed, if a log write hangs, or if
+//! writes take several times as long as on a majority of the other replicas. The decision is based
+//! on the worst drive in use. All cohorts are transferred concurrently and independently.
 //!
 //! If all disks are slow, all leaders stay: a disk is compared by the entries that a majority of
 //! the others has already written. [`SlowDiskDetector`] is pure.
@@ -25,8 +25,8 @@ use tokio::time::Instant;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_millis(100);
-/// A write that takes longer than this hangs. Healthy but busy disks mostly need less than a tenth
-/// of it.
+/// A write that takes longer than this is considered hung. Healthy but busy disks usually need less
+/// than a tenth of this time.
 const HANGS_AFTER: Duration = Duration::from_millis(1200);
 /// A disk that is mostly faster than this is not slow, however fast the others are.
 const SLOW_MIN: Duration = Duration::from_millis(20);
@@ -41,7 +41,7 @@ const REST_MIN: Duration = Duration::from_secs(10);
 const REST_MAX: Duration = Duration::from_secs(320);
 /// A write that takes longer is reported, even if no other peer is better.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);
-/// The interval between attempts to hand over.
+/// The interval between attempts to transfer leadership.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
 /// What is wrong with a disk.
@@ -59,9 +59,9 @@ struct SlowDiskDetector {
     /// disk, and the number of observations.
     own: f64,
     looks: f64,
-    /// The present trouble, and when it counts as over unless it is seen again.
+    /// The current fault, and when it expires unless it is seen again.
     aside: Option<(DiskFault, Instant)>,
-    /// How long the last trouble counted, and when it was over.
+    /// How long the last fault remained in effect, and when it ended.
     rest: Duration,
     ended: Option<Instant>,
 }
@@ -77,7 +77,7 @@ impl SlowDiskDetector {
         SlowDiskDetector { own: 0.0, looks: 0.0, aside: None, rest: REST_MIN, ended: None }
     }
 
-    /// Whether the judge needs to know what entries wait for.
+    /// Whether the detector needs to know what entries are waiting for.
     fn needs_waits(pace: DiskPace) -> bool {
         pace.typical.is_some_and(|typical| SLOW_MIN <= typical)
     }
@@ -214,7 +214,7 @@ impl PeerState {
         self.drive_set.in_use().iter().any(|drive| drive.space.full_for().is_some())
     }
 
-    /// Hands over all groups that are better led by another peer, at the same time.
+    /// Concurrently transfers the leadership of all groups that another peer would lead better.
     fn step_aside(&self, leaving: &mut BTreeSet<RaftGroupId>, handovers: &mut JoinSet<RaftGroupId>) {
         let cohorts: Vec<_> =
             self.groups.all().into_iter().filter(|(_, it)| it.leader().borrow().leading).collect();
@@ -270,15 +270,15 @@ impl PeerState {
 mod tests {
     use super::*;
 
-    /// A judge, and the time that goes by.
+    /// A detector with a simulated clock.
     struct Bench {
         judge: SlowDiskDetector,
         now: Instant,
     }
 
     impl Bench {
-        /// Looks for so long at a disk whose writes take `typical`, and says whether the peer steps
-        /// aside in the end.
+        /// Observes, for `millis`, a disk whose writes take `typical`. Returns whether the peer
+        /// gives up leadership in the end.
         fn watch(&mut self, millis: u64, typical: u64, waits: &[CommitWait]) -> bool {
             let typical = Some(Duration::from_millis(typical));
             for _ in 0..millis / 100 {
@@ -288,7 +288,7 @@ mod tests {
             self.judge.aside.is_some()
         }
 
-        /// Looks for so long at a disk that hangs.
+        /// Observes a hung disk for `millis`.
         fn hang(&mut self, millis: u64, left_behind: bool) -> bool {
             for waited in 0..=millis / 100 {
                 let waiting = PERIOD * u32::try_from(waited).unwrap();

@@ -1,5 +1,5 @@
 //! Health checks of the additional drives: detects failures, measures free space, and advances the
-//! marks that reveal a rollback. Each drive is checked by a task of its own, so a drive that hangs
+//! marks that reveal a rollback. Each drive is checked by a separate task, so a drive that hangs
 //! does not hide faults of the others.
 
 use crate::peer::drives::{DEAD_AFTER, Drive, in_words};
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_millis(250);
-/// A drive gets a mark at every so many checks. An older copy is detected if it lacks a mark.
+/// The number of checks between marks on a drive. An older copy is detected by a missing mark.
 const MARK_EVERY: u64 = 4;
 
 /// The job `check-drives`.

@@ -1,8 +1,8 @@
 //! Moves replicas between this peer's drives, one at a time, and detaches drained drives.
 //!
 //! A move copies the rows while the replica runs, stops it, copies the rest of its log and its
-//! vote, and switches with one write of the table of drives. Only the copy that the table names is
-//! ever opened. The other one is deleted, also after a crash.
+//! vote, and switches with one write of the drive table. Only the copy that the table names is ever
+//! opened. The other one is deleted, even after a crash.
 
 use crate::peer::drives::{Drive, in_words};
 use crate::peer::handle::Cell;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_millis(250);
 /// The pause after a round in which something failed.
 const RETRY: Duration = Duration::from_secs(3);
-/// How long requests under way may take before their replica stops.
+/// How long requests in progress may take before their replica stops.
 const GRACE: Duration = Duration::from_secs(1);
 /// If the rest of the log takes longer, the replica continues on its old drive.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ impl PeerState {
             }
         }
         if table.rebalancing && stuck.is_empty() && !*self.stopping.borrow() {
-            // A change during the round may call for more moves. A failed write is repeated.
+            // A change during the round may call for more moves. A failed write is retried.
             let ended = self.drive_set.run(move |set| {
                 set.change(|now| {
                     now.rebalancing = now.placed != table.placed || now.additional() != table.additional()
@@ -101,8 +101,8 @@ impl PeerState {
         Ok(())
     }
 
-    /// Gives work up when an additional drive that it needs has failed, because it may hang for
-    /// good.
+    /// Abandons work when an additional drive that it needs has failed, because the work might hang
+    /// forever.
     async fn unless_failed<T>(
         &self,
         drives: &[u64],

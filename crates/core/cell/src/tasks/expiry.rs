@@ -13,10 +13,9 @@ use tokio::time::Instant;
 
 /// The interval between rounds.
 const PERIOD: Duration = Duration::from_millis(250);
-/// The timeout of one transaction.
+/// The timeout for one transaction.
 const WITHIN: Duration = Duration::from_secs(5);
-/// After this time, everything that has expired is looked at again: a table may have been
-/// restored.
+/// After this time, all expired rows are rescanned, because a table may have been restored.
 const START_AGAIN: Duration = Duration::from_secs(30);
 
 /// The job `expire-rows`.
@@ -58,7 +57,8 @@ impl Job for ExpireRows {
         // One slow cohort must not delay the others.
         self.reached = join_all(rounds.collect::<Vec<_>>()).await.into_iter().collect();
         if starts_again {
-            // The rows of emptied and dropped tables stay in the list for long, and may be many.
+            // The rows of emptied and dropped tables stay in the list for a long time, and there
+            // may be many.
             self.start_again = Some(began + START_AGAIN.max(100 * began.elapsed()));
         }
         Ok(Next::Every(PERIOD))

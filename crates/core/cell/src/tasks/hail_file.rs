@@ -9,7 +9,7 @@ const BYTES_MAX: u64 = 1 << 20;
 /// The number of lines that are hailed. Gossip finds the other peers.
 const NAMES_MAX: usize = 32;
 
-/// What the file says at one moment.
+/// A snapshot of the file's contents.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HailFile {
     /// Its valid lines.

@@ -1,9 +1,9 @@
 //! DNS-based seed discovery: finds the hosts behind the entries of `--hail` and `--hail-file` that
 //! name no host ID.
 //!
-//! The task looks each name up and asks every address who answers there. It never ends, because a
-//! name may get its addresses one by one, as in a StatefulSet of Kubernetes. An address that has
-//! answered once is left to gossip.
+//! The task resolves each name and asks every address to identify itself. It never ends, because a
+//! name may gain its addresses one by one, as in a Kubernetes StatefulSet. An address that has
+//! responded once is left to gossip.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
 use crate::peer::handle::Cell;
@@ -17,9 +17,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The interval between attempts while an address has not answered.
+/// The interval between attempts while an address has not responded.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The interval between lookups once all addresses have answered.
+/// The interval between lookups once all addresses have responded.
 const RELAXED: Duration = Duration::from_secs(10);
 /// The timeout for a lookup, and again for a connection.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const WITHIN: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct ResolveSeeds {
     answered: BTreeSet<SocketAddr>,
-    /// The names whose hosts have all answered.
+    /// The names whose hosts have all responded.
     complete: BTreeSet<String>,
     due: Option<Instant>,
     file: HailFile,
@@ -76,12 +76,12 @@ impl Job for ResolveSeeds {
     }
 }
 
-/// An address, and why no peer of this cell answers there.
+/// An address and, on failure, the reason why no peer of this cell responded there.
 type Hailed = (SocketAddr, Result<(), String>);
 
-/// Whether all addresses of a name have answered. The error names those that have not.
+/// Whether all addresses of a name have responded. The error names those that have not.
 ///
-/// A family of addresses counts only if the peers use it: `localhost` has an address of IPv6 even
+/// An address family is considered only if the peers use it: `localhost` has an IPv6 address even
 /// if they listen on IPv4 alone.
 fn verdict(addrs: &[Hailed]) -> Result<(), String> {
     let used: BTreeSet<bool> =
@@ -97,11 +97,11 @@ fn verdict(addrs: &[Hailed]) -> Result<(), String> {
 }
 
 impl PeerState {
-    /// Looks a name up, and hails its addresses unless they have answered before.
+    /// Looks a name up, and hails its addresses unless they have responded before.
     async fn hail_name(&self, name: &str, answered: &BTreeSet<SocketAddr>) -> Result<Vec<Hailed>, String> {
         let found = timeout(WITHIN, skein_transport::addresses_of(name)).await;
         let mut addrs = found.map_err(|_| "the name server does not answer".to_owned())??;
-        // Of a large cell, the same few addresses are hailed in every round.
+        // In a large cell, the same few addresses are hailed in every round.
         addrs.sort_by_key(|addr| (!answered.contains(addr), *addr));
         addrs.dedup();
         let hailed = addrs.into_iter().take(HAIL_ADDRS_MAX).map(|addr| async move {

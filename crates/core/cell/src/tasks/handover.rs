@@ -15,7 +15,7 @@ use tokio::time::Instant;
 const WITHIN: Duration = Duration::from_secs(5);
 /// A voter that lacks more entries than this does not take over, because writes would wait for it.
 const LAG_MAX: u64 = 1000;
-/// The timeout of the question whether a voter is ready.
+/// The timeout for asking a voter whether it is ready.
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 
 impl PeerState {
@@ -30,7 +30,7 @@ impl PeerState {
         draining
     }
 
-    /// The preferred leader of each cohort, in the order of the atlas.
+    /// The preferred leader of each cohort, in atlas order.
     pub(crate) fn preferred(&self) -> Vec<Option<HostId>> {
         let me = Some(self.me().host).filter(|_| self.options.lead_last);
         let last = self
@@ -50,8 +50,9 @@ impl PeerState {
         let view = self.gossip.look();
         let bad_disk = view.peers.iter().filter(|(_, it)| it.bad_disk).map(|(host, _)| *host);
         let state = self.catalog_state();
-        // When a peer stops, its facts disappear, also that it drains. A peer that has just started
-        // has not published its catalog version yet, and perhaps not that it drains.
+        // When a peer stops, its attributes disappear, including its drain state. A peer that has
+        // just started has not published its catalog version yet, and possibly not its drain state
+        // either.
         let runs = |host: &HostId| view.peers.get(host).is_some_and(|it| it.seen.is_some());
         let away = state.atlas.cohorts.iter().flat_map(skein_model::Cohort::hosts);
         let away = away.filter(|host| *host != self.me().host && !runs(host));
@@ -59,8 +60,8 @@ impl PeerState {
         view.unwell.keys().copied().chain(bad_disk).chain(me).chain(away).collect()
     }
 
-    /// Hands leadership to the preferred leader once that has applied nearly all entries. A peer
-    /// that should lead nothing hands over to any suitable voter.
+    /// Transfers leadership to the preferred leader once that replica has applied nearly all
+    /// entries. A peer that should not lead transfers to any suitable voter.
     pub(crate) async fn hand_over(&self, group: RaftGroupId, cohort: &Cohort, preferred: Option<HostId>) {
         let me = self.me();
         // While the disk hangs, this peer cannot save the vote for a successor.
@@ -93,7 +94,7 @@ impl PeerState {
         response.await.is_ok_and(|body| wire::decode("readiness to lead", &body) == Ok(true))
     }
 
-    /// Hands over all groups that this peer leads, for a peer that is about to stop.
+    /// Transfers the leadership of all groups that this peer leads, before shutdown.
     pub(crate) async fn hand_over_all(&self, within: Duration) {
         // Without a majority no other peer can take over.
         let led = self.groups.all().into_iter().filter(|(_, cohort)| cohort.has_quorum());
@@ -105,7 +106,7 @@ impl PeerState {
         let _ = tokio::time::timeout(within, all).await;
     }
 
-    /// Hands over a cohort, if this peer leads it.
+    /// Transfers the leadership of a cohort, if this peer leads it.
     pub(crate) async fn hand_over_now(&self, cohort: &Cohort) {
         let status = cohort.status();
         if status.leading {
@@ -113,7 +114,8 @@ impl PeerState {
         }
     }
 
-    /// Hands over the catalog, if this peer leads it; see [`PeerState::transferees`].
+    /// Transfers the leadership of the catalog, if this peer leads it; see
+    /// [`PeerState::transferees`].
     pub(crate) async fn hand_over_catalog(&self, to_any: bool) {
         let group = self.catalog.group();
         let status = group.status();
@@ -122,7 +124,7 @@ impl PeerState {
         }
     }
 
-    /// The voters that have answered recently, in the order of their lag. Draining hosts come last
+    /// The voters that have responded recently, in the order of their lag. Draining hosts come last
     /// or, unless `to_any`, are left out.
     pub(crate) fn transferees(&self, status: &RaftGroupStatus, to_any: bool) -> Vec<ReplicaAddr> {
         let draining = self.draining();

@@ -39,7 +39,7 @@ impl Job for SearchLan {
     }
 }
 
-/// The job `answer-lan`, which answers the searches of other peers.
+/// The job `answer-lan`, which responds to the searches of other peers.
 pub(crate) struct AnswerLan(pub(crate) Arc<Lan>);
 
 impl Job for AnswerLan {
@@ -59,7 +59,7 @@ impl SearchLan {
     }
 
     async fn search(&mut self, peer: &PeerState, transport: &Transport) {
-        // Until the peer belongs to a cell, it has to find one itself. It then asks the found peers
+        // Until the peer belongs to a cell, it must find one itself. It then asks the found peers
         // before it creates a cell.
         let is_in_cell = peer.catalog_state().is_bootstrapped();
         let is_content = is_in_cell || self.has_found && Instant::now() < self.due;
@@ -82,7 +82,7 @@ impl SearchLan {
     }
 }
 
-/// Hails some of the found hosts. The error says why none could be reached.
+/// Hails some of the found hosts. The error explains why none could be reached.
 async fn hail(peer: &PeerState, found: impl IntoIterator<Item = (HostId, SocketAddr)>) -> Result<(), String> {
     let mut hosts: BTreeMap<HostId, Vec<SocketAddr>> = BTreeMap::new();
     for (host, addr) in found {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// The interval between rounds.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The timeout of one step.
+/// The timeout for one step.
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// The job `lead-cohorts`.

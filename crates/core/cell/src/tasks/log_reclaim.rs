@@ -1,9 +1,9 @@
 //! Log compaction: checkpoints idle Raft groups, so that the shared log can reuse its segments.
 //!
-//! The groups of a drive share one log, which reuses its segments from the oldest on. A single old
-//! entry of a quiet group keeps everything after it. A group checkpoints by itself only after many
-//! entries of its own. So when the log has grown beyond what one busy group needs, this task
-//! checkpoints every group.
+//! The groups on a drive share one log, which reuses its segments oldest first. A single old entry
+//! of a quiet group pins everything after it, and a group checkpoints automatically only after many
+//! entries of its own. This task therefore checkpoints every group when the log has grown beyond
+//! what one busy group needs.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The interval between marks. Another peer saves a mark with its own next one, so it recognises a
 /// copy that was made at least two intervals before it lost contact.
 ///
-/// An idle peer adds marks as well: the peer that has to recognise the copy may be gone by the time
+/// An idle peer adds marks as well: the peer that must recognise the copy may be gone by the time
 /// of the next write.
 const PERIOD: Duration = Duration::from_secs(2);
 
@@ -48,7 +48,8 @@ impl Job for MarkDirectory {
             }
             report.error(format!("cannot save the marks of this peer and others: {error}"));
         } else if !witnesses.is_empty() {
-            // A data directory that is recovered from a drive must not pass for an older copy.
+            // A data directory that is recovered from a drive must not be mistaken for an older
+            // copy.
             peer.update_recovery_copies().await;
             peer.send_mark(&witnesses);
         }

@@ -1,7 +1,7 @@
 //! Rebuilds replicas on this peer that lack entries which they acknowledged. The end of the log may
 //! be missing, the directory may be an older copy, or stored data may be damaged.
 //!
-//! Such a replica has stopped and does not vote, also after a restart (`peer/marks.rs`). It is
+//! Such a replica has stopped and does not vote, even after a restart (`peer/marks.rs`). It is
 //! deleted when the group's leader confirms that a majority without it has everything. The leader
 //! then fills the new replica like that of an added host.
 //!
@@ -31,19 +31,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout for the answers of other replicas.
+/// The timeout for the responses of other replicas.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 /// Why a diverged replica waits for the operator.
 const DIVERGED: &str = "it has acknowledged writes that the other replicas lack, and keeps them";
-/// If data is damaged again within this time, the drive is to blame, and the operator has to act.
+/// If data is damaged again within this time, the drive is to blame, and the operator must act.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(600);
 /// How long a replica may wait for a leader, or fail to receive its copy, before that is reported.
 const MISSED_AFTER: Duration = Duration::from_secs(30);
 /// A single copy may fail, for example because the leader changes.
 const FAILED_MIN: u32 = 2;
 
-/// Why a replica does not receive what it lacks, if that has lasted. `unled` is the time since
-/// which it has known no leader.
+/// Why a replica has persistently failed to receive the data that it lacks. `unled` is the instant
+/// since which it has known no leader.
 fn missed(unled: Option<Instant>, failed: Option<&FailedCopies>, now: Instant) -> Option<String> {
     let lasts = |since: Instant| since + MISSED_AFTER <= now;
     if let Some(failed) = failed.filter(|it| FAILED_MIN <= it.count && lasts(it.since)) {
@@ -93,7 +93,7 @@ impl PeerState {
         self.rebuilds.state().cases.contains_key(&group)
     }
 
-    /// Takes the next step for each replica that has to be rebuilt, and updates the alerts.
+    /// Takes the next step for each replica that must be rebuilt, and updates the alerts.
     pub(crate) async fn rebuild_replicas(&self) {
         if self.marks.is_forgotten_unbounded()
             && let Ok(state) = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await
@@ -226,7 +226,7 @@ impl PeerState {
     }
 
     /// Finds the replicas that must not vote any more, and records them. Returns the others that
-    /// have to be rebuilt: their log is complete, but their rows are damaged.
+    /// must be rebuilt: their log is complete, but their rows are damaged.
     async fn find_lost(&self) -> BTreeMap<RaftGroupId, String> {
         let (mut lost, mut damaged, mut unreadable) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut sort = |group: RaftGroupId, failure: Option<Failure>| match failure {

@@ -1,9 +1,9 @@
 //! MVCC garbage collection: frees the disk space of deleted and replaced versions that are past
 //! their retention. Each replica does so for its own store.
 //!
-//! A reclaim rewrites a whole keyspace of a store, so it has to be worth the cost. A large amount
-//! of garbage is reclaimed at once. A small amount waits until its space, multiplied by the time,
-//! outweighs the rewriting. So no garbage stays for ever. One store is reclaimed at a time,
+//! A reclaim rewrites a whole keyspace of a store, so it must be worth the cost. A large amount of
+//! garbage is reclaimed at once. A small amount waits until its space, multiplied by the time,
+//! outweighs the rewriting. So no garbage stays forever. One store is reclaimed at a time,
 //! beginning with the one that has the most garbage.
 
 use crate::peer::disk_space::DiskSpace;
@@ -83,7 +83,7 @@ struct Store {
     waits: [Wait; Rows::RECLAIMED.len()],
     looked: Option<Instant>,
     not_before: Option<Instant>,
-    /// Whether the last attempt had no room. It is repeated, which ends the alert.
+    /// Whether the last attempt had no room. It is retried, which ends the alert.
     lacked_room: bool,
     /// When the deletion of dead files last failed.
     failed: Option<Instant>,
@@ -159,8 +159,8 @@ impl Job for ReclaimSpace {
         let state = peer.catalog_state();
         let mut due = Vec::new();
         for (group, cohort) in replicas {
-            // The retention may just have been shortened to free space, so the horizons have to
-            // rise first.
+            // The retention may just have been shortened to free space, so the horizons must rise
+            // first.
             let asked = peer.reclaims.asked(group, interval + KNOWN_WITHIN);
             self.stores.entry(group).or_default().delete_dead_files(group, &cohort).await;
             // A resharding needs the disk more, and reads the history.
@@ -205,7 +205,7 @@ impl Job for ReclaimSpace {
     }
 }
 
-/// Makes the replica's store durable, and then works on it where blocking is allowed.
+/// Checkpoints the replica's store, and then runs work on it on a thread that may block.
 async fn after_checkpoint(
     cohort: &Cohort,
     work: impl FnOnce() -> Result<(), RowsError> + Send + 'static,

@@ -2,8 +2,8 @@
 //! the catalog.
 //!
 //! One task brings the replicas in line with the catalog, after every change of the catalog and at
-//! regular intervals. Only then does this peer publish, in the fact `seen`, that it uses that
-//! catalog.
+//! regular intervals. Only then does this peer publish, in the node attribute `seen`, that it uses
+//! that catalog.
 //!
 //! Every replica that this peer keeps is opened, even if the atlas no longer names this host,
 //! because the group may still need its vote. It is removed only if the atlas has settled without
@@ -33,9 +33,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest interval between rounds.
+/// The maximum interval between rounds.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The timeout for the answers of other peers.
+/// The timeout for the responses of other peers.
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 /// The pause before a replica that did not open, or was not removed, is tried again.
 const RETRY: Duration = Duration::from_secs(5);
@@ -89,7 +89,7 @@ impl PeerState {
         let kept = self.kept(&state).await;
         for known in state.known_groups() {
             let wanted = known.hosts.contains(&me.host) || kept.contains(&known.group);
-            // If the catalog knows another directory for this host, the host has to join first.
+            // If the catalog knows another directory for this host, the host must join first.
             if !wanted || state.replica(me.host) != Some(me) {
                 continue;
             }
@@ -169,7 +169,7 @@ impl PeerState {
         }
     }
 
-    /// `None` if a new replica has to wait for the next round.
+    /// `None` if a new replica must wait for the next round.
     async fn open_on_its_drive(&self, group: RaftGroupId) -> Result<Option<Cohort>, RequestError> {
         let (me, state) = (self.me(), self.catalog_state());
         let founder =
@@ -209,10 +209,12 @@ impl PeerState {
         }
     }
 
-    /// Opens the replicas that the catalog names, and waits until those lead that are their
-    /// cohort's only voter.
+    /// Opens the replicas listed in the catalog, and waits until each one that is its cohort's only
+    /// voter has become leader.
     ///
-    /// Errors: why such a replica cannot lead.
+    /// # Errors
+    ///
+    /// Fails if such a replica cannot become leader.
     pub(crate) async fn open_first(&self) -> Result<(), RequestError> {
         let state = self.catalog_state();
         self.follow_catalog(&mut BTreeMap::new()).await;
@@ -367,7 +369,7 @@ impl PeerState {
         Ok(!self.has_diverged(RaftGroupId::CATALOG))
     }
 
-    /// Stops a replica for good, until an operator decides about it.
+    /// Stops a replica until an operator decides what to do with it.
     pub(super) async fn note_divergence(&self, group: RaftGroupId) -> Result<(), String> {
         let why = "its committed entries differ from those of the leader".to_owned();
         tracing::error!(%group, why, "a replica has diverged, and is kept");

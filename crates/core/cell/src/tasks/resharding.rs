@@ -8,9 +8,9 @@
 //! progress is part of the replicated state, so the next leader continues from there. It is also
 //! reported to the catalog until the catalog shows it.
 //!
-//! Copying stored rows gives way to clients' writes on both sides, like the copies for new replicas
-//! ([`skein_raft::CopyThrottle`]). Copying the change log does not, because it has to be faster
-//! than the writes.
+//! Copying stored rows is throttled in favour of client writes on both sides, like the copies for
+//! new replicas ([`skein_raft::CopyThrottle`]). Copying the change log is not, because it must
+//! outpace the writes.
 //!
 //! Memory: one chunk for each importing cohort. A peer imports a few slices at a time, because the
 //! old cohort keeps a change log for each. That log is small, and copying the stored rows may take
@@ -45,11 +45,11 @@ mod backlog;
 
 /// The interval between rounds.
 const PERIOD: Duration = Duration::from_millis(200);
-/// The timeout of one step.
+/// The timeout for one step.
 const WITHIN: Duration = Duration::from_secs(5);
 /// The approximate size of one chunk of stored rows. Writes to slices that have already moved wait
-/// for the entry with the chunk: a chunk four times as large made their slowest hundredth take four
-/// times as long.
+/// for the log entry that carries the chunk: a chunk four times as large quadrupled their
+/// 99th-percentile latency.
 const CHUNK_BYTES: u32 = 64 << 10;
 /// The approximate size of one chunk of the change log, for the same reason.
 const CHANGE_LOG_BYTES: u32 = 64 << 10;
@@ -57,14 +57,14 @@ const CHANGE_LOG_BYTES: u32 = 64 << 10;
 const NEARLY: u64 = 64 << 10;
 /// The number of cohorts for which one peer imports at the same time.
 const SIDE_BY_SIDE: usize = 4;
-/// The longest time for which a chunk waits for writers, so that the old cohort does not drop the
+/// The maximum time for which a chunk waits for writers, so that the old cohort does not drop the
 /// change log.
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
-/// The pause before a request that waits for transactions is repeated.
+/// The pause before a request that waits for transactions is retried.
 const HELD_PAUSE: Duration = Duration::from_millis(3);
 /// How long a slice stays frozen while the new cohort waits for undecided transactions before it
-/// takes the slice over. Transactions that need the frozen rows can end only when a cohort answers
-/// for these again.
+/// takes the slice over. Transactions that need the frozen rows can end only when a cohort serves
+/// these again.
 const FROZEN_FOR: Duration = Duration::from_millis(500);
 /// How long a cohort waits for its turn before it reads the change log again.
 const TURN_WITHIN: Duration = Duration::from_secs(1);
@@ -73,19 +73,18 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// This much of the change log may wait until all stored rows are here. Its versions that arrived
 /// with the rows need not be sent again.
 const LEFT_MAX: u64 = 512 << 10;
-/// How long the freeze may take to appear in the change log. No cohort answers for the rows
-/// meanwhile.
+/// How long the freeze may take to appear in the change log. No cohort serves the rows meanwhile.
 const FREEZE_WITHIN: Duration = Duration::from_secs(1);
-/// How long transactions may begin again after they were kept waiting for too long.
+/// How long new transactions are admitted again after they were blocked for too long.
 const LET_IN_FOR: Duration = Duration::from_secs(1);
 
-/// Why an import was interrupted. It is repeated, and continues from where it stopped.
+/// Why an import was interrupted. It is retried, and continues from where it stopped.
 #[derive(Debug, thiserror::Error)]
 enum Interrupted {
-    /// There is another target or another leader.
+    /// The target or the leader has changed.
     #[error("a new leader, or another target atlas")]
     Overtaken,
-    /// The old cohort has another leader, or has dropped the change log.
+    /// The old cohort has a new leader, or has dropped the change log.
     #[error("a leader of the cohort that exports the rows")]
     Anew,
     #[error(transparent)]
@@ -95,8 +94,8 @@ enum Interrupted {
 /// The job `reshard`.
 pub(crate) struct Reshard {
     permits: Arc<Semaphore>,
-    /// Each cohort has its own task. An import that was interrupted between freeze and take-over
-    /// must not wait until others have copied their rows.
+    /// Each cohort has its own task. An import that was interrupted between freeze and cutover must
+    /// not wait for other imports to copy their rows.
     imports: JoinSet<RaftGroupId>,
     busy: BTreeSet<RaftGroupId>,
 }
@@ -233,7 +232,7 @@ impl PeerState {
         Ok(())
     }
 
-    /// Has the old cohorts answer for these slices again.
+    /// Makes the old cohorts serve these slices again.
     async fn return_slices(&self, slice_moves: &[SliceMove], epoch: u64) -> Result<(), Interrupted> {
         for slice_move in slice_moves {
             self.ask_exporter(
@@ -339,7 +338,7 @@ impl PeerState {
         let until = Instant::now() + FROZEN_FOR;
         loop {
             match cohort.open_import(epoch, ceiling, &export.horizons, step_deadline()).await {
-                // With the next epoch the old cohort answers again.
+                // In the next epoch, the old cohort serves the rows again.
                 Err(RequestError::TransactionsPending { .. }) if until <= Instant::now() => {
                     probe::reached(Probe::FreezeUndone);
                     return Err(Interrupted::Anew);
@@ -348,7 +347,7 @@ impl PeerState {
                 opened => {
                     opened?;
                     failpoint::pass(self.me().host, Step::Opened).await;
-                    // For this long no cohort answered for the rows.
+                    // The time for which no cohort served the rows.
                     let pause_ms = frozen.elapsed().as_millis() as u64;
                     let number = slice_move.number;
                     tracing::info!(slice = number, group = %to, pause_ms, "rows are served by their new cohort");
@@ -463,15 +462,15 @@ impl PeerState {
         let (slice_move, of) = (source.slice_move, source.of);
         let mut asked = Instant::now();
         let (mut turn, mut backlog) = (None, Backlog::new(asked));
-        // Since when new transactions that touch these rows, or rows of this cohort, have to wait.
+        // Since when new transactions that touch these rows, or rows of this cohort, must wait.
         let mut closed: Option<Instant> = None;
         let mut frozen: Option<Instant> = None;
         loop {
             self.check_wanted(change, cohort)?;
             if frozen.is_some_and(|since| FREEZE_WITHIN <= since.elapsed()) {
                 probe::reached(Probe::FreezeUndone);
-                // The exporting replica does not see the freeze. Another attempt takes it back and
-                // uses another replica.
+                // The exporting replica does not see the freeze. The next attempt undoes the freeze
+                // and uses a different replica.
                 return Err(Interrupted::Anew);
             }
             if closed.is_some_and(|since| FROZEN_FOR <= since.elapsed()) {
@@ -518,7 +517,7 @@ impl PeerState {
                         Err(Interrupted::Failed(RequestError::TransactionsPending { .. })) => {
                             tokio::time::sleep(HELD_PAUSE).await
                         }
-                        // However long the request took, no cohort answers for the rows now.
+                        // However long the request took, no cohort serves the rows now.
                         answer => {
                             answer?;
                             probe::reached(Probe::SliceFrozen);
@@ -544,8 +543,8 @@ struct ExportSource<'a> {
     position: u64,
 }
 
-/// Repeats a step that has to wait for pending transactions, until it succeeds or the time has
-/// come.
+/// Retries a step that must wait for pending transactions, until it succeeds or the deadline
+/// passes.
 async fn retry_while_pending<F>(until: Instant, step: impl Fn() -> F) -> Result<(), RequestError>
 where
     F: Future<Output = Result<(), RequestError>>,

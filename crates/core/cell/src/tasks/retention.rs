@@ -1,7 +1,7 @@
 //! MVCC retention: advances the oldest readable timestamps (horizons) of the cohorts that this peer
 //! leads, according to the retention of their tables. Purges dropped tables that have expired.
 //!
-//! Each replica then frees the space by itself; see `tasks/reclaim.rs`.
+//! Each replica then frees the space independently; see `tasks/reclaim.rs`.
 
 use crate::peer::drives::Drive;
 use crate::peer::handle::Cell;
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout of one attempt. The next interval tries again.
+/// The timeout for one attempt. The next interval tries again.
 const RAISE_WITHIN: Duration = Duration::from_secs(10);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
@@ -61,7 +61,7 @@ impl Job for ApplyRetention {
             .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
         for (table, config) in state.schema.configs() {
             tables.extend(config.indexes.iter().map(|index| (index.rows, state.schema.retain(*table))));
-            // A query of the past checks that its index was ready then.
+            // A time-travel query checks that its index was ready at the read timestamp.
             tables.insert(INDEX_STATES, Retain::Forever);
         }
         for chunks in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
@@ -97,7 +97,7 @@ impl Job for ApplyRetention {
                     let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
                     let is_backed_up =
                         table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
-                    // The default horizon is that of the index by origin.
+                    // The default horizon is that of the origin index.
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
                         group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
                     });
@@ -122,7 +122,7 @@ impl Job for ApplyRetention {
 }
 
 impl PeerState {
-    /// The oldest time that backups need. Their pins do not count while disk space is short.
+    /// The oldest timestamp that backups need. Their pins are ignored while disk space is low.
     fn pinned_history(&self) -> TxClock {
         let pinned = self.catalog_state().backups.pinned(self.now());
         if pinned.is_some() && self.is_short_of_space() {

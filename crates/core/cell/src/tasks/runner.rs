@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// The interval at which a peer checks whether it has to run a job of the leader.
+/// The interval at which a peer checks whether it must run a job of the leader.
 const PLACEMENT_PERIOD: Duration = Duration::from_millis(500);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 /// A job whose steps all fail for this long raises an alert.
@@ -84,7 +84,7 @@ impl Placement {
 
 /// When the next step of a job runs.
 pub enum Next {
-    /// At once.
+    /// Immediately.
     Again,
     /// After a pause.
     After(Duration),
@@ -254,7 +254,7 @@ impl Runner {
     }
 }
 
-/// Returns when a value changes. If its sender is gone, that is never.
+/// Waits until a value changes. Never returns if the sender has been dropped.
 pub(crate) async fn changed<T>(value: &mut watch::Receiver<T>) {
     if value.changed().await.is_err() {
         std::future::pending::<()>().await;

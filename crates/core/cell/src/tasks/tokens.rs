@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(30);
-/// The timeout of the change.
+/// The timeout for the change.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The job `expire-tokens`.

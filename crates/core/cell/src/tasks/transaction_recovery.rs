@@ -2,11 +2,11 @@
 //! seems to have failed.
 //!
 //! The leader of each cohort checks its pending transactions. If one has been pending for a while,
-//! the leader asks the anchor about it and, if the attempt is staged, all participants.
-//! [`skein_cohort::two_phase`] says what follows from their answers. At first these requests change
-//! nothing. After a longer time, cohorts that have not prepared or staged the attempt refuse it for
-//! good, so that its locks can be released. Several peers may do this at once, because the anchor's
-//! record decides.
+//! the leader queries the anchor and, if the attempt is staged, all participants.
+//! [`skein_cohort::two_phase`] describes how their responses are interpreted. At first these
+//! requests change nothing. After a longer time, cohorts that have not prepared or staged the
+//! attempt reject it permanently, so that its locks can be released. Several peers may do this
+//! concurrently, because the anchor's record is authoritative.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};
@@ -31,10 +31,10 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_millis(100);
 /// An attempt younger than this is left alone.
 const TIMEOUT: Duration = Duration::from_millis(300);
-/// After this time the first attempt is refused where possible. The time doubles with each attempt,
-/// because one that waits for many rows needs longer.
+/// After this time the first attempt is rejected where possible. The time doubles with each
+/// attempt, because one that waits for many rows needs longer.
 const PREVENT_AFTER: Duration = Duration::from_millis(1200);
-/// The largest number of doublings.
+/// The maximum number of doublings.
 const PREVENT_DOUBLINGS_MAX: u32 = 3;
 /// How long an anchor keeps a committed transaction before it checks whether all participants know
 /// the outcome.
@@ -84,7 +84,7 @@ impl PeerState {
             return;
         }
         let Ok(routes) = self.router.routes(Instant::now() + WITHIN).await else { return };
-        // Cohorts that did not answer in this round. Transactions that do not need them must not
+        // Cohorts that did not respond in this round. Transactions that do not need them must not
         // wait behind many that do.
         let mut silent = BTreeSet::new();
         let mut found = found.into_iter();
@@ -116,7 +116,7 @@ impl PeerState {
         others.next().filter(|_| others.next().is_none())
     }
 
-    /// Returns whether the needed cohorts answered.
+    /// Returns whether the needed cohorts responded.
     async fn recover_transaction(&self, group: RaftGroupId, routes: &Routes, it: &Undecided) -> bool {
         let (intent, number) = (&it.intent, it.intent.attempt.number);
         let Ok(anchor) = place_of(self, routes, intent.id.anchor()) else { return true };
@@ -165,7 +165,9 @@ impl PeerState {
 
     /// Returns the recorded outcome of a transaction. `None` if it is undecided. Changes nothing.
     ///
-    /// Errors: as [`PeerState::tx_status`].
+    /// # Errors
+    ///
+    /// The same as for [`PeerState::tx_status`].
     pub(crate) async fn tx_look(
         &self,
         id: &TxId,
@@ -185,10 +187,11 @@ impl PeerState {
         }
     }
 
-    /// Returns the outcome of a transaction. An undecided transaction is aborted for good.
+    /// Returns the outcome of a transaction. An undecided transaction is aborted permanently.
     ///
-    /// Errors: [`RequestError::Gone`] if the transaction is so old that its record is no longer
-    /// kept.
+    /// # Errors
+    ///
+    /// [`RequestError::Gone`] if the transaction is so old that its record is no longer kept.
     pub(crate) async fn tx_status(&self, id: &TxId, deadline: Instant) -> Result<TxStatus, RequestError> {
         let started = Instant::now();
         let routes = self.router.routes(deadline).await?;
@@ -207,8 +210,8 @@ impl PeerState {
                     }
                     other => return Err(unexpected(&RowResponse::TxState(other))),
                 };
-            // The transaction is under way. Its coordinator gets a moment, and then the
-            // participants refuse what they have not prepared.
+            // The transaction is in progress. Its coordinator gets a moment, and then the
+            // participants reject what they have not prepared.
             let prevent = PREVENT_AFTER <= started.elapsed();
             let staged = PendingTx { id, fingerprint, attempt, anchor: case.anchor.clone() };
             let found =
@@ -349,7 +352,7 @@ impl PendingTx<'_> {
     }
 }
 
-/// What the anchor's answer says about the attempt.
+/// Interprets the anchor's response about the attempt.
 fn found(state: &TxState) -> AnchorRecord {
     match state {
         TxState::Decided(Outcome::Committed(time)) => AnchorRecord::Committed(*time),

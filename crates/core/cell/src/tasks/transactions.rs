@@ -26,14 +26,14 @@ use tokio::time::{Instant, timeout_at};
 const FIRST_TIMEOUT: Duration = Duration::from_millis(50);
 /// The part of a request's time that is reserved for aborting the transaction.
 const LAST_MOMENT: Duration = Duration::from_millis(1000);
-/// The timeout for telling participants the outcome after the client was answered.
+/// The timeout for notifying participants of the outcome after responding to the client.
 const SETTLE_WITHIN: Duration = Duration::from_secs(5);
-/// How long participants are told that an attempt was given up before the next one continues
+/// How long to keep notifying participants of an abandoned attempt before the next attempt proceeds
 /// without them.
 const RELEASE_WITHIN: Duration = Duration::from_millis(500);
 /// The first pause before moving rows are looked for again. It doubles each time.
 const REPLAN_MIN: Duration = Duration::from_millis(5);
-/// The longest pause.
+/// The maximum pause.
 const REPLAN_MAX: Duration = Duration::from_millis(200);
 /// After one cohort has named unique index keys to reserve, the others get this long to name
 /// theirs.
@@ -61,7 +61,7 @@ struct Plan {
     whole: Transaction,
     participants: Vec<Participant>,
     anchor: usize,
-    /// What the cell's groups say about it.
+    /// Whether the cell's replication groups admit the transaction.
     admission: Admission,
     /// The index keys that participants have asked it to reserve.
     unreserved: Mutex<Vec<Unreserved>>,
@@ -78,7 +78,7 @@ pub(crate) type Reserver = Box<
 
 /// Runs a transaction whose rows and ID do not all belong to one cohort.
 ///
-/// The transaction is brought to an end even if the caller drops this future.
+/// The transaction runs to completion even if the caller drops this future.
 pub(crate) async fn run(
     peer: Arc<PeerState>,
     routes: Arc<Routes>,
@@ -234,7 +234,7 @@ impl Plan {
     }
 }
 
-/// A point at which the simulator may stop this coordinator for good.
+/// A point at which the simulator may stop this coordinator permanently.
 async fn pass(peer: &PeerState, step: Step) {
     failpoint::pass(peer.options.host, step).await;
 }
@@ -339,8 +339,8 @@ async fn coordinate(
     finish(peer, &plan, core.attempt(), end).await
 }
 
-/// Has the anchor give up an attempt of this coordinator, so that its locks do not delay the
-/// cohorts that take over the rows. Returns the outcome if the transaction is decided after all.
+/// Asks the anchor to abandon an attempt of this coordinator, so that its locks do not delay the
+/// cohorts that take over the rows. Returns the outcome if the transaction turns out to be decided.
 async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: Instant) -> Option<Outcome> {
     let request = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
     match peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None).await {
@@ -354,8 +354,8 @@ async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: 
     }
 }
 
-/// Has the anchor refuse the first attempt for good, unless it is staged: another coordinator may
-/// rely on its locks. Returns whether it is given up.
+/// Asks the anchor to reject the first attempt permanently, unless it is staged, in which case
+/// another coordinator may rely on its locks. Returns whether the attempt was abandoned.
 async fn prevent_first_attempt(peer: &PeerState, plan: &Plan, until: Instant) -> bool {
     let request = plan.ask(plan.anchor, TxRequest::Staged { attempt: 1, prevent: true }, Outcome::Aborted);
     let response = peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None);
@@ -369,7 +369,7 @@ async fn replan(peer: &Arc<PeerState>, plan: &Arc<Plan>, whole: Transaction, unt
     planned.map_or_else(|_| plan.clone(), Arc::new)
 }
 
-/// Waits until the transaction's other coordinator has it decided, or has given up.
+/// Waits until the transaction's other coordinator has decided it or has given up.
 async fn follow(
     peer: &Arc<PeerState>,
     plan: &Arc<Plan>,
@@ -398,7 +398,7 @@ async fn follow(
     }
 }
 
-/// Returns the client's answer. The remaining messages are sent in the background.
+/// Returns the client's response. The remaining messages are sent in the background.
 async fn finish(
     peer: &Arc<PeerState>,
     plan: &Arc<Plan>,
@@ -429,7 +429,7 @@ async fn finish(
         }
         End::Failed(error) => {
             give_up_later(peer, plan, attempt);
-            // The transaction is aborted for good, so its outcome is not unknown.
+            // The transaction is aborted permanently, so its outcome is not unknown.
             Err(match error {
                 RequestError::Unknown { why, .. } => RequestError::Unreachable {
                     detail: format!("the transaction was aborted, because {why}"),
@@ -479,7 +479,7 @@ fn give_up_later(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32) {
     });
 }
 
-/// A committed transaction whose participants have to learn the outcome.
+/// A committed transaction whose participants must learn the outcome.
 pub(crate) struct Settle {
     pub(crate) id: TxId,
     pub(crate) fingerprint: u64,
@@ -492,12 +492,11 @@ pub(crate) struct Settle {
     pub(crate) at_once: bool,
 }
 
-/// Has the anchor record the commit, then tells all participants, and then tells the anchor that it
-/// can forget them. Returns whether all of that succeeded. If not, transaction recovery does the
-/// rest.
+/// Records the commit at the anchor, notifies all participants, and then lets the anchor forget
+/// them. Returns whether every step succeeded. If not, transaction recovery does the rest.
 ///
-/// The anchor comes first, because it remembers the participants until all of them know the
-/// outcome. So the outcome is not lost before.
+/// The anchor comes first, because it tracks the participants until all of them know the outcome,
+/// so the outcome cannot be lost before then.
 pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Instant) -> bool {
     let router = &peer.router;
     let question = TxRequest::Settle { attempt: settle.attempt, commit: Some(settle.time) };

@@ -1,5 +1,4 @@
-//! Batches over several cohorts are written completely and at one time, or not at all, also when
-//! peers fail.
+//! Tests that multi-cohort batches commit atomically at a single timestamp, even when peers fail.
 
 use crate::peers::value;
 use crate::peers::{Peers, TABLE, hosts, key, soon, whole_table};
@@ -74,12 +73,12 @@ async fn a_batch_is_written_at_one_time_in_all_cohorts_or_refused_in_all() {
     for (n, key) in keys.iter().enumerate() {
         assert_eq!(read(peers.cell(1 + n as u64 % 3), key).await.unwrap(), (time, 7), "{key}");
     }
-    // One existing row is enough to refuse the batch. Its position is that in the whole batch.
+    // One existing row is enough to reject the batch. Its position is that in the whole batch.
     let mut ops: Vec<RowOp> = keys.iter().map(|key| update(key, "8")).collect();
     ops[3].op = WriteOp::Create(value("8"));
     let refused = peers.cell(3).write(batch(peers.cell(3), ops.clone()), soon()).await.unwrap();
     assert_eq!(refused, TxOutcome::Refused(Refusal::Collision { op: 3 }));
-    // A changed row is, too. The returned time is the latest of all rows.
+    // One changed row is also enough. The returned timestamp is the latest of all rows.
     ops[3] = op(&keys[3], WriteOp::Hold);
     let later = peers.put(1, &keys[0], "9").await;
     let stale = Transaction { condition: Some(time), ..batch(peers.cell(3), ops.clone()) };
@@ -114,7 +113,7 @@ async fn a_transaction_is_known_by_its_id_on_every_peer_and_an_id_is_good_for_on
         let other = Transaction { ops: vec![update(&keys[0], "2"), update(&keys[1], "3")], ..tx.clone() };
         let reused = peers.cell(2).write(other, soon()).await;
         assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");
-        // Also if the other batch belongs to one cohort.
+        // The same applies if the other batch belongs to a single cohort.
         let other = Transaction { ops: vec![update(&keys[0], "2")], ..tx };
         let reused = peers.cell(2).write(other, soon()).await;
         assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");

@@ -1,5 +1,6 @@
-//! A peer with several drives: crashes at every sync of a move, and drives that are not what they
-//! were. Everything runs on one thread, so an image shows all drives at one moment.
+//! Tests a peer with several drives: crashes at every sync of a move, and drives that have changed
+//! unexpectedly. Everything runs on one thread, so an image captures all drives at the same
+//! instant.
 
 use crate::peers::{Peers, TABLE, hosts, key, soon, value, whole_table};
 use skein_api::alerts::AlertKind;

@@ -44,7 +44,7 @@ async fn a_job_of_the_leader_moves_with_the_leadership_and_ends_with_its_peer() 
     assert_eq!(Arc::strong_count(&token), 1);
 }
 
-/// Fails so many times, and then panics.
+/// Fails the given number of times, and then panics.
 struct Faulty(u32);
 
 impl Job for Faulty {

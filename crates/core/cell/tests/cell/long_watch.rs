@@ -1,4 +1,4 @@
-//! A watch that has to catch up for long on a table that keeps changing. Time is simulated.
+//! Tests a watch with a long catch-up phase on a table that keeps changing. Time is simulated.
 
 use bytes::Bytes;
 use skein_cell::{Cell, CellOptions, ScanRequest, ScanWindow, TxOutcome, WatchEvent, WatchRequest};

@@ -1,5 +1,5 @@
-//! Whole cells in one process, with a network in memory. One program, because each would have to
-//! link the cell again.
+//! Whole cells in one process, with a network in memory. The tests share one binary, because each
+//! additional binary would have to link the cell again.
 #![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod batches;

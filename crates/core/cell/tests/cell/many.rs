@@ -176,7 +176,7 @@ async fn a_peer_that_steps_down_serves_on_without_leading_until_it_is_started_ag
     let mut peers = Peers::new();
     peers.start_all(3).await;
     peers.cell(1).admin().put_atlas(hosts(&[&[1, 2, 3]]), None, soon()).await.unwrap();
-    // Of hosts that lead equally few cohorts, the first is preferred.
+    // Ties between equally loaded hosts go to the first host.
     peers.until_leads("the first leads", |leads| leads == [1, 0, 0]).await;
     peers.cell(1).admin().step_down(Duration::from_secs(20)).await;
     peers.until_leads("another one leads", |leads| leads[0] == 0 && leads.iter().sum::<u32>() == 1).await;
@@ -252,7 +252,7 @@ async fn a_peer_that_drains_hands_over_although_a_host_of_the_cohort_is_gone() {
     let successor = (1..=3).find(|host| ![leader, gone].contains(host)).unwrap();
     peers.kill(gone).await;
     peers.cell(leader).admin().forget(skein_model::HostId(gone), soon()).await.unwrap();
-    // The cohort's members cannot become what they should be.
+    // The cohort cannot reach its target membership.
     peers.cell(leader).admin().drain(true);
     peers.until_leads("the other one leads", |leads| leads[successor as usize - 1] == 1).await;
     assert!(peers.get(successor, "a").await.is_some());

@@ -1,4 +1,5 @@
-//! A cell of one host in a real directory: accepted and refused requests, and what a restart keeps.
+//! A cell of one host in a real directory: accepted and rejected requests, and what a restart
+//! keeps.
 
 use bytes::Bytes;
 use skein_admin::Tables;

@@ -192,7 +192,7 @@ impl Peers {
         panic!("leaders go on changing: {why}");
     }
 
-    /// Loses the host's disk. The host returns with another directory.
+    /// Wipes the host's disk, so that the host returns with a new directory.
     pub fn wipe(&mut self, host: u64) {
         self.drives.insert(host, (StoreId(1000 + host), MemDrives::new()));
     }
@@ -279,7 +279,7 @@ impl Peers {
         }
     }
 
-    /// Waits until this member knows so many voters of the catalog's group.
+    /// Waits until this member knows `count` voters of the catalog's group.
     pub async fn until_catalog_voters(&self, member: u64, count: usize) {
         let until = Instant::now() + PATIENCE;
         while self.cell(member).catalog().info().voters.len() != count {
@@ -315,7 +315,7 @@ impl Peers {
 
     pub async fn put_atlas(&self, host: u64, cohorts: &[&[u64]]) {
         let until = Instant::now() + PATIENCE;
-        // Hosts that know each other may not have joined yet, and the refusal says so.
+        // Hosts that know each other may not have joined yet, and the rejection says so.
         while let Err(error) = self.cell(host).admin().put_atlas(hosts(cohorts), None, soon()).await {
             assert!(Instant::now() < until, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;

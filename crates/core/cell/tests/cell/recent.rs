@@ -1,4 +1,4 @@
-//! Reads of the past and of the recent past, answered by replicas that do not lead.
+//! Tests time-travel reads and bounded-staleness reads served by followers.
 
 use crate::peers::{Peers, TABLE, key, soon, whole_table};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ async fn recent(cell: &Cell, key: &str, age: Duration) -> ReadReply {
     cell.read_recent(TABLE, Bytes::copy_from_slice(key.as_bytes()), age, soon()).await.unwrap()
 }
 
-/// The keys and times of a scan, and its upper bound.
+/// The keys and timestamps returned by a scan, and its upper bound.
 async fn rows(mut scan: skein_cell::Scan) -> (TxClock, Vec<(Bytes, TxClock)>) {
     let mut out = Vec::new();
     loop {
@@ -34,7 +34,7 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
         times.push((Bytes::from(key(n)), peers.put(1, &key(n), "1").await));
     }
     let last = times.iter().map(|(_, time)| *time).max().unwrap();
-    // These reads make peer 3 ask for closed times.
+    // These reads make peer 3 ask for closed timestamps.
     peers
         .until("peer 3 reads all rows by itself", |peers| {
             let cell = peers.cell(3).clone();
@@ -45,8 +45,9 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
                         return false;
                     }
                 }
-                // Also the cohorts that it leads, for which it has answered reads without any
-                // closed time. A scan of the present may be quick, too, but has a later timestamp.
+                // This includes the cohorts that the peer leads, for which it has served reads
+                // without any closed timestamp. A scan of the current state may also be quick, but
+                // has a later timestamp.
                 let closed = last..cell.wall();
                 let scan = cell.scan_recent(whole_table(None), LONG, soon()).await;
                 scan.is_ok_and(|scan| closed.contains(&scan.until()))
@@ -60,7 +61,8 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
     assert_eq!(scanned, times);
     peers.kill(1).await;
     peers.kill(2).await;
-    // Without a majority no peer can read the present, but the past is here.
+    // Without a majority, no peer can read the current state, but past versions are available
+    // locally.
     for (n, (key_bytes, time)) in times.iter().enumerate() {
         let read = cell.read(TABLE, key_bytes.clone(), Some(*time), soon()).await.unwrap();
         assert_eq!((read.read_time, read.time), (*time, *time));
@@ -74,11 +76,11 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
     assert_eq!(scanned, times);
     let at = times[19].1;
     let (_, half) = rows(cell.scan(whole_table(Some(at)), soon()).await.unwrap()).await;
-    // A cohort that has changed its leader assigns times ahead of the others.
+    // A cohort that has changed its leader assigns timestamps ahead of the others.
     let there: Vec<_> = times.iter().filter(|(_, time)| *time <= at).cloned().collect();
     assert_eq!(half, there);
-    // Once the last lease has expired, no peer answers for the present, nor for times that are too
-    // recent to be closed.
+    // Once the last lease has expired, no peer serves current reads, or reads at timestamps that
+    // are too recent to be closed.
     let shortly = || tokio::time::Instant::now() + Duration::from_millis(200);
     while cell.read(TABLE, Bytes::from(key(0)), None, shortly()).await.is_ok() {
         tokio::time::sleep(Duration::from_millis(50)).await;

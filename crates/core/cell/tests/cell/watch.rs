@@ -1,5 +1,5 @@
-//! Watches of a table that changes while leaders fail and rows move. They return the history in the
-//! order of time, each version once.
+//! Watches of a table that changes while leaders fail and rows move. They return the history in
+//! timestamp order, each version once.
 
 use crate::peers::{Peers, TABLE, key, soon, whole_table};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ fn request(since: Option<TxClock>) -> WatchRequest {
 
 type Version = (Bytes, TxClock);
 
-/// All versions after `since` up to `until`, in the order of time and then of keys.
+/// All versions after `since` up to `until`, ordered by timestamp and then by key.
 async fn history(cell: &Cell, since: TxClock, until: TxClock) -> Vec<Version> {
     let window = ScanWindow { pick: Pick::Between, since, until: Some(until) };
     let request = ScanRequest { window, ..whole_table(None) };
@@ -32,11 +32,11 @@ async fn history(cell: &Cell, since: TxClock, until: TxClock) -> Vec<Version> {
     }
 }
 
-/// What a watch has returned up to the last closed time.
+/// What a watch has returned up to the last closed timestamp.
 #[derive(Default)]
 struct Delivered {
     versions: Vec<Version>,
-    /// The versions since the last closed time.
+    /// The versions since the last closed timestamp.
     open: Vec<Version>,
     closed: Option<TxClock>,
 }
@@ -62,7 +62,8 @@ impl Delivered {
         }
     }
 
-    /// Checks that there is each version once, and that those of a row are in the order of time.
+    /// Checks that each version appears exactly once, and that each row's versions are in timestamp
+    /// order.
     fn check(&self, history: &[Version]) {
         let mut latest: BTreeMap<&Bytes, TxClock> = BTreeMap::new();
         for (key, time) in &self.versions {
@@ -74,7 +75,7 @@ impl Delivered {
     }
 }
 
-/// Watches through one peer until a time is closed. Starts again after an interruption.
+/// Watches through one peer until a timestamp is closed, resuming after any interruption.
 async fn watch_until(cell: &Cell, delivered: &mut Delivered, until: TxClock) {
     while delivered.closed < Some(until) {
         delivered.open.clear();
@@ -146,13 +147,14 @@ async fn a_watch_begins_now_or_at_any_time_that_is_kept_and_sees_only_its_range(
     for n in 0..300 {
         times.push(peers.put(1, ["a", "b", "c"][n % 3], "1").await);
     }
-    // From an old time on: a pass over the history, with the oldest version of each row first.
+    // Starting from an old timestamp makes a pass over the history, with the oldest version of each
+    // row first.
     let mut delivered = Delivered { closed: Some(before), ..Delivered::default() };
     let all = history(&cell, before, times[299]).await;
     watch_until(&cell, &mut delivered, times[299]).await;
     delivered.check(&history(&cell, before, delivered.closed.unwrap()).await);
     assert_eq!(all.len(), 300);
-    // From the present on.
+    // Start from the current time.
     let mut watch = cell.watch(request(None), soon()).await.unwrap();
     let Ok(WatchEvent::Closed(now)) = watch.next(9, 1000).await else {
         panic!("where it begins comes first")
@@ -180,7 +182,7 @@ async fn a_watch_begins_now_or_at_any_time_that_is_kept_and_sees_only_its_range(
         }
     };
     assert_eq!((rows.len(), &rows[0].key[..], rows[0].time), (1, &b"b"[..], after[1]));
-    // Times are also closed in a cell without writes.
+    // Timestamps are closed even in a cell without writes.
     let mut closed = Vec::new();
     while closed.len() < 3 {
         match watch.next(9, 1000).await.unwrap() {

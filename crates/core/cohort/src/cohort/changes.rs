@@ -10,20 +10,23 @@ use skein_storage::rows::{ChunkBudget, ScanRow};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval at which a leader closes times while a watcher waits.
+/// The interval at which a leader closes timestamps while a watcher waits.
 const CLOSE_EVERY: Duration = Duration::from_millis(100);
 
 impl Cohort {
-    /// The events of a slice that this replica applies from now on.
+    /// Subscribes to the events of a slice that this replica applies from now on.
     pub fn event_arrivals(&self, slice: Slice) -> EventArrivals {
         self.inner.shared.arrivals.listen(slice)
     }
 
-    /// The writes to the watched rows after `at`, up to the latest closed time. Returns as soon as
-    /// there are any, or at `until`. Any replica can answer. The leader closes times itself.
+    /// The writes to the watched rows after `at`, up to the latest closed timestamp. Returns as
+    /// soon as there are any, or at `until`. Any replica can serve this request. The leader closes
+    /// timestamps itself.
     ///
-    /// Errors: [`RequestError::Gone`] if the history after `at` is incomplete;
-    /// [`RequestError::Moved`] if another cohort owns the rows now; damage.
+    /// # Errors
+    ///
+    /// [`RequestError::Gone`] if the history after `at` is incomplete; [`RequestError::Moved`] if
+    /// another cohort owns the rows now; or a corruption error.
     pub async fn changes(
         &self,
         watched: &Watched,
@@ -46,21 +49,22 @@ impl Cohort {
             if self.leader().borrow().leading {
                 self.close_for_watchers(at.whole(), &mut closing, until).await;
             }
-            // The ownership is checked before and after the closed time is read; see below.
+            // The ownership is checked before and after the closed timestamp is read; see below.
             self.answers_for(watched.slice)?;
             let closed = self.closed();
             let rows = shared.rows();
             if closed < at.whole() {
-                // Other replicas know more. This one is behind and returns no changes.
+                // This replica lags behind the others, so it returns no changes.
             } else {
-                // A replica that knows a time closed after a freeze also knows of the freeze.
+                // A replica that knows of a timestamp closed after a freeze also knows of the
+                // freeze.
                 self.answers_for(watched.slice)?;
                 let names = locked(&shared.recent).names(watched, &at, closed, budget.rows.max(1));
                 let oldest = rows.horizon(watched.table);
                 if at.whole() < oldest {
                     return Err(RequestError::Gone { oldest });
                 }
-                // Only the history names the rows that were deleted by emptying their table.
+                // Only the history records the rows that were deleted by emptying their table.
                 let state = rows.usable_table(watched.table, at.whole())?;
                 if let Some(floor) = state.map(|state| state.emptied_by(closed))
                     && at.whole() < floor
@@ -77,7 +81,7 @@ impl Cohort {
                 }
                 at = upto;
                 if at.time < closed && Instant::now() < until {
-                    // There are more names to check.
+                    // There are more keys to check.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -91,8 +95,9 @@ impl Cohort {
         }
     }
 
-    /// Closes a time for this leader's watchers. It closes at once what needs no waiting. Now and
-    /// then it closes the present, which may raise the ceiling.
+    /// Closes a timestamp for this leader's watchers. Any timestamp that requires no waiting is
+    /// closed immediately. Periodically the current timestamp is closed too, which may raise the
+    /// ceiling.
     async fn close_for_watchers(&self, at: TxClock, last: &mut Option<Instant>, until: Instant) {
         if last.is_some_and(|last| last.elapsed() < CLOSE_EVERY) || self.closed() < at {
             self.close_at_once();
@@ -107,8 +112,8 @@ impl Cohort {
         let _ = self.close_time(until.max(Instant::now() + CLOSE_EVERY)).await;
     }
 
-    /// The versions for these names within the budget, and the position at which they end if not
-    /// all fit.
+    /// Reads the versions of these keys, up to the budget. If not all of them fit, also returns the
+    /// position reached.
     fn versions(
         &self,
         table: TableId,

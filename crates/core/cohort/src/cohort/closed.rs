@@ -11,17 +11,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a leader tries to return a fresh closed time.
+/// How long a leader tries to return a fresh closed timestamp.
 const WHOLE_WITHIN: Duration = Duration::from_millis(500);
 
 impl Cohort {
-    /// Closes a time on the leader: the present if that is possible soon, or else the latest time
-    /// that can be promised.
+    /// Closes a timestamp on the leader: the current timestamp if that can be done quickly,
+    /// otherwise the latest timestamp that can be promised.
     ///
     /// Writes an entry if the ceiling is too low. In a quiet cohort, that happens about every
     /// second as long as there are requests.
     ///
-    /// Errors: [`RequestError::NotLeader`]; a replica that is damaged or shutting down.
+    /// # Errors
+    ///
+    /// [`RequestError::NotLeader`], or an error if the replica is corrupt or shutting down.
     pub async fn close_time(&self, deadline: Instant) -> Result<Closed, RequestError> {
         let asked = Instant::now();
         let present = self.settled_time(None, deadline.min(Instant::now() + WHOLE_WITHIN)).await;
@@ -35,8 +37,8 @@ impl Cohort {
         Ok(self.closes_at(time, fresh, asked))
     }
 
-    /// Closes and returns the latest time that can be promised without waiting; `None` if this
-    /// replica does not lead.
+    /// Closes and returns the latest timestamp that can be promised without waiting; `None` if this
+    /// replica is not the leader.
     pub fn close_at_once(&self) -> Option<TxClock> {
         let time = self.closable().ok()?;
         Some(self.closes_at(time, false, Instant::now()).time)
@@ -48,79 +50,84 @@ impl Cohort {
         Ok(leader_state.clock.close(self.inner.shared.wall()))
     }
 
-    /// Closes a time at or before one from the clock, and records it on this replica too.
+    /// Closes a timestamp at or before the given clock reading, and also records it on this
+    /// replica.
     fn closes_at(&self, time: TxClock, fresh: bool, asked: Instant) -> Closed {
         let shared = &self.inner.shared;
-        // The order matters. A write with a time up to this one that is not applied belongs to an
-        // undecided transaction. All applied ones lie below the position, which is read last.
+        // The order matters. Any unapplied write at or before this timestamp belongs to an
+        // undecided transaction. All applied writes are below the log position, which is read last.
         let undecided = shared.locks().earliest();
         let time = undecided.map_or(time, |given| time.min(given.prev()));
         let position = locked(&shared.closed).position();
         let closed = Closed { time, position, fresh };
         locked(&shared.closed).learn(closed, asked);
         if shared.closed_watch.receiver_count() != 0 {
-            // Wakes only the tasks that wait for a later time than they know.
+            // Wakes only the tasks that are waiting for the closed timestamp to advance.
             shared.closed_watch.send_if_modified(|()| fresh);
         }
         closed
     }
 
-    /// Records the leader's response to a request for a closed time that was sent at `asked`.
+    /// Records the leader's response to a request for a closed timestamp that was sent at `asked`.
     pub fn learn_closed(&self, closed: Closed, asked: Instant) {
         locked(&self.inner.shared.closed).learn(closed, asked);
         self.inner.group.want(closed.position);
         self.inner.shared.notify_closed();
     }
 
-    /// The latest time at which a read on this replica shows the same as on the leader. Never
-    /// falls.
+    /// The latest timestamp at which a read on this replica returns the same result as on the
+    /// leader. Never decreases.
     pub fn closed(&self) -> TxClock {
         locked(&self.inner.shared.closed).time()
     }
 
-    /// Changes when [`Cohort::closed`] may have risen, and when something is applied.
+    /// Returns a receiver that is notified when [`Cohort::closed`] may have advanced, and when
+    /// entries are applied.
     pub fn watch_closed(&self) -> watch::Receiver<()> {
         self.inner.shared.closed_watch.subscribe()
     }
 
-    /// A moment such that reads of this replica at the closed time `at` show everything
-    /// acknowledged before it. `None` if it is unknown, or if the machine was suspended since,
-    /// because then the moment is longer ago than it seems.
+    /// An instant such that local reads at the closed timestamp `at` include every write
+    /// acknowledged before that instant. `None` if it is unknown, or if the machine has since been
+    /// suspended, which would make the instant appear more recent than it is.
     pub fn closed_shows(&self, at: TxClock) -> Option<Instant> {
         let since = locked(&self.inner.shared.closed).shows(at);
         since.filter(|since| self.inner.group.awake_since(*since))
     }
 
-    /// The rows, if this replica may be read at `at`, whichever replica leads.
+    /// Returns the rows if this replica can serve a read at `at`, regardless of which replica is
+    /// the leader.
     pub(crate) fn rows_closed_at(&self, at: TxClock) -> Option<Rows> {
         let shared = &self.inner.shared;
         let damaged = matches!(shared.failure(), Some(RequestError::Damaged { .. }));
         (!damaged && at <= self.closed()).then(|| shared.rows())
     }
 
-    /// Reads a row at a closed time, whether or not this replica leads; `None` if the time is not
-    /// closed here.
+    /// Reads a row at a closed timestamp, whether or not this replica leads; `None` if the
+    /// timestamp is not closed here.
     ///
-    /// Errors: [`RequestError::Gone`], [`RequestError::Damaged`].
+    /// # Errors
+    ///
+    /// [`RequestError::Gone`], [`RequestError::Damaged`].
     pub fn read_closed(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Read>, RequestError> {
         if self.check_owned(|owned| owned.has(row_hash(table, key))).is_err() {
             return Ok(None);
         }
         let Some(rows) = self.rows_closed_at(at) else { return Ok(None) };
         let version = rows.read(table, key, at).map_err(|e| self.rows_error(e))?;
-        // A time closed before a freeze stays valid for ever. A replica that knows a later closed
-        // time also knows of the freeze.
+        // A timestamp closed before a freeze stays valid forever. A replica that knows a later
+        // closed timestamp also knows of the freeze.
         if self.check_owned(|owned| owned.has(row_hash(table, key))).is_err() {
             return Ok(None);
         }
         Ok(Some(Read::found(at, version)))
     }
 
-    /// Like [`Cohort::scan_chunk`], but at a closed time, whether or not this replica leads; `None`
-    /// if the time is not closed here.
+    /// Like [`Cohort::scan_chunk`], but at a closed timestamp, whether or not this replica leads;
+    /// `None` if the timestamp is not closed here.
     ///
-    /// This does not keep any history, because only the leader raises horizons. So a scan must
-    /// request a chunk from the leader now and then.
+    /// This does not pin any history, because only the leader raises horizons. A scan must
+    /// therefore request a chunk from the leader periodically.
     pub async fn scan_chunk_closed(
         &self,
         spec: ScanSpec,

@@ -12,10 +12,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cohort {
-    /// Answers one request on the way to a cut.
+    /// Handles one request of the consistent cut protocol.
     ///
-    /// Errors: those of [`Cohort::present`], [`Cohort::raise_to`] and
-    /// [`Cohort::has_shown_nothing_after`].
+    /// # Errors
+    ///
+    /// Those of [`Cohort::present`], [`Cohort::raise_to`] and [`Cohort::has_shown_nothing_after`].
     pub async fn cut(&self, ask: CutRequest, deadline: Instant) -> Result<CutResponse, RequestError> {
         Ok(match ask {
             CutRequest::Present => CutResponse::Present(self.present()?),
@@ -28,9 +29,12 @@ impl Cohort {
         })
     }
 
-    /// The present according to this leader, at or after every time that it has issued or promised.
+    /// This leader's current timestamp, which is at or after every timestamp that it has issued or
+    /// promised.
     ///
-    /// Errors: [`RequestError::NotLeader`].
+    /// # Errors
+    ///
+    /// [`RequestError::NotLeader`].
     pub fn present(&self) -> Result<TxClock, RequestError> {
         let shared = &self.inner.shared;
         let leader_state = shared.leader_state();
@@ -38,15 +42,17 @@ impl Cohort {
         Ok(leader_state.clock.now(shared.wall()))
     }
 
-    /// Raises the clock to `at`. From then on every write gets a later time, whichever replica
-    /// leads, and reads of the present see everything up to `at`. Returns this leader's term
-    /// without waiting for writes under way. If `write_pause` is set, the leader may also issue no
-    /// times for that long, limited to [`WRITE_PAUSE_MAX`](crate::WRITE_PAUSE_MAX).
+    /// Advances the clock to `at`. From then on every write gets a later timestamp, under any
+    /// leader, and current reads see everything up to `at`. Returns this leader's term without
+    /// waiting for writes in progress. If `write_pause` is set, the leader may also stop issuing
+    /// timestamps for that long, limited to [`WRITE_PAUSE_MAX`](crate::WRITE_PAUSE_MAX).
     ///
-    /// `at` is the present of another leader, so it may lie any distance ahead of this machine's
-    /// clock. If it is only up to 100 ms ahead, this method first waits for it.
+    /// `at` is another leader's current timestamp, so it may be arbitrarily far ahead of this
+    /// machine's clock. If it is at most 100 ms ahead, this method first waits until that time.
     ///
-    /// Errors: [`RequestError::NotLeader`], and the reasons why the ceiling cannot rise.
+    /// # Errors
+    ///
+    /// [`RequestError::NotLeader`], or any error that prevents raising the ceiling.
     pub async fn raise_to(
         &self,
         at: TxClock,
@@ -77,16 +83,17 @@ impl Cohort {
     }
 
     /// Whether this cohort has exposed nothing later than `at` since the leader of `term` was
-    /// raised to `at`, and owns the rows of `about`. The answer holds for some moment after the
-    /// call. It is false also if the leader cannot tell or leads another term.
+    /// raised to `at`, and owns the rows of `about`. The result holds at some instant after the
+    /// call. It is also false if the leader cannot tell or leads another term.
     ///
-    /// A transaction over several cohorts may be acknowledged, with a time from another cohort,
-    /// before this one learns of it. If all cohorts that could have assigned the time are asked the
-    /// same question, one of them knows. `beyond` says that there are others. Then this method
-    /// waits for the end of all transactions that may have got their time there.
+    /// A multi-cohort transaction may be acknowledged, with a timestamp from another cohort, before
+    /// this cohort learns of it. If every cohort that could have assigned the timestamp is queried,
+    /// one of them knows. `beyond` indicates that some cohorts are not queried. In that case this
+    /// method waits for all transactions that may have received their timestamp from those cohorts.
     ///
-    /// Errors: [`RequestError::NotLeader`], [`RequestError::TimedOut`], those of
-    /// [`Cohort::answers_for`].
+    /// # Errors
+    ///
+    /// [`RequestError::NotLeader`], [`RequestError::TimedOut`], those of [`Cohort::answers_for`].
     pub async fn has_shown_nothing_after(
         &self,
         at: TxClock,

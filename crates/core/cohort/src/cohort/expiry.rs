@@ -1,5 +1,6 @@
 //! TTL expiry: deletes rows whose values have expired, and extends the sliding TTLs of rows that
-//! are read. Readers do not see an expired value. Its deletion frees its space, and tells watchers.
+//! are read. Readers do not see an expired value. Deleting the value frees its space and notifies
+//! watchers.
 
 use super::Cohort;
 use crate::leader::proposer::Command;
@@ -11,15 +12,15 @@ use skein_model::{Expect, Origin, RowOp, SiteId, TableId, Transaction, TxClock, 
 use skein_storage::rows::ExpiredRow;
 use tokio::time::Instant;
 
-/// The most rows that one transaction deletes.
+/// The maximum number of rows that one transaction deletes.
 const ROWS_MAX: usize = 1000;
 
-/// How far the deletion of expired rows has come. The default is the beginning.
+/// The position reached in deleting expired rows. The default is the start.
 #[derive(Debug, Clone, Default)]
 pub struct ExpiryCursor {
-    /// The last row that was looked at.
+    /// The last row examined.
     after: Option<ExpiredRow>,
-    /// When the cohort had last opened a slice. The rows of a new one may lie before the cursor.
+    /// When the cohort last opened a slice. The rows of a new slice may sort before the cursor.
     opened: Option<Instant>,
 }
 
@@ -59,10 +60,10 @@ impl Cohort {
     }
 
     /// Deletes all rows after the cursor whose values have expired, the earliest first. A row that
-    /// was written again in the meantime stays. Adds their number to `deleted`.
+    /// was written again in the meantime is kept. Adds the number of deleted rows to `deleted`.
     ///
-    /// `draw` gives an ID for a transaction whose anchor has this hash, and `deadline` its
-    /// deadline.
+    /// `draw` generates an ID for a transaction whose anchor has the given hash, and `deadline`
+    /// returns its deadline.
     pub async fn delete_expired(
         &self,
         cursor: &mut ExpiryCursor,
@@ -75,10 +76,10 @@ impl Cohort {
             *cursor = ExpiryCursor { after: None, opened };
         }
         let shared = &self.inner.shared;
-        // A write that is not applied yet may expire before the present, but not before this time.
+        // An unapplied write may expire before the current time, but not before this timestamp.
         let until = shared.leader_state().clock.applied_time(shared.wall());
         // A prepared transaction may write a row that expires before `until`. It can stay undecided
-        // for long, so it holds back only the cursor and the rows that it has locked.
+        // for a long time, so it holds back only the cursor and the rows that it has locked.
         let mut settled = shared.locks().earliest().map_or(until, |prepared| until.min(prepared.prev()));
         let mut after = cursor.after.clone();
         loop {
@@ -101,7 +102,7 @@ impl Cohort {
         }
     }
 
-    /// Deletes those of these rows that still have their expired values, and returns their number.
+    /// Deletes the given rows that still hold their expired values, and returns the number deleted.
     async fn delete_if_expired(
         &self,
         ended: &[ExpiredRow],
@@ -119,8 +120,8 @@ impl Cohort {
             let Ok(state) = rows.usable_table(row.table, TxClock::MAX) else { continue };
             let latest = rows.latest(row.table, &row.key).map_err(|e| self.rows_error(e))?;
             if latest.ttl.is_some_and(|ttl| ttl.deadline == row.end) {
-                // Each cell of a group deletes the row by itself. The deletion takes the origin of
-                // the value, so it wins over that value and over no later one.
+                // Each cell of a replication group deletes the row independently. The deletion
+                // inherits the value's origin, so it supersedes that value but no later version.
                 let is_copied = latest.origin.is_some() || state.is_some_and(|state| 0 < state.fence());
                 let origin = is_copied.then(|| Origin::of(latest.origin, latest.time, |_| SiteId::UNKNOWN));
                 let delete = RowOp {
@@ -137,9 +138,9 @@ impl Cohort {
             let tx =
                 Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
             match self.write(tx, false, deadline).await {
-                // Indexes and triggers add to a deletion.
+                // Index updates and trigger events increase the size of a deletion.
                 Err(RequestError::TooLarge { .. }) if 1 < ops.len() => at_once = ops.len() / 2,
-                // Nothing can be refused, because every operation may be skipped.
+                // Nothing can be rejected, because every operation may be skipped.
                 written => rest = written.map(|_| &rest[ops.len()..])?,
             }
         }

@@ -1,6 +1,6 @@
 //! The cohort's interface for resharding (moving rows between cohorts): the calls that the import
 //! makes to the leaders of the importer and the exporter. [`crate::rules::ownership`] explains why
-//! they are safe in any order and when repeated.
+//! they are safe in any order and when retried.
 
 use crate::cohort::Submitted;
 use crate::cohort::{At, Cohort};
@@ -28,12 +28,12 @@ pub struct ExportStart {
     /// The number of the change log that this replica keeps for the importer. Requests for chunks
     /// need it, too.
     pub change_log: u64,
-    /// The rows for the chunks include everything at or before this time.
+    /// The rows for the chunks include everything at or before this timestamp.
     pub settled: TxClock,
-    /// The oldest readable times, which stay fixed during the export: of single tables, and
-    /// (`None`) of all others.
+    /// The oldest readable timestamps, per table and (`None`) for all other tables. They stay fixed
+    /// during the export.
     pub horizons: Vec<(Option<TableId>, TxClock)>,
-    /// The approximate number of rows of the exporter, of which the slice contains a part.
+    /// The approximate total number of rows in the exporter, including those outside the slice.
     pub rows: u64,
 }
 
@@ -46,7 +46,7 @@ pub struct ExportedRows {
     pub rows: u64,
     /// Where to continue; `None` at the end.
     pub next: Option<Bytes>,
-    /// How long to wait before the next request, for the sake of the exporter's writers.
+    /// How long to wait before the next request, to limit the impact on the exporter's writers.
     pub wait: Duration,
 }
 
@@ -72,17 +72,22 @@ impl Cohort {
         self.inner.shared.owned()
     }
 
-    /// Checks that the cohort owns every row of a slice, as far as this replica knows. Errors:
+    /// Checks that the cohort owns every row of a slice, as far as this replica knows.
+    ///
+    /// # Errors
+    ///
     /// [`RequestError::Moved`].
     pub fn answers_for(&self, slice: Slice) -> Result<(), RequestError> {
         self.check_owned(|owned| owned.covers(slice))
     }
 
-    /// Records the import of a slice under a new epoch for the target atlas with the number
-    /// `command`. Rows that were copied before are kept, and the import continues from there.
+    /// Records the import of a slice under a new epoch for the target atlas numbered `command`.
+    /// Rows that were copied before are kept, and the import continues from there.
     ///
-    /// Errors: [`RequestError::StaleHandoff`] during another import or any export, if the cohort
-    /// has the slice already, or if it knows of a later target.
+    /// # Errors
+    ///
+    /// [`RequestError::StaleHandoff`] during another import or any export, if the cohort has the
+    /// slice already, or if it knows of a later target.
     pub async fn start_import(
         &self,
         slice: Slice,
@@ -93,8 +98,8 @@ impl Cohort {
         self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
         self.put_step(OwnershipStep::StartImport { slice, from, epoch }, deadline).await?;
-        // This must not be read earlier, because a chunk of the previous epoch may have been on its
-        // way.
+        // This must not be read earlier, because a chunk of the previous epoch may have been in
+        // flight.
         let ownership = self.ownership();
         let import =
             ownership.import.as_ref().filter(|it| it.epoch == epoch).ok_or(RequestError::StaleHandoff)?;
@@ -104,7 +109,9 @@ impl Cohort {
     /// Imports rows that [`Cohort::extract`] returned. `settled` comes from the corresponding
     /// [`ExportStart`].
     ///
-    /// Errors: [`RequestError::StaleHandoff`] if the epoch is over or the chunk is invalid.
+    /// # Errors
+    ///
+    /// [`RequestError::StaleHandoff`] if the epoch has ended or the chunk is invalid.
     pub async fn import_rows(
         &self,
         epoch: u64,
@@ -122,7 +129,11 @@ impl Cohort {
         self.change_ownership(OwnershipCommand::Step { step, records }, deadline).await
     }
 
-    /// Imports changes from a change log. Errors: as for [`Cohort::import_rows`].
+    /// Imports changes from a change log.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Cohort::import_rows`].
     pub async fn import_changes(
         &self,
         epoch: u64,
@@ -142,8 +153,10 @@ impl Cohort {
     /// Opens the imported slice, which the cohort owns from now on. The caller has imported all
     /// changes up to the freeze, which recorded this ceiling.
     ///
-    /// Errors: [`RequestError::TransactionsPending`] while transactions over several cohorts are
-    /// undecided here; [`RequestError::StaleHandoff`] if the epoch is over.
+    /// # Errors
+    ///
+    /// [`RequestError::TransactionsPending`] while multi-cohort transactions are undecided here;
+    /// [`RequestError::StaleHandoff`] if the epoch has ended.
     pub async fn open_import(
         &self,
         epoch: u64,
@@ -156,10 +169,12 @@ impl Cohort {
         self.change_ownership(OwnershipCommand::Open { step, ceiling, horizons }, deadline).await
     }
 
-    /// Cancels the import and refuses any other, except for a later target. Returns the epoch of
-    /// the cancellation. Copied rows stay in the store without an owner.
+    /// Cancels the import and rejects any other import, except for a later target. Returns the
+    /// epoch of the cancellation. Copied rows stay in the store without an owner.
     ///
-    /// Errors: [`RequestError::StaleHandoff`] if the cohort knows of a later target.
+    /// # Errors
+    ///
+    /// [`RequestError::StaleHandoff`] if the cohort knows of a later target.
     pub async fn cancel_import(&self, command: u64, deadline: Instant) -> Result<u64, RequestError> {
         self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
@@ -167,10 +182,12 @@ impl Cohort {
         Ok(epoch)
     }
 
-    /// Starts no transactions over several cohorts with the rows of a slice for a moment.
+    /// Briefly pauses new multi-cohort transactions on the rows of a slice.
     ///
-    /// Errors: [`RequestError::TransactionsPending`] while some are under way. These continue, and
-    /// no new ones begin.
+    /// # Errors
+    ///
+    /// [`RequestError::TransactionsPending`] while such transactions are in progress. These
+    /// continue, and no new ones begin.
     pub async fn pause_transactions(&self, slice: Slice, deadline: Instant) -> Result<(), RequestError> {
         self.change_ownership(OwnershipCommand::PauseTransactions(slice), deadline).await
     }
@@ -178,8 +195,10 @@ impl Cohort {
     /// Starts to export a slice, or starts again, which undoes a freeze for an earlier epoch of
     /// this importer. Returns what is needed to fetch the slice from this replica.
     ///
-    /// Errors: [`RequestError::StaleHandoff`] if the cohort knows of a later epoch or does not own
-    /// the slice.
+    /// # Errors
+    ///
+    /// [`RequestError::StaleHandoff`] if the cohort knows of a later epoch or does not own the
+    /// slice.
     pub async fn start_export(
         &self,
         of: ChangeLogScope,
@@ -208,7 +227,7 @@ impl Cohort {
             shared.change_logs.frozen(slice, to, epoch, ceiling);
         }
         let (now, rows) = self.read_time(At::Present, deadline).await?;
-        // An undecided transaction may still be written at any time from its prepared time on.
+        // An undecided transaction may still commit at or after its prepare timestamp.
         let undecided = shared.locks().earliest();
         let settled = undecided.map_or(now, |earliest| now.min(earliest.prev()));
         let meta = rows.meta();
@@ -221,11 +240,13 @@ impl Cohort {
         Ok(ExportStart { change_log, settled, horizons, rows })
     }
 
-    /// The rows from a position on (empty for the beginning) that are later than `since`, of about
-    /// `bytes_max` bytes.
+    /// Returns about `bytes_max` bytes of rows newer than `since`, starting at a position (empty
+    /// for the start).
     ///
-    /// Errors: [`RequestError::StaleHandoff`] if this replica no longer has the change log, or if
-    /// the position is invalid.
+    /// # Errors
+    ///
+    /// [`RequestError::StaleHandoff`] if this replica no longer has the change log, or if the
+    /// position is invalid.
     pub async fn extract(
         &self,
         given: ChangeLogScope,
@@ -259,10 +280,12 @@ impl Cohort {
         })
     }
 
-    /// The changes since the start of the change log, from item number `from` on, of about
-    /// `bytes_max` bytes. Earlier items are removed.
+    /// Returns about `bytes_max` bytes of the change log, starting at item `from`. Earlier items
+    /// are removed.
     ///
-    /// Errors: [`RequestError::StaleHandoff`] if the change log is lost.
+    /// # Errors
+    ///
+    /// [`RequestError::StaleHandoff`] if the change log is lost.
     pub fn change_log(
         &self,
         given: ChangeLogScope,
@@ -290,8 +313,10 @@ impl Cohort {
     /// Freezes the exported slice. The cohort does not own it any more, unless the importer
     /// cancels.
     ///
-    /// Errors: [`RequestError::TransactionsPending`] while transactions over several cohorts with
-    /// its rows are undecided. Repeat the call at once, because no new ones begin meanwhile.
+    /// # Errors
+    ///
+    /// [`RequestError::TransactionsPending`] while multi-cohort transactions on its rows are
+    /// undecided. Retry immediately, because no new ones begin meanwhile.
     /// [`RequestError::StaleHandoff`] if this is not the current epoch.
     pub async fn freeze(&self, of: ChangeLogScope, deadline: Instant) -> Result<(), RequestError> {
         let ChangeLogScope { slice, to, epoch, .. } = of;
@@ -339,8 +364,8 @@ impl Cohort {
             return match tokio::time::timeout_at(deadline, answer).await {
                 Ok(Ok(Reply::OwnershipChanged)) => Ok(()),
                 Ok(Ok(Reply::Reread)) => continue,
-                // This request is no transaction with a status to look up. The caller checks the
-                // ownership again.
+                // This request is not a transaction, so it has no status to query. The caller
+                // rechecks the ownership.
                 Ok(Ok(Reply::Failed(RequestError::Unknown { .. }))) => {
                     Err(self.failure().unwrap_or(RequestError::NotLeader { leader: leader() }))
                 }
@@ -353,14 +378,14 @@ impl Cohort {
 }
 
 /// The next epoch for the target atlas with this number. Each target has its own range of epochs,
-/// so requests for an earlier target are refused.
+/// so requests for an earlier target are rejected.
 fn epoch_of(command: u64, last: u64) -> Option<u64> {
     let first = command.checked_mul(EPOCHS_PER_TARGET)?;
     let epoch = first.max(last.checked_add(1)?);
     (epoch < first.saturating_add(EPOCHS_PER_TARGET)).then_some(epoch)
 }
 
-/// The last epoch of a target. It serves to cancel an import for an importer that is gone for good.
+/// The last epoch of a target. Used to cancel an import for an importer that is gone permanently.
 pub fn last_epoch(command: u64) -> u64 {
     command.saturating_add(1).saturating_mul(EPOCHS_PER_TARGET).saturating_sub(1)
 }
@@ -374,8 +399,8 @@ fn frozen(ownership: &Ownership, of: &ChangeLogScope) -> Option<TxClock> {
     }
 }
 
-/// The combined horizons of importer and exporter. Raised in this order, they never allow a read
-/// before either.
+/// Merges the horizons of the importer and the exporter. When raised in this order, they never
+/// permit a read before either cohort's horizon.
 fn joined(here: &Horizons, given: &[(Option<TableId>, TxClock)]) -> Vec<(Option<TableId>, TxClock)> {
     let of = |table: Option<TableId>| given.iter().find(|(it, _)| *it == table).map(|(_, time)| *time);
     let default = of(None).unwrap_or(TxClock::ZERO);

@@ -1,7 +1,7 @@
-//! The read phase (*look-up*) of a transaction: reads its rows, applies its patches and extracts
-//! its index keys, so that the sequencer only has to compare and append.
+//! The read phase (*lookup*) of a transaction: reads its rows, applies its patches and extracts its
+//! index keys, so that the sequencer only has to compare and append.
 //!
-//! All of that is charged to one [`Budget`]. A look-up starts on the caller's thread with a small
+//! All of that is charged to one [`Budget`]. A lookup starts on the caller's thread with a small
 //! budget. If that is exhausted, it is repeated on a blocking thread with a larger one, whose
 //! memory is first reserved in the peer's [`LookUpPool`]. If the largest budget is exhausted too,
 //! the sequencer rejects the transaction.
@@ -24,13 +24,13 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// The budgets of a look-up, in the order in which they are tried. The second one lets ordinary
-/// batches run in parallel without reserving the memory of the last one.
+/// The budgets of a lookup, in the order in which they are tried. The second budget lets ordinary
+/// batches run in parallel without reserving the memory of the last budget.
 const TIERS: [Cost; 3] = [Cost::INLINE, Cost { work: 24 << 20, bytes: 6 << 20 }, Cost::TRANSACTION];
-/// The work of finding one row in the store, without its bytes.
+/// The fixed cost of finding one row in the store, excluding the per-byte cost.
 const ROW_WORK: usize = 512;
 
-/// The memory for the slow look-ups of all cohorts of a peer.
+/// The memory for the slow lookups of all cohorts of a peer.
 #[derive(Debug)]
 pub struct LookUpPool {
     /// One permit per KiB.
@@ -38,7 +38,7 @@ pub struct LookUpPool {
     attempts: Mutex<RecentAttempts>,
 }
 
-/// What attempts of transactions over several cohorts have cost on this peer.
+/// The costs incurred on this peer by attempts of multi-cohort transactions.
 #[derive(Debug, Default)]
 struct RecentAttempts {
     costs: BTreeMap<(TxId, u32), AttemptCosts>,
@@ -53,15 +53,15 @@ struct AttemptCosts {
 }
 
 impl LookUpPool {
-    /// A pool of `bytes`, but at least large enough for one transaction at its limit and a few
-    /// smaller ones.
+    /// Creates a pool of `bytes` bytes, enlarged if necessary to fit one maximum-size transaction
+    /// and a few smaller ones.
     pub fn new(bytes: usize) -> Arc<LookUpPool> {
         let kib = bytes.max(Cost::TRANSACTION.bytes + 3 * TIERS[1].bytes) >> 10;
         let memory = Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS)));
         Arc::new(LookUpPool { memory, attempts: Mutex::default() })
     }
 
-    /// Waits until the memory of a budget is free.
+    /// Waits until enough memory for a budget is available.
     pub(super) async fn reserve(
         &self,
         limit: Cost,
@@ -75,7 +75,7 @@ impl LookUpPool {
         }
     }
 
-    /// Records what an attempt has cost in one cohort, and returns its cost in the others.
+    /// Records an attempt's cost in one cohort, and returns its cost in the other cohorts.
     fn record(&self, attempt: (TxId, u32), group: RaftGroupId, cost: Cost, deadline: Instant) -> Cost {
         let (mut attempts, now) = (locked(&self.attempts), Instant::now());
         if attempts.sweep_above < attempts.costs.len() {
@@ -94,8 +94,8 @@ impl LookUpPool {
     }
 }
 
-/// The budget that a request has reached. It holds the memory of the look-up's results, so it must
-/// live until the request is answered.
+/// The budget that a request has reached. It holds the memory of the lookup's results, so it must
+/// live until the request completes.
 #[derive(Default)]
 pub(super) struct Allowance {
     /// The position in [`TIERS`].
@@ -111,12 +111,12 @@ impl Allowance {
     }
 }
 
-/// What a look-up is for.
+/// The parameters of a lookup.
 #[derive(Clone, Copy)]
 pub(super) struct LookUpRequest<'a> {
     pub(super) rows: &'a Rows,
     pub(super) tx: &'a Transaction,
-    /// The number of the attempt, if `tx` is this cohort's part of a transaction over several.
+    /// The number of the attempt, if `tx` is this cohort's part of a multi-cohort transaction.
     pub(super) attempt: Option<u32>,
 }
 
@@ -144,7 +144,7 @@ impl Cohort {
         }
     }
 
-    /// Completes `observed` on this thread if that is quick, and returns whether it was.
+    /// Fills in `observed` on this thread if that is cheap, and returns whether it did so.
     fn look_up_inline(
         &self,
         request: LookUpRequest<'_>,
@@ -211,7 +211,7 @@ impl Cohort {
             }
             allowance.tier += 1;
         }
-        // A request that waits for memory must not hold any.
+        // A request that waits for memory must not hold any memory.
         (*observed, allowance.memory) = (Observed::default(), None);
         allowance.memory = Some(pool.reserve(TIERS[allowance.tier], deadline).await?);
         Ok(false)
@@ -223,13 +223,14 @@ pub(super) fn unfinished(error: skein_storage::Unfinished) -> RequestError {
     RequestError::overloaded(error.to_string())
 }
 
-/// Whether a client of this cell has sent the operation. The cell's own operations, such as the
-/// deletion of an expired row or a copy from another cell, must not be rejected for their cost.
+/// Whether a client of this cell sent the operation. The cell's own operations, such as the
+/// deletion of an expired row or a write replicated from another cell, must not be rejected for
+/// their cost.
 fn is_of_client(op: &RowOp) -> bool {
     !op.table.is_reserved() && Origin::is_local(op.origin) && !matches!(op.expect[..], [Expect::Expired(_)])
 }
 
-/// Why a look-up ends early.
+/// Why a lookup ends early.
 enum LookUpError {
     OverBudget,
     Failed(RequestError),
@@ -247,7 +248,7 @@ impl From<RequestError> for LookUpError {
     }
 }
 
-/// One run of a look-up.
+/// One run of a lookup.
 struct LookUp<'a> {
     cohort: &'a Cohort,
     request: LookUpRequest<'a>,
@@ -286,7 +287,7 @@ impl<'a> LookUp<'a> {
             if indexed.is_none() && !matches!(op.op, WriteOp::Change(_)) {
                 continue;
             }
-            // Timestamp and value have to come from one version.
+            // The timestamp and the value must come from the same version.
             let stored = rows.newest(op.table, &op.key).map_err(|e| self.cohort.rows_error(e))?;
             let old = stored.as_ref().and_then(|version| version.value.as_ref());
             let ttl = stored.as_ref().and_then(|version| version.info.absolute_ttl(version.time));
@@ -367,8 +368,8 @@ impl<'a> LookUp<'a> {
         Ok(Latest { time, live: latest.live, ttl: latest.ttl, origin: latest.origin })
     }
 
-    /// Whether an operation is a copy that loses, and that its row has had before. A merge and the
-    /// link from another cell may both bring it.
+    /// Whether an operation is a replicated write that is superseded and that its row has already
+    /// received. Both a full sync and the replication link may deliver the same write.
     fn is_repeated_copy(&mut self, op: &RowOp, latest: Latest) -> Result<bool, LookUpError> {
         let ([Expect::Precedes(rules)], Some(origin)) = (&op.expect[..], op.origin) else { return Ok(false) };
         if !rules.lists_conflict || Origin::of(latest.origin, latest.time, |_| rules.home) < origin {

@@ -30,8 +30,8 @@ impl Cohort {
         self.inner.group.initialise(members).await.map_err(|error| self.group_error(error))
     }
 
-    /// Returns once this replica leads and serves rows. The error says why it never will. A replica
-    /// whose disk fails later continues to serve reads; see [`Cohort::failure`].
+    /// Returns once this replica leads and serves rows. Returns an error if that can never happen.
+    /// A replica whose disk fails later continues to serve reads; see [`Cohort::failure`].
     pub async fn leads(&self) -> Result<(), RequestError> {
         let shared = &self.inner.shared;
         let mut changes = shared.watch_applied();
@@ -48,7 +48,7 @@ impl Cohort {
         }
     }
 
-    /// The leader and its term, as far as this replica knows. The receiver allows waiting for
+    /// The leader and its term, as far as this replica knows. The receiver can be used to wait for
     /// changes.
     pub fn leader(&self) -> watch::Receiver<Role> {
         self.inner.group.role()
@@ -64,7 +64,8 @@ impl Cohort {
         self.inner.group.status()
     }
 
-    /// Takes one step towards exactly these members; see [`skein_raft::Group::reconcile`].
+    /// Performs one step of a membership change towards exactly this set; see
+    /// [`skein_raft::Group::reconcile`].
     pub async fn reconcile(&self, wanted: &BTreeSet<ReplicaAddr>) -> Result<Reconcile, RequestError> {
         self.inner.group.reconcile(wanted).await.map_err(|error| self.group_error(error))
     }
@@ -91,12 +92,13 @@ impl Cohort {
         self.inner.group.others_suffice()
     }
 
-    /// Whether this replica leads and a quorum answers it; see [`skein_raft::Group::has_quorum`].
+    /// Whether this replica is the leader and a quorum responds to it; see
+    /// [`skein_raft::Group::has_quorum`].
     pub fn has_quorum(&self) -> bool {
         self.inner.group.has_quorum()
     }
 
-    /// The host can be reached again; see [`skein_raft::Group::peer_up`].
+    /// Reports that the host is reachable again; see [`skein_raft::Group::peer_up`].
     pub fn peer_up(&self, host: HostId) {
         self.inner.group.peer_up(host);
     }
@@ -107,12 +109,12 @@ impl Cohort {
         self.inner.group.handle_message(from, body);
     }
 
-    /// Answers a request that another replica sent with [`Peers::call`](skein_raft::Peers::call).
+    /// Handles a request that another replica sent with [`Peers::call`](skein_raft::Peers::call).
     pub async fn handle_request(&self, from: ReplicaAddr, body: Bytes) -> Result<Bytes, GroupError> {
         self.inner.group.handle_request(from, body).await
     }
 
-    /// Answers [`Peers::fetch`](skein_raft::Peers::fetch) of another replica.
+    /// Handles [`Peers::fetch`](skein_raft::Peers::fetch) from another replica.
     pub fn handle_fetch(
         &self,
         from: ReplicaAddr,
@@ -121,7 +123,7 @@ impl Cohort {
         self.inner.group.handle_fetch(from, body)
     }
 
-    /// What this replica has; see [`skein_raft::Group::summary`].
+    /// A summary of this replica's state; see [`skein_raft::Group::summary`].
     pub fn summary(&self) -> ReplicaSummary {
         self.inner.group.summary()
     }

@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use tokio::time::Instant;
 
 impl Cohort {
-    /// Reads the present value of a row in memory, and extends its sliding TTL.
+    /// Reads the current value of an in-memory row, and extends its sliding TTL.
     pub async fn read_in_memory(
         &self,
         tables: &Mutex<MemoryTables>,
@@ -29,14 +29,14 @@ impl Cohort {
         let (_, epoch) = self.epoch(table)?;
         let mut version = tables.read(epoch, table, key, now);
         if version.info.ttl.is_some_and(|ttl| ttl.needs_extension(version.time, now)) {
-            // An earlier holder of the lock may have found the row expired, at a later time.
+            // An earlier holder of the lock may have found the row expired, at a later timestamp.
             tables.extend_ttl(table, key, self.now());
             version = tables.read(epoch, table, key, now);
         }
         Ok(Read::found(now.max(version.time), Some(version)))
     }
 
-    /// Writes a row in memory. Also returns the result of a change.
+    /// Writes an in-memory row. For a patch, also returns the resulting value.
     pub async fn write_in_memory(
         &self,
         tables: &Mutex<MemoryTables>,
@@ -45,7 +45,7 @@ impl Cohort {
     ) -> Result<(Outcome, Option<Value>), RequestError> {
         let shared = &self.inner.shared;
         let after = write.condition.unwrap_or_default();
-        // The result of a change that was too slow to compute under the lock, and the value that it
+        // The result of a patch that was too slow to compute under the lock, and the value that it
         // started from.
         let mut computed: Option<(Option<Value>, Result<Value, PatchFault>)> = None;
         let mut _memory = None;
@@ -67,7 +67,7 @@ impl Cohort {
                 }
             };
             let (leadership, written) = {
-                // The lock keeps the writes of a row in the order of their times.
+                // The lock keeps the writes to a row in timestamp order.
                 let mut tables = locked(tables);
                 let (leadership, epoch) = self.epoch(write.op.table)?;
                 let issued = shared.leader_state().clock.issue_unlogged(shared.wall(), after);
@@ -98,7 +98,7 @@ impl Cohort {
         }
     }
 
-    /// Confirms that this replica leads the row's cohort, and returns the present.
+    /// Confirms that this replica leads the row's cohort, and returns the current timestamp.
     async fn lead_row(&self, table: TableId, key: &[u8], deadline: Instant) -> Result<TxClock, RequestError> {
         self.check_opened(|owned| owned.has(row_hash(table, key)))?;
         let (now, _) = self.row_time(table, key, None, deadline).await?;

@@ -1,15 +1,17 @@
-//! The cohort's leader as participant and anchor in two-phase commit. It answers coordinators and
+//! The cohort's leader as participant and anchor in two-phase commit. It serves coordinators and
 //! transaction recovery, and makes readers wait where necessary.
 //!
-//! **Reads beside undecided writes.** An attempt that a cohort prepared at time p commits, if at
-//! all, at a time t at or after p. A read at a named time before p is not affected. A read at or
-//! after p of a row that the attempt writes waits for its end.
+//! **Reads concurrent with undecided writes.** An attempt that a cohort prepared at timestamp p
+//! commits, if at all, at a timestamp t at or after p. A read at an explicit timestamp before p is
+//! not affected. A read at or after p of a row that the attempt writes waits for the attempt to
+//! finish.
 //!
-//! A read of the present first waits for the end of the attempt that it finds on its row, because
-//! the transaction may have been acknowledged already. Only then does it choose its time, which is
-//! t or later, because the end is applied here. An attempt prepared meanwhile was not acknowledged
-//! when the read began. So the read takes place just before that attempt's p and waits no further.
-//! A request for a scan's time waits in the same way, once, for all attempts that it finds.
+//! A current read first waits for the attempt that it finds on its row, because the transaction may
+//! already have been acknowledged. Only then does it choose its timestamp, which is t or later
+//! because the outcome has been applied here. An attempt prepared in the meantime was
+//! unacknowledged when the read began, so the read uses a timestamp just before that attempt's p
+//! and does not wait again. A request for a scan timestamp likewise waits once, for all attempts
+//! that it finds.
 
 use crate::cohort::look_up::{Allowance, LookUpRequest};
 use crate::cohort::{At, Cohort, has_all};
@@ -34,7 +36,7 @@ use tokio::time::Instant;
 /// still leads.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
-/// An undecided transaction of a certain age.
+/// An undecided transaction and its age.
 #[derive(Debug, Clone)]
 pub struct Undecided {
     /// The transaction.
@@ -47,18 +49,20 @@ pub struct Undecided {
 enum Recorded {
     /// The transaction's outcome.
     Outcome(Outcome),
-    /// The attempts up to this number are given up; zero if there is no record.
+    /// The attempts up to this number have been abandoned; zero if there is no record.
     GivenUp(u32),
 }
 
 impl Cohort {
-    /// Takes part in an attempt of a transaction over several cohorts, and returns when that is
-    /// durable. See [`crate::rules::two_phase`].
+    /// Takes part in an attempt of a multi-cohort transaction, and returns when that is durable.
+    /// See [`crate::rules::two_phase`].
     ///
     /// Waits up to `patience` for rows that other transactions have locked.
     ///
-    /// Errors: [`RequestError::RowsLocked`] if they stayed locked, [`RequestError::IdReused`], and
-    /// those of a write. After [`RequestError::Unknown`] the cohort may have taken part.
+    /// # Errors
+    ///
+    /// [`RequestError::RowsLocked`] if they stayed locked, [`RequestError::IdReused`], and those of
+    /// a write. After [`RequestError::Unknown`] the cohort may have taken part.
     pub async fn begin(
         &self,
         begin: Begin,
@@ -89,7 +93,7 @@ impl Cohort {
             }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {
-                // An unrecorded refusal is valid only if the rows that caused it are the newest
+                // An unrecorded rejection is valid only if the rows that caused it are the newest
                 // versions.
                 Some(standing @ TxState::Refused(_)) => {
                     self.confirm(&leadership, deadline).await?;
@@ -101,8 +105,8 @@ impl Cohort {
         }
     }
 
-    /// Answers a request about a transaction over several cohorts, or ends the transaction. Returns
-    /// when the answer is durable. See [`crate::rules::two_phase`].
+    /// Handles a request about a multi-cohort transaction, or ends the transaction. Returns when
+    /// the result is durable. See [`crate::rules::two_phase`].
     pub async fn ask(&self, asked: TxQuery, deadline: Instant) -> Result<TxState, RequestError> {
         let TxQuery { id, fingerprint, question, about, .. } = &asked;
         loop {
@@ -112,8 +116,8 @@ impl Cohort {
                 matches!(question, TxRequest::Staged { .. } | TxRequest::Decide { owner: Some(_) });
             let meant = of_its_own.then_some(*fingerprint);
             let recorded = match self.record_of(&rows, id, meant) {
-                // The outcome belongs to a different transaction with this ID, so the requested one
-                // never has any.
+                // The outcome belongs to a different transaction with this ID, so the requested
+                // transaction will never have an outcome.
                 Err(RequestError::IdReused { .. }) if let TxRequest::Staged { attempt, .. } = question => {
                     return Ok(TxState::GivenUp(*attempt));
                 }
@@ -128,7 +132,7 @@ impl Cohort {
             };
             let command = Command::Ask { asked: asked.clone(), given_up, observed };
             match self.put(&leadership, command, deadline, deadline, id).await? {
-                // The answer that nothing is known is valid only while this replica leads.
+                // A response that nothing is known is valid only while this replica is the leader.
                 Some(standing @ (TxState::Nothing { .. } | TxState::Busy)) => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(standing);
@@ -140,16 +144,19 @@ impl Cohort {
     }
 
     /// Reports that all participants of a committed transaction know its outcome, so that its
-    /// anchor can remove its record. With `at_once`, that is written soon.
+    /// anchor can remove its record. With `at_once`, the removal is written promptly.
     pub async fn settled(&self, id: TxId, at_once: bool, deadline: Instant) -> Result<(), RequestError> {
         let (leadership, ..) = self.observe()?;
         let command = Command::Settled { id: id.clone(), at_once };
         self.put(&leadership, command, deadline, deadline, &id).await.map(drop)
     }
 
-    /// The outcome of a transaction. An undecided one is aborted now, for good.
+    /// Returns the outcome of a transaction. An undecided transaction is permanently aborted by
+    /// this call.
     ///
-    /// Errors: [`RequestError::Unknown`] for a transaction that is being run over several cohorts.
+    /// # Errors
+    ///
+    /// [`RequestError::Unknown`] for a transaction that is being run over several cohorts.
     pub async fn tx_status(&self, id: TxId, deadline: Instant) -> Result<Outcome, RequestError> {
         let question = TxRequest::Decide { owner: None };
         let about = id.anchor();
@@ -178,13 +185,13 @@ impl Cohort {
         found
     }
 
-    /// The number of prepared transactions. The receiver allows waiting for changes.
+    /// The number of prepared transactions. The receiver can be used to wait for changes.
     pub fn watch_undecided(&self) -> watch::Receiver<usize> {
         self.inner.shared.watch_intents()
     }
 
-    /// Like [`Cohort::read_time`]. If that is the present, it includes all acknowledged
-    /// transactions over several cohorts.
+    /// Like [`Cohort::read_time`]. For a current read, the timestamp covers all acknowledged
+    /// multi-cohort transactions.
     pub(crate) async fn settled_time(
         &self,
         at: Option<TxClock>,
@@ -199,8 +206,8 @@ impl Cohort {
         self.read_time(At::asked(at), deadline).await
     }
 
-    /// A time to read a row at, and the rows at that time. Takes undecided transactions into
-    /// account.
+    /// Returns a timestamp at which to read a row, and the rows to read from. Takes undecided
+    /// transactions into account.
     pub(crate) async fn row_time(
         &self,
         table: TableId,
@@ -283,7 +290,7 @@ impl Cohort {
         Ok(recorded(id, record, fingerprint)?.map_or(Recorded::GivenUp(0), Recorded::Outcome))
     }
 
-    /// Submits a command to the sequencer; `None` if the look-up must be repeated.
+    /// Submits a command to the sequencer; `None` if the lookup must be repeated.
     async fn put(
         &self,
         leadership: &Leadership,

@@ -14,18 +14,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a replica with an expired lease asks the others whether it still leads, before it
-/// refers readers to another replica.
+/// redirects readers to another replica.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-/// The delay before a read of the present is repeated because a horizon had passed its time.
+/// The delay before retrying a current read whose timestamp was overtaken by a horizon.
 const GONE_PAUSE: Duration = Duration::from_millis(5);
-/// The delay between two checks whether the lease is valid again.
+/// The interval between checks for a renewed lease.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(5);
 
 impl Cohort {
-    /// Reads a row at `at`, or at the present.
+    /// Reads a row at timestamp `at`, or at the current time.
     ///
     /// The cohort advances its clock to every timestamp that it is given, here and in scans and
-    /// conditions. The caller must keep timestamps in the future away from it.
+    /// conditions. The caller must not pass future timestamps.
     pub async fn read(
         &self,
         table: TableId,
@@ -39,12 +39,12 @@ impl Cohort {
             let (read_time, rows) = self.row_time(table, key, at, deadline).await?;
             let found = rows.read(table, key, read_time).map_err(|e| self.rows_error(e));
             // This check comes after the read. If this replica leads, another cohort owns the row
-            // only after this replica has recorded its loss.
+            // only after this replica has recorded the loss of ownership.
             self.check_owned(|owned| owned.has(row_hash(table, key)))?;
             return match found {
                 Ok(version) => Ok(Read::found(read_time, version)),
-                // The horizon passed the time that was the present at the start of the read, or the
-                // latest time that can be promised while nothing can be written.
+                // The horizon overtook the read timestamp, which was either current when the read
+                // began or the latest that can be promised while writes are impossible.
                 Err(RequestError::Gone { .. }) if at.is_none() && Instant::now() < deadline => {
                     tokio::time::sleep(GONE_PAUSE).await;
                     continue;
@@ -57,8 +57,8 @@ impl Cohort {
         }
     }
 
-    /// Returns a read time and the rows. Everything at or before that time is applied, and every
-    /// later write gets a later time, whichever replica leads.
+    /// Returns a read timestamp and the rows. Everything at or before that timestamp is applied,
+    /// and every later write gets a later timestamp, under any leader.
     pub(crate) async fn read_time(&self, at: At, deadline: Instant) -> Result<(TxClock, Rows), RequestError> {
         let shared = &self.inner.shared;
         let mut wait = Wait::ForAll;
@@ -123,15 +123,15 @@ impl Cohort {
                         // The ceiling now covers the moment at which the request arrived.
                         (Ok(()), _) => wait = Wait::ForScans,
                         (Err(error @ RequestError::NotLeader { .. }), _) => return Err(error),
-                        // No time was ever promised. The read would take place at the beginning of
-                        // time, where no later read could continue.
+                        // No timestamp has ever been promised. The read would use timestamp zero,
+                        // at which no later read could continue.
                         (Err(error @ RequestError::TimedOut { .. }), _)
                             if shared.leader_state().clock.ceiling() == TxClock::ZERO =>
                         {
                             return Err(error);
                         }
-                        // The present can be read slightly in the past instead: reads continue
-                        // while writes are impossible.
+                        // A current read can use a slightly older timestamp instead, so reads
+                        // continue while writes are impossible.
                         (Err(_), At::Present) => wait = settle(),
                         (Err(error), At::Promised(_)) => return Err(error),
                     }
@@ -141,7 +141,7 @@ impl Cohort {
     }
 
     /// Confirms that no other replica had led a later term at some moment after the caller chose
-    /// its read time.
+    /// its read timestamp.
     pub(crate) async fn confirm(
         &self,
         leadership: &Leadership,
@@ -168,7 +168,7 @@ impl Cohort {
             }
             match tokio::time::timeout_at(deadline, group.shared_read_barrier()).await {
                 Ok(Ok(())) if group.lease_valid(leadership.term) || !group.has_leases() => return Ok(()),
-                // The leadership is being handed over, or the lease has expired again.
+                // The leadership is being transferred, or the lease has expired again.
                 Ok(Ok(())) if Instant::now() < deadline => tokio::time::sleep(CONFIRM_PAUSE).await,
                 Ok(Err(GroupError::NotLeader { leader })) => return Err(RequestError::NotLeader { leader }),
                 Ok(Err(GroupError::Stopped(_))) if reads_alone(shared, group) => return Ok(()),

@@ -23,8 +23,8 @@ pub struct ReplicaCopy {
 }
 
 impl Cohort {
-    /// Copies the rows to drives that have no store of the group. The replica continues to run. The
-    /// copy fails soon after `wanted` returns `false`.
+    /// Copies the rows to drives that have no store for the group. The replica continues to run.
+    /// The copy fails soon after `wanted` returns `false`.
     pub async fn copy_to(
         &self,
         drives: Arc<dyn Drives>,
@@ -41,7 +41,8 @@ impl Cohort {
         Ok(ReplicaCopy { cohort: self.clone(), relocation })
     }
 
-    /// Whether the replica stops for a move to another drive. Its successor answers in a moment.
+    /// Whether the replica is stopping in order to move to another drive. Its replacement will
+    /// serve requests shortly.
     pub fn is_relocating(&self) -> bool {
         self.inner.relocating.load(Ordering::Acquire)
     }
@@ -49,7 +50,7 @@ impl Cohort {
 
 impl ReplicaCopy {
     /// Stops the replica, and completes the copy in the group's empty log on the other drive.
-    /// Requests under way have `grace` to finish. Afterwards the caller opens either the original
+    /// Requests in progress have `grace` to finish. Afterwards the caller opens either the original
     /// or, after a success, the copy.
     pub async fn finish(&self, log: &GroupLog, grace: Duration) -> Result<(), RelocationError> {
         self.cohort.inner.relocating.store(true, Ordering::Release);

@@ -1,4 +1,4 @@
-//! Scans: on this replica alone, and chunk by chunk for clients that ask the leader.
+//! Scans, either local to this replica or served by the leader one chunk at a time.
 
 use super::{At, Cohort};
 use crate::replica::pins::Pin;
@@ -20,19 +20,19 @@ pub struct ScanOptions {
     pub table: TableId,
     /// How to choose among versions.
     pub pick: Pick,
-    /// The exclusive lower bound of the versions' times.
+    /// The exclusive lower bound of the versions' timestamps.
     pub since: TxClock,
-    /// The inclusive upper bound; `None` for the present.
+    /// The inclusive upper bound; `None` for the current time.
     pub until: Option<TxClock>,
     /// The first key.
     pub key: Bytes,
-    /// On the first key, start with its newest version at or before this time.
+    /// On the first key, start with its newest version at or before this timestamp.
     pub time: TxClock,
     /// The key before which the scan stops.
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
-    /// Whether only keys and times are wanted. Then all values are empty.
+    /// Whether only keys and timestamps are returned. If set, all values are empty.
     pub keys_only: bool,
 }
 
@@ -47,8 +47,8 @@ pub struct Scan {
 }
 
 impl Cohort {
-    /// Starts a scan: chooses its upper bound, and keeps the history at that time until the scan is
-    /// dropped.
+    /// Starts a scan: chooses its upper bound, and keeps the history at that timestamp until the
+    /// scan is dropped.
     pub async fn scan(&self, options: ScanOptions, deadline: Instant) -> Result<Scan, RequestError> {
         let shared = self.inner.shared.clone();
         self.check_opened(|owned| owned.covers(options.slice))?;
@@ -63,7 +63,7 @@ impl Cohort {
             let own = rows.has_own_horizon(options.table);
             match shared.pins.pin(options.table, until, rows.horizon(options.table), own) {
                 Ok(pin) => {
-                    // This check comes after the read time was chosen, as for a single row.
+                    // This check comes after the read timestamp was chosen, as for a single row.
                     self.check_owned(|owned| owned.covers(options.slice))?;
                     break (until, rows, pin);
                 }
@@ -90,12 +90,14 @@ impl Cohort {
         })
     }
 
-    /// Promises a time to read at: `at`, or the present. Everything at or before it is applied, and
-    /// no later write gets a time at or before it, whichever replica leads.
+    /// Promises a read timestamp: `at`, or the current time. Every write at or before that
+    /// timestamp is applied, and all future writes get later timestamps, under any leader.
     ///
     /// The promise covers the rows of the slice `about`, which this cohort must own completely.
     ///
-    /// Errors: [`RequestError::NotLeader`], [`RequestError::Moved`].
+    /// # Errors
+    ///
+    /// [`RequestError::NotLeader`], [`RequestError::Moved`].
     pub async fn promise(
         &self,
         at: Option<TxClock>,
@@ -107,26 +109,29 @@ impl Cohort {
         let time = self.settled_time(at, deadline).await?.0;
         if at.is_none() && time == TxClock::ZERO {
             // Nothing was ever written here, and nothing can be written now. A row can be read at
-            // the beginning of time, but a horizon might overtake a scan there.
+            // timestamp zero, but a horizon might overtake a scan there.
             return Err(RequestError::TimedOut { waited: began.elapsed() });
         }
-        // This check comes after the time was chosen, as for a single row.
+        // This check comes after the timestamp was chosen, as for a single row.
         self.check_owned(|owned| owned.covers(about))?;
         Ok(time)
     }
 
-    /// The next rows of a scan at the fixed time `spec.window.until` from a position on, and the
-    /// position to continue from; `None` at the end. An empty chunk may have a successor.
+    /// Returns the next rows of a scan at the fixed timestamp `spec.window.until`, starting at a
+    /// position, and the position to resume from (`None` at the end). An empty chunk does not imply
+    /// the end of the scan.
     ///
-    /// The history at that time stays readable for [`crate::KEPT_FOR`], which is all that the
-    /// replica remembers of the scan. So the next leader can continue it. Larger chunks are read
-    /// where blocking is allowed ([`blocking`]), so that a long scan delays no writes.
+    /// The history at that timestamp stays readable for [`crate::KEPT_FOR`], which is all that the
+    /// replica remembers of the scan. The next leader can therefore resume the scan. Larger chunks
+    /// are read on a blocking thread ([`blocking`]), so that a long scan does not delay writes.
     ///
-    /// A leader has promised the time with [`Cohort::promise`], in this cohort or in another one of
-    /// the same scan. So it may lie any distance ahead of this machine's wall clock: clocks differ,
-    /// and the promise pushes this cohort's clock ahead.
+    /// A leader has promised the timestamp with [`Cohort::promise`], in this cohort or in another
+    /// cohort of the same scan. It may therefore be arbitrarily far ahead of this machine's wall
+    /// clock: clocks differ, and the promise pushes this cohort's clock ahead.
     ///
-    /// Errors: [`RequestError::Gone`] when the history at that time is no longer kept,
+    /// # Errors
+    ///
+    /// [`RequestError::Gone`] when the history at that timestamp is no longer kept,
     /// [`RequestError::NotLeader`].
     pub async fn scan_chunk(
         &self,
@@ -151,7 +156,7 @@ impl Cohort {
         self.with_chunk(spec, from, deadline, count).await
     }
 
-    /// The tables that may have rows of a slice at a promised time.
+    /// The tables that may have rows of a slice at a promised timestamp.
     pub async fn tables_at(
         &self,
         at: TxClock,
@@ -160,8 +165,8 @@ impl Cohort {
     ) -> Result<Vec<TableId>, RequestError> {
         self.check_opened(|owned| owned.covers(slice))?;
         let (_, rows) = self.read_time(At::Promised(at), deadline).await?;
-        // The locks come first, because a transaction leaves them only after it has reached the
-        // store.
+        // The locks are read first, because a transaction releases them only after it has reached
+        // the store.
         let mut tables: Vec<TableId> = self.inner.shared.locks().written_tables().collect();
         tables.extend(rows.chunks_tables());
         let listed = rows.clone();
@@ -176,7 +181,7 @@ impl Cohort {
         Ok(tables)
     }
 
-    /// Calls `read` once the rows are complete up to the scan's time, and keeps their history.
+    /// Calls `read` once the rows are complete up to the scan's timestamp, and keeps their history.
     async fn with_chunk<T, F>(
         &self,
         mut spec: ScanSpec,
@@ -228,8 +233,8 @@ impl Scan {
         self.next.as_ref()
     }
 
-    /// The next versions, of about `budget` at most; empty only at the end. Larger chunks are read
-    /// on the blocking pool, so that a long scan delays no writes.
+    /// Returns the next versions, up to roughly `budget`. The result is empty only at the end.
+    /// Larger chunks are read on the blocking pool, so that a long scan does not delay writes.
     pub async fn next(&mut self, budget: ChunkBudget) -> Result<Vec<ScanRow>, RequestError> {
         while let Some(from) = self.next.clone() {
             let (rows, spec) = (self.rows.clone(), self.spec.clone());
@@ -243,12 +248,12 @@ impl Scan {
     }
 }
 
-/// Up to this many rows are read on the current thread. A change of threads would cost more than
+/// Up to this many rows are read on the current thread. Switching threads would cost more than
 /// reading them.
 const ROWS_IN_PASSING: usize = 128;
 
-/// The next rows from a position on, and the position to continue from. More than a few rows are
-/// read where blocking is allowed, after waiting for a permit.
+/// Returns the next rows starting at a position, and the position to resume from. Reads of more
+/// than a few rows wait for a permit and run on a blocking thread.
 pub(crate) async fn read_chunk(
     shared: &Shared,
     rows: Rows,
@@ -262,12 +267,12 @@ pub(crate) async fn read_chunk(
         match next.map_err(|error| shared.note(error))? {
             Some(next) if out.is_empty() => from = next,
             next => {
-                // A row that exceeds the budget goes to the caller at once. Otherwise all scans
-                // could load one before any has counted its memory.
+                // A row that exceeds the budget is returned immediately. Otherwise every scan could
+                // load such a row before any of them had accounted for its memory.
                 let value = out.last().and_then(|row| row.value.as_ref());
                 let is_oversized = value.is_some_and(|value| budget.bytes < value.bytes.len());
                 if next.is_some() && out.len() < budget.rows && !is_oversized {
-                    // Matching rows are rare here, so other tasks get a turn first.
+                    // Matching rows are rare here, so yield to other tasks first.
                     tokio::task::yield_now().await;
                 }
                 return Ok((out, next));
@@ -281,7 +286,7 @@ pub(crate) async fn read_chunk(
     .await
 }
 
-/// Reads rows where blocking is allowed, after waiting for a permit.
+/// Reads rows on a blocking thread, after waiting for a permit.
 async fn in_turn<T: Send + 'static>(
     shared: &Shared,
     read: impl FnOnce() -> Result<T, RowsError> + Send + 'static,

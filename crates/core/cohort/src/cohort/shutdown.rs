@@ -9,14 +9,14 @@ use tokio::time::Instant;
 impl Cohort {
     /// Makes the store's current state durable, so that the log can be purged soon after.
     ///
-    /// An error other than damage changes nothing, and the call may be repeated.
+    /// An error other than corruption changes nothing, and the call may be retried.
     pub async fn checkpoint(&self) -> Result<(), RequestError> {
         self.inner.group.checkpoint().await.map_err(RequestError::from)
     }
 
-    /// Refuses new requests, waits at most `grace` for those under way, and leaves the store
-    /// checkpointed. The log stays open, and its owner closes it afterwards. A leader should hand
-    /// over first, so that another replica takes over quickly.
+    /// Rejects new requests, waits at most `grace` for those in progress, and leaves the store
+    /// checkpointed. The log stays open, and its owner closes it afterwards. A leader should
+    /// transfer leadership first, so that another replica takes over quickly.
     pub async fn close(&self, grace: Duration) {
         self.finish_requests(grace).await;
         if let Err(error) = self.checkpoint().await {
@@ -25,7 +25,7 @@ impl Cohort {
         self.inner.group.close().await;
     }
 
-    /// Refuses new requests, and waits at most `grace` for those under way.
+    /// Rejects new requests, and waits at most `grace` for those in progress.
     pub(super) async fn finish_requests(&self, grace: Duration) {
         self.inner.shared.begin_shutdown();
         let deadline = Instant::now() + grace;
@@ -47,17 +47,19 @@ impl Cohort {
         }
     }
 
-    /// Stops the replica at once and leaves its data unchanged.
+    /// Stops the replica immediately and leaves its data unchanged.
     pub async fn halt(&self) {
         self.inner.shared.begin_shutdown();
         self.inner.group.close().await;
     }
 
-    /// Stops the replica at once and deletes all its data: it ends the replica's ID and removes its
-    /// store and its log. The caller has made sure that the cohort no longer depends on the
-    /// replica.
+    /// Stops the replica immediately and deletes all its data: it retires the replica's ID and
+    /// removes its store and its log. The caller must ensure that the cohort no longer depends on
+    /// the replica.
     ///
-    /// Errors: data that could not be deleted. Repeat this call or [`crate::remove_replica`].
+    /// # Errors
+    ///
+    /// Fails if some data could not be deleted. Retry this call or [`crate::remove_replica`].
     pub async fn remove(&self) -> Result<(), RequestError> {
         self.halt().await;
         crate::replica::replica_id::remove_replica(self.inner.drives.clone(), self.inner.id, &self.inner.log)

@@ -1,4 +1,4 @@
-//! The startup of a replica, and its options.
+//! Replica startup and options.
 
 use super::{Cohort, Inner, LookUpPool};
 use crate::leader::proposer::{Proposer, ProposerState, Room};
@@ -27,7 +27,7 @@ pub struct CohortOptions {
     pub group: RaftGroupId,
     /// The address of this replica.
     pub me: ReplicaAddr,
-    /// Whether the group's first members include this store. Its replica then needs no random ID.
+    /// Whether the group's initial members include this store. Its replica then needs no random ID.
     pub founder: bool,
     /// The group's log.
     pub log: GroupLog,
@@ -39,7 +39,7 @@ pub struct CohortOptions {
     pub timing: Timing,
     /// When heartbeats are sent; see [`GroupOptions::heartbeats_from`].
     pub heartbeats_from: Instant,
-    /// Slows down the snapshots that this replica sends; `None` for no limit.
+    /// Throttles the snapshots that this replica sends; `None` for no limit.
     pub throttle: Option<Arc<dyn Throttle>>,
     /// Reports how long the machine has been suspended; `None` where that cannot happen.
     pub suspend_clock: Option<SuspendClock>,
@@ -52,24 +52,25 @@ pub struct CohortOptions {
     pub wall: WallClock,
     /// Checks whether the disk has space for more writes.
     pub room: Room,
-    /// The limit for entries that are proposed and not yet applied.
+    /// The maximum number of entries that are proposed but not yet applied.
     pub entries_in_flight_max: usize,
     /// Entries are proposed while others are in flight if there are at least this many clients per
-    /// replica. A lower value keeps the processors busy while the disks write. A higher value makes
+    /// replica. A lower value keeps the CPUs busy while the disks write. A higher value makes
     /// larger entries, which spread the cost of an entry over more clients. Every replica bears
     /// that cost.
     pub overlap_from: usize,
-    /// The limit for transactions that wait for the sequencer. Beyond it, new ones are refused.
+    /// The maximum number of transactions waiting for the sequencer. Additional transactions are
+    /// rejected.
     pub waiting_max: usize,
-    /// New transactions are refused while the first one in the queue has waited longer than this.
+    /// New transactions are rejected while the first one in the queue has waited longer than this.
     /// Half of the clients' timeout leaves the other half for the entry.
     pub queue_max: Duration,
-    /// Limits the scan chunks that all cohorts of the peer read at the same time. More would only
-    /// take processor time from writers.
+    /// Limits the number of scan chunks that all cohorts of the peer read at the same time. A
+    /// higher limit would only take CPU time from writers.
     pub scans_at_once: Arc<Semaphore>,
     /// Limits the memory of expensive transactions in all cohorts of the peer.
     pub look_ups: Arc<LookUpPool>,
-    /// The limit for the bytes of change logs, which hold writes to rows that are moving to other
+    /// The maximum size in bytes of change logs, which hold writes to rows that are moving to other
     /// cohorts. If it is too low, the importers have to read all rows again.
     pub change_logs_bytes_max: usize,
     /// How long history stays readable after the last request of a scan:
@@ -87,7 +88,9 @@ impl Cohort {
     /// Returns even if the cohort has no leader yet. A new replica waits until it is
     /// [initialised](Cohort::initialise) or a leader adds it.
     ///
-    /// Errors: the reason why the replica cannot run. Then no task is running.
+    /// # Errors
+    ///
+    /// Fails if the replica cannot run. No task is left running.
     pub async fn open(options: CohortOptions) -> Result<Cohort, RequestError> {
         let (drives, id) = (options.drives.clone(), options.group);
         let replica_id = Beginning {

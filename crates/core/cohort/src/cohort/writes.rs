@@ -19,7 +19,7 @@ use tokio::time::Instant;
 impl Cohort {
     /// Runs a transaction and returns when its outcome is durable.
     ///
-    /// `again` says that the transaction may have been submitted before, here or at another
+    /// `again` indicates that the transaction may have been submitted before, here or at another
     /// replica, or may be submitted again. If it already has an outcome, that is returned, and
     /// every new outcome is recorded. Without `again`, this applies only to IDs chosen by a client.
     pub async fn write(
@@ -29,7 +29,8 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
-        // A transaction that holds a reservation for too long is aborted, and has to notice that.
+        // A transaction that holds a reservation for too long is aborted, and must detect the
+        // abort.
         let reserves = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Reserved(_)));
         let mut again = again || tx.ops.iter().any(reserves);
         let (mut first, mut allowance) = (None, Allowance::default());
@@ -57,14 +58,14 @@ impl Cohort {
             let submitted = self.submit(&leadership, command, deadline)?;
             let since = submitted.since;
             match self.answer(submitted, deadline, &tx.id).await? {
-                // An unrecorded refusal is valid only if the rows that caused it are the newest
+                // An unrecorded rejection is valid only if the rows that caused it are the newest
                 // versions.
                 Reply::Done(outcome @ Outcome::Refused(_)) if !recorded_always => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(outcome);
                 }
                 Reply::Done(outcome) => return Ok(outcome),
-                // The look-up took a while. Meanwhile a duplicate may have been submitted and
+                // The lookup took a while. Meanwhile a duplicate may have been submitted and
                 // completed.
                 Reply::Reread => again = true,
                 Reply::Stands(_) | Reply::OwnershipChanged => return Err(RequestError::Closing),
@@ -77,13 +78,13 @@ impl Cohort {
         }
     }
 
-    /// The longest entry that this replica's log accepts, in bytes.
+    /// The largest entry that this replica's log accepts, in bytes.
     pub fn entry_bytes_max(&self) -> usize {
         self.inner.log.entry_bytes_max()
     }
 
-    /// Waits until readers of the present see the effect of an outcome from the store. The store
-    /// has an entry a moment before they do.
+    /// Waits until current reads see the effect of an outcome found in the store. An entry reaches
+    /// the store shortly before it becomes visible to readers.
     pub(crate) async fn wait_visible(
         &self,
         leadership: &Leadership,
@@ -95,7 +96,7 @@ impl Cohort {
             let leader_state = self.inner.shared.leader_state();
             let time = match outcome {
                 Outcome::Committed(time) | Outcome::Refused(Refusal::Stale { latest: time, .. }) => *time,
-                // The conflicting row was written at some time that has been exposed by now.
+                // The conflicting row was written at some timestamp that has been exposed by now.
                 Outcome::Refused(Refusal::Collision { .. } | Refusal::Change { .. }) => {
                     self.inner.shared.max_exposed_time()
                 }
@@ -121,8 +122,8 @@ impl Cohort {
     ) -> Result<(), RequestError> {
         let Submitted { since, answer, .. } = self.submit(leadership, Command::Raise(rise), deadline)?;
         match tokio::time::timeout_at(deadline, answer).await {
-            // This request is no transaction with a status to look up, so the error gives the cause
-            // instead.
+            // This request is not a transaction and has no status to query, so the error reports
+            // the cause instead.
             Ok(Ok(Reply::Failed(RequestError::Unknown { .. }))) => {
                 let leader = self.inner.shared.leader_state().leader;
                 Err(self.failure().unwrap_or(RequestError::NotLeader { leader }))
@@ -134,15 +135,15 @@ impl Cohort {
         }
     }
 
-    /// Raises the oldest readable times to the values that `oldest` returns for each table and
+    /// Raises the oldest readable timestamps to the values that `oldest` returns for each table and
     /// retention. A horizon rises in steps of [`Retain::step_micros`], or earlier if that frees
-    /// space. Returns whether any rose. A cohort that had no leader before forgets at once
-    /// everything before its own beginning, which frees nothing.
+    /// space. Returns whether any horizon advanced. A cohort that has never had a leader before
+    /// immediately advances its horizon to its creation time, which frees no space.
     ///
     /// `tables` are the tables with their own retention; all others follow the default. A horizon
-    /// never falls, and never passes a running scan. A new leader does not know the scans of its
-    /// predecessor until they continue. So it raises nothing for the time for which their history
-    /// is kept: [`scans_kept_for`](crate::CohortOptions::scans_kept_for).
+    /// never decreases, and never passes a running scan. A new leader does not know the scans of
+    /// its predecessor until they resume, so it raises no horizon for as long as their history is
+    /// kept: [`scans_kept_for`](crate::CohortOptions::scans_kept_for).
     ///
     /// `over` is the latest target atlas (see [`Cohort::start_import`]) that the caller knows to be
     /// complete, with all earlier ones. While this cohort takes part in a later one, no horizon
@@ -199,9 +200,9 @@ impl Cohort {
         Ok(true)
     }
 
-    /// Adds a request to the queue. Transactions are refused while the queue is too long to serve
-    /// them in time. Requests that end a transaction, and the cohort's own ones, are always
-    /// accepted.
+    /// Adds a request to the queue. Transactions are rejected while the queue is too long to serve
+    /// them in time. Requests that end a transaction, and the cohort's internal requests, are
+    /// always accepted.
     pub(crate) fn submit(
         &self,
         leadership: &Leadership,
@@ -237,8 +238,8 @@ impl Cohort {
         Ok(Submitted { since, answer, cancel_state })
     }
 
-    /// The reply to a request about a transaction. At the deadline, the request is withdrawn if
-    /// that is still possible.
+    /// Waits for the reply to a request about a transaction. At the deadline, the request is
+    /// withdrawn if that is still possible.
     pub(crate) async fn answer(
         &self,
         submitted: Submitted,
@@ -261,7 +262,8 @@ impl Cohort {
     }
 }
 
-/// Refuses a copy for a row without a version, if a later deletion of the row may be forgotten.
+/// Rejects a replicated write to a row that has no version, if a later tombstone for the row may
+/// have been garbage-collected.
 pub(super) fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), RequestError> {
     if let [Expect::Precedes(Precedes { needs_history: true, .. })] = op.expect[..]
         && let oldest = rows.horizon(op.table)
@@ -272,9 +274,10 @@ pub(super) fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), Request
     Ok(())
 }
 
-/// The time to compare with a condition. Normally this is the time of the row's newest version. If
-/// the row has none, there may have been a tombstone up to the horizon that is already removed. A
-/// client that saw an older version (other than nothing, at time zero) must learn that it is gone.
+/// The timestamp to compare with a condition. Normally this is the timestamp of the row's newest
+/// version. If the row has none, there may have been a tombstone up to the horizon that is already
+/// removed. A client that saw an older version (other than nothing, at timestamp zero) must learn
+/// that it is gone.
 pub(super) fn latest_possible(
     rows: &Rows,
     found: TxClock,

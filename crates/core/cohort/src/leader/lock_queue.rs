@@ -1,20 +1,20 @@
 //! A FIFO wait queue for row locks: requests that wait for locked rows, in the order of their
 //! arrival.
 //!
-//! No request overtakes an earlier one with a common row. So small transactions cannot block a
-//! large one for ever: it waits only for the current locks and for earlier requests.
+//! No request overtakes an earlier request for any of the same rows, so small transactions cannot
+//! block a large one forever: it waits only for the current locks and for earlier requests.
 
 use crate::rules::lock_table::Row;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// The limit for waiting requests.
+/// The maximum number of waiting requests.
 pub(crate) const PARKED_MAX: usize = 4096;
-/// The limit for their size in bytes.
+/// The maximum total size of waiting requests, in bytes.
 pub(crate) const PARKED_BYTES_MAX: usize = 64 << 20;
 
-/// Rows, each with whether the request writes it.
+/// The rows of a request, each with a flag that is set if the request writes the row.
 pub(crate) type Rows = Vec<(Row, bool)>;
 
 struct QueuedRequest<T> {
@@ -24,7 +24,7 @@ struct QueuedRequest<T> {
     request: T,
 }
 
-/// The number of waiting requests that write a row, and that hold it.
+/// The number of waiting requests that write a row, and the number that hold it.
 #[derive(Default, Clone, Copy)]
 struct Wanted {
     writers: u32,
@@ -80,8 +80,8 @@ impl<T> LockQueue<T> {
 
     /// Removes the requests that have timed out, and those that need not wait any more, in order. A
     /// request still waits if an earlier one blocks its rows or if `locked` returns true. `locks`
-    /// says which requests will lock their rows when they are judged. After any other request, the
-    /// next one can follow at once.
+    /// indicates which requests will lock their rows when they are validated. After any other
+    /// request, the next one can follow immediately.
     pub(crate) fn admit(
         &mut self,
         now: Instant,
@@ -156,7 +156,7 @@ mod tests {
         assert!(!queue.blocks(&rows(&[("c", true)])));
         queue.push(rows(&[("b", true)]), later, 1, 2);
         queue.push(rows(&[("c", true)]), later, 1, 3);
-        // The first request is still locked out. The third has no rows in common with it.
+        // The first request is still blocked. The third has no rows in common with it.
         let admitted = queue.admit(now, |request| *request == 1, |_| true);
         assert_eq!((admitted.ready, admitted.late), (vec![3], vec![]));
         // The second follows only after the first has been admitted.

@@ -1,7 +1,7 @@
-//! In-memory tables with LRU eviction. Their rows live with the leader of their cohort.
+//! In-memory tables with LRU eviction. Their rows are held by the leader of their cohort.
 //!
-//! A pure core. One peer has one [`MemoryTables`] for all cohorts that it leads, so that the size
-//! of a table limits what the peer keeps.
+//! This module does no I/O. Each peer has one [`MemoryTables`] for all cohorts that it leads, so
+//! that a table's size limit applies to the whole peer.
 
 use crate::leader::sequencer::Latest;
 use crate::rules::entry::Outcome;
@@ -16,19 +16,20 @@ use skein_model::{
 use skein_storage::rows::Version;
 use std::collections::BTreeMap;
 
-/// What a row takes beyond its key and its value: its node, its place in the map, and rounding.
+/// The memory overhead of a row in addition to its key and value: its node, its map slot, and
+/// rounding.
 const ROW_BYTES: u64 = 256;
 /// Recorded outcomes take at most this fraction of the limit for rows.
 const RECORDED_SHARE: u64 = 8;
 
-/// A write of one row of a table in memory.
+/// A write to one row of an in-memory table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryWrite {
     /// The row, and what to do with it.
     pub op: RowOp,
-    /// The row must not have changed after this time.
+    /// The row must not have changed after this timestamp.
     pub condition: Option<TxClock>,
-    /// The user that writes.
+    /// The user performing the write.
     pub author: Option<UserNumber>,
     /// The size of the table according to the schema, in bytes.
     pub size: u64,
@@ -36,7 +37,7 @@ pub struct MemoryWrite {
     pub id: Option<(TxId, u64)>,
 }
 
-/// The outcome of a write, and the result of its change.
+/// The outcome of a write, and the result of its patch.
 type Written = (Outcome, Option<Value>);
 
 /// A committed write that its client may retry.
@@ -52,7 +53,7 @@ impl Recorded {
     }
 }
 
-/// The span in which rows are valid. It ends when the leader changes or the table is emptied.
+/// The period in which rows are valid. It ends when the leader changes or the table is emptied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Epoch {
     pub(crate) group: RaftGroupId,
@@ -60,10 +61,10 @@ pub(crate) struct Epoch {
     pub(crate) emptied: TxClock,
 }
 
-/// All tables in the memory of one peer.
+/// All in-memory tables of one peer.
 pub struct MemoryTables {
     tables: BTreeMap<TableId, MemoryTable>,
-    /// The limit for all tables together.
+    /// The size limit for all tables combined, in bytes.
     bytes_max: u64,
     evicted: u64,
     recorded: LruCache<TxId, Recorded>,
@@ -71,16 +72,17 @@ pub struct MemoryTables {
 }
 
 struct MemoryTable {
-    /// Rows of earlier epochs are never used again, so they are the first to go.
+    /// Rows of earlier epochs are never used again, so they are evicted first.
     rows: LruCache<Box<[u8]>, (Epoch, Version)>,
     bytes: u64,
-    /// For each cohort: its epoch, and the latest time at which a missing row may have been
+    /// For each cohort: its epoch, and the latest timestamp at which a missing row may have been
     /// written.
     floors: BTreeMap<RaftGroupId, (Epoch, TxClock)>,
 }
 
 impl MemoryTables {
-    /// No rows yet. All tables together keep at most `bytes_max` bytes, whatever their sizes.
+    /// Creates an empty set of tables. Together they use at most `bytes_max` bytes, regardless of
+    /// their configured sizes.
     pub fn new(bytes_max: u64) -> MemoryTables {
         MemoryTables {
             tables: BTreeMap::new(),
@@ -91,17 +93,17 @@ impl MemoryTables {
         }
     }
 
-    /// The memory that the rows take, in bytes.
+    /// The memory used by the rows, in bytes.
     pub fn bytes(&self) -> u64 {
         self.tables.values().map(|table| table.bytes).sum()
     }
 
-    /// The number of rows that were removed to make room.
+    /// The number of rows evicted.
     pub fn evicted(&self) -> u64 {
         self.evicted
     }
 
-    /// Shrinks each table to its present size, and forgets those that have none.
+    /// Shrinks each table to its currently configured size, and drops tables that have no size.
     pub fn resize(&mut self, size: impl Fn(TableId) -> Option<u64>) {
         self.tables.retain(|id, table| size(*id).map(|size| self.evicted += table.shrink_to(size)).is_some());
     }
@@ -111,8 +113,8 @@ impl MemoryTables {
         self.tables.entry(table).or_insert_with(empty)
     }
 
-    /// The newest version of a row. A missing row counts as deleted at the latest time at which it
-    /// may have been written. `now` is at or after all times of earlier epochs.
+    /// The newest version of a row. A missing row counts as deleted at the latest timestamp at
+    /// which it may have been written. `now` is at or after all timestamps of earlier epochs.
     pub(crate) fn read(&mut self, epoch: Epoch, table: TableId, key: &[u8], now: TxClock) -> Version {
         let table = self.table(table);
         let floor = table.floors.entry(epoch.group).or_insert((epoch, now));
@@ -125,7 +127,7 @@ impl MemoryTables {
         }
     }
 
-    /// Extends the sliding TTL of a row, if a read at `now` has to.
+    /// Extends the sliding TTL of a row, if a read at `now` requires it.
     pub(crate) fn extend_ttl(&mut self, table: TableId, key: &[u8], now: TxClock) {
         if let Some((_, Version { time, info: VersionInfo { ttl: Some(ttl), .. }, .. })) =
             self.table(table).rows.peek_mut(key)
@@ -135,7 +137,7 @@ impl MemoryTables {
         }
     }
 
-    /// Writes a row at `time` if its conditions hold. Also returns the result of a change, which
+    /// Writes a row at `time` if its conditions hold. Also returns the result of a patch, which
     /// `apply` computes. A retry of a recent write returns its outcome. In a later epoch it runs
     /// again, because its first effect is gone.
     pub(crate) fn write(
@@ -181,7 +183,7 @@ impl MemoryTables {
         };
         let before = self.read(epoch, op.table, &op.key, time.prev());
         let latest = Latest { time: before.time, live: before.value.is_some(), ..Latest::default() };
-        // The condition zero stands for a row that was never written.
+        // A condition of zero denotes a row that was never written.
         match latest.refuses(op, condition.filter(|it| latest.live || *it != TxClock::ZERO), time) {
             (true, _) => return refused(Refusal::Collision { op: 0 }),
             (_, true) => return refused(Refusal::Stale { op: 0, latest: latest.time }),
@@ -197,7 +199,8 @@ impl MemoryTables {
                 Err(why) => return refused(Refusal::Change { op: 0, why }),
             },
         };
-        // The value is copied, because it would otherwise keep the memory of its whole request.
+        // The value is copied, because it would otherwise keep the memory of its whole request
+        // alive.
         let value = value.map(|value| Value { bytes: Bytes::copy_from_slice(&value.bytes), ..value });
         let info = VersionInfo { author: *author, ttl: ttl.filter(|_| value.is_some()), origin: None };
         let version = Version { time, value, info };
@@ -224,7 +227,7 @@ impl MemoryTables {
 }
 
 impl MemoryTable {
-    /// Removes the least recently used rows until the others fit. Returns their number.
+    /// Evicts the least recently used rows until the rest fit. Returns the number evicted.
     fn shrink_to(&mut self, bytes: u64) -> u64 {
         let mut evicted = 0;
         while bytes < self.bytes
@@ -275,7 +278,7 @@ mod tests {
         let late = MemoryWrite { condition: Some(TxClock(10)), ..put(1, "b") };
         let stale = Outcome::Refused(Refusal::Stale { op: 0, latest: TxClock(11) });
         assert_eq!(tables.write(EPOCH, &late, TxClock(20), no_change), Ok((stale, None)));
-        // The largest table yields when all together reach the limit.
+        // Rows are evicted from the largest table when the combined limit is reached.
         tables.write(EPOCH, &put(2, "x"), TxClock(21), no_change).unwrap();
         tables.write(EPOCH, &put(2, "y"), TxClock(22), no_change).unwrap();
         assert_eq!((tables.bytes(), has(&mut tables, EPOCH, "a")), (4 * ROW, false));

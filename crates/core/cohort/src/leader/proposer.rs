@@ -1,9 +1,9 @@
 //! Group commit with pipelined Raft proposals: a single task takes all waiting requests, has the
 //! sequencer validate them, and proposes the decisions as one Raft entry. Earlier entries may still
-//! be under way.
+//! be in progress.
 //!
 //! The same task begins and ends this replica's leaderships, so no entry spans two of them. A
-//! leadership ends when the replica loses its role as leader. It also ends when the log refuses one
+//! leadership ends when the replica loses its role as leader. It also ends when the log rejects one
 //! of its entries, because later entries may depend on that one. The next leadership may begin in
 //! the same term, once the results of all earlier entries are known.
 
@@ -72,13 +72,14 @@ pub(crate) struct ProposerState {
     settling: Option<OwnLeadership>,
     /// The term of the last leadership.
     last_term: Option<u64>,
-    /// The term in which this replica waits for its predecessor's ceiling, and until when.
+    /// The term in which this replica waits for its predecessor's ceiling, and the end of that
+    /// wait.
     starts: Option<(u64, Instant)>,
-    /// The last sequence used.
+    /// The last sequence number used.
     last: u64,
     /// When to stop waiting for entries of earlier leaderships, and up to which sequence.
     give_up: Option<(Instant, u64)>,
-    /// Notified when an entry is refused, and when the last entry of an ended leadership has its
+    /// Notified when an entry is rejected, and when the last entry of an ended leadership has its
     /// result.
     news: Arc<Notify>,
     commit_delay: CommitDelay,
@@ -94,9 +95,10 @@ struct OwnLeadership {
     /// Whether requests were admitted since the last check, so that those behind them may follow.
     admitted_some: bool,
     in_flight: Arc<Semaphore>,
-    /// Whether an entry was refused.
+    /// Whether an entry was rejected.
     broken: Arc<AtomicBool>,
-    /// Until when transactions over several cohorts wait for a pending freeze or opening.
+    /// The time until which multi-cohort transactions are paused for a pending slice freeze or
+    /// opening.
     paused_until: Option<Instant>,
 }
 
@@ -127,10 +129,10 @@ impl ProposerState {
 
 /// The result of waiting for a permit to propose.
 enum ProposalPermit {
-    /// Granted: at once, or after an entry in flight was completed. The duration is the time since
-    /// that entry was proposed.
+    /// Granted: immediately, or after an entry in flight was completed. The duration is the time
+    /// since that entry was proposed.
     Granted(OwnedSemaphorePermit, Option<Duration>),
-    /// Entries in flight wait for space in the store, which may take any time.
+    /// Entries in flight wait for space in the store, which may take arbitrarily long.
     StoreFull,
     /// The leadership may have ended.
     Look,
@@ -216,7 +218,7 @@ impl Proposer {
         }
     }
 
-    /// Refuses all requests until the channel is closed.
+    /// Rejects all requests until the channel is closed.
     async fn end(&mut self, requests: &mut mpsc::Receiver<Request>) {
         if let Some(mut leadership) = self.state.leadership.take() {
             leadership.lock_queue.drain().for_each(|request| self.refuse_as_follower(request));
@@ -230,14 +232,14 @@ impl Proposer {
         }
     }
 
-    /// Begins or ends a leadership according to the group's role, and gives up entries that take
-    /// too long.
+    /// Begins or ends a leadership according to the group's role, and stops waiting for entries
+    /// that take too long.
     fn follow(&mut self) {
         let role = *self.role.borrow_and_update();
         let over = self.state.leadership.as_ref().is_some_and(|leadership| {
             let lost = !role.leading || role.term != leadership.term;
             // The only member of a group remains the only replica with the data after it stops
-            // writing, so it continues to answer reads.
+            // writing, so it continues to serve reads.
             (lost && !reads_alone(&self.shared, &self.group)) || leadership.broken.load(Ordering::Acquire)
         });
         if over && let Some(mut leadership) = self.state.leadership.take() {
@@ -277,7 +279,7 @@ impl Proposer {
         }
     }
 
-    /// Whether a leadership in this term may begin without issuing times in the future.
+    /// Whether a leadership in this term may begin without issuing timestamps in the future.
     fn has_waited_for_ceiling(&mut self, term: u64) -> bool {
         if self.state.last_term == Some(term) {
             return true;
@@ -348,7 +350,7 @@ impl Proposer {
         }
     }
 
-    /// If it is time, admits the requests whose rows are no longer locked, and refuses those that
+    /// If it is time, admits the requests whose rows are no longer locked, and rejects those that
     /// have timed out.
     fn admit(&mut self, batch: &mut VecDeque<Request>) {
         let Some(mut leadership) = self.state.leadership.take() else { return };
@@ -375,7 +377,7 @@ impl Proposer {
         }
         // They go to the front, so that no later request overtakes them.
         for mut request in ready.into_iter().rev() {
-            // The time spent waiting for rows says nothing about the length of the queue.
+            // The time spent waiting for rows does not reflect the length of the queue.
             (request.admitted, request.arrived) = (true, Instant::now());
             batch.push_front(request);
         }
@@ -432,7 +434,7 @@ async fn gather(batch: &mut VecDeque<Request>, requests: &mut mpsc::Receiver<Req
     }
 }
 
-/// Returns at this moment, or never.
+/// Completes at the given instant, or never if there is none.
 async fn at(when: Option<Instant>) {
     match when {
         Some(when) => tokio::time::sleep_until(when).await,

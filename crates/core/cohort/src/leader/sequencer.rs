@@ -1,14 +1,14 @@
 //! Optimistic concurrency control for the writes of one cohort: orders them, checks their
 //! conditions, assigns timestamps, and adds decided transactions to entries.
 //!
-//! A pure core. Its caller passes requests with the results of their look-ups, the wall clock, and
-//! reports of applied entries.
+//! This module does no I/O. Its caller passes requests with the results of their lookups, the wall
+//! clock, and reports of applied entries.
 //!
 //! A condition must be checked against the newest version of the row, committed or only proposed.
 //! The store has the applied versions, and `rows` the versions proposed since. Each request names
-//! the last entry that was applied *before* its look-up. A remembered version from a later entry
-//! overrides the look-up. The sequencer forgets versions [`MEMORY`] entries after their
-//! application, so a request with an older look-up has to repeat it.
+//! the last entry that was applied *before* its lookup. A remembered version from a later entry
+//! overrides the lookup. The sequencer forgets versions [`MEMORY`] entries after their application,
+//! so a request with an older lookup must repeat it.
 
 use crate::rules::entry::{EntryBuilder, EntryLeadership, Outcome, Write};
 use crate::rules::lock_table::LockTable;
@@ -45,7 +45,7 @@ pub const MEMORY: u64 = 64;
 /// What a request found in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observed {
-    /// The sequence of the last entry applied before the look-up.
+    /// The sequence number of the last entry applied before the lookup.
     pub sequence: u64,
     /// The rows of the transaction, in its order; empty if its outcome does not depend on them.
     pub rows: Vec<Latest>,
@@ -58,12 +58,13 @@ pub struct Observed {
     pub fired: Vec<Fired>,
     /// Its operations on tables with indexes.
     pub indexed: Vec<Indexed>,
-    /// The positions of copies that their rows have had before. Losing is no conflict for them.
+    /// The positions of replicated writes that their rows have already received. These do not count
+    /// as conflicts when they lose.
     pub repeated: BTreeSet<usize>,
 }
 
 impl Observed {
-    /// The bytes that changes, triggers and indexes may add to those of the transaction.
+    /// The number of bytes that patches, triggers and indexes may add to the transaction.
     pub fn bytes(&self) -> usize {
         let values = self.changes.values().map(|it| it.bytes);
         values.chain(self.fired.iter().map(|it| it.bytes)).chain(self.indexed.iter().map(|it| it.bytes)).sum()
@@ -74,15 +75,16 @@ impl Observed {
         *self = Observed { sequence: self.sequence, over_budget: Some(op), ..Observed::default() };
     }
 
-    /// What the sequencer may spend on changes of rows that were written after the look-up. Their
-    /// results may exceed [`Observed::bytes`], so an entry that may be nearly full gets none.
+    /// The sequencer's budget for reapplying patches to rows that were written after the lookup.
+    /// Their results may exceed [`Observed::bytes`], so an entry that may be nearly full gets no
+    /// budget.
     fn budget_for_repeats(&self) -> Budget {
         const BYTES_MAX: usize = 24 << 20;
         Budget::new(if self.bytes() <= BYTES_MAX { Cost::INLINE } else { Cost::default() })
     }
 }
 
-/// The result of a change, computed during the look-up.
+/// The result of a patch, computed during the lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changed {
     /// The result for the stored value, if there is one.
@@ -109,13 +111,13 @@ impl Changed {
         Ok(changed)
     }
 
-    /// The values that the change may write.
+    /// The values that the patch may write.
     fn values(&self) -> impl Iterator<Item = &Value> {
         self.of_stored.iter().chain(&self.of_missing).flatten()
     }
 }
 
-/// The sequencer's answer to a request.
+/// The sequencer's response to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// The transaction is decided. The outcome is valid once entry `sequence` is applied.
@@ -125,24 +127,24 @@ pub enum Verdict {
         /// The entry with the decision.
         sequence: u64,
     },
-    /// The look-up is too old. Repeat it and submit the request again.
+    /// The lookup is too old. Repeat it and submit the request again.
     Reread,
     /// The value of a row is needed, and is in the store once entry `sequence` is applied. Repeat
-    /// the look-up then.
+    /// the lookup then.
     RereadAfter {
         /// The entry with the value.
         sequence: u64,
     },
-    /// The transaction has to reserve these index keys first. Nothing was done.
+    /// The transaction must reserve these index keys first. Nothing was done.
     Unreserved(Vec<Unreserved>),
     /// The ID belongs to a transaction with different operations.
     IdReused,
-    /// An undecided transaction over several cohorts has locked some of the rows. Submit the
-    /// request again after its end.
+    /// An undecided multi-cohort transaction has locked some of the rows. Submit the request again
+    /// after that transaction ends.
     Blocked,
-    /// The same transaction is being run as one over several cohorts.
+    /// The same transaction is running as a multi-cohort transaction.
     Undecided,
-    /// The state of a transaction over several cohorts, valid once entry `sequence` is applied.
+    /// The state of a multi-cohort transaction, valid once entry `sequence` is applied.
     TxState {
         /// The state to return.
         standing: TxState,
@@ -164,7 +166,7 @@ pub enum Verdict {
         /// The number of these transactions.
         held: usize,
     },
-    /// The change does not fit the current ownership. Nothing was done.
+    /// The change is inconsistent with the current ownership. Nothing was done.
     StaleHandoff,
 }
 
@@ -177,7 +179,7 @@ pub fn depends_on_rows(tx: &Transaction) -> bool {
         })
 }
 
-/// Whether the transaction changes values that are there.
+/// Whether the transaction patches existing values.
 pub fn has_changes(tx: &Transaction) -> bool {
     tx.ops.iter().any(|op| matches!(op.op, WriteOp::Change(_)))
 }
@@ -192,7 +194,7 @@ struct ProposedRow {
 #[derive(Debug, Clone)]
 enum ProposedState {
     Decided(Outcome),
-    /// The attempts up to this number are given up.
+    /// The attempts up to this number have been abandoned.
     GivenUp(u32),
     /// The transaction is in [`Sequencer::locks`].
     Intent,
@@ -218,15 +220,15 @@ struct Proposed {
 pub struct Sequencer {
     leadership: EntryLeadership,
     proposer: u64,
-    /// The sequence of the entry being built.
+    /// The sequence number of the entry being built.
     sequence: u64,
     applied: u64,
     /// Everything up to this entry is forgotten.
     forgotten: u64,
-    /// The last entry with an event of a table. Look-ups before it are of no use.
+    /// The last entry with a table event. Earlier lookups are invalid.
     table_event: u64,
     rows: HashMap<(TableId, Bytes), ProposedRow>,
-    /// The results of recent changes, so that the next change of the same row need not wait for the
+    /// The results of recent patches, so that the next patch to the same row need not wait for the
     /// store.
     values: ProposedValues,
     /// The index keys of the versions in `rows`, as far as they are known.
@@ -235,7 +237,7 @@ pub struct Sequencer {
     memory: VecDeque<Proposed>,
     /// The intents according to the proposed entries.
     locks: LockTable,
-    /// Committed transactions whose records can be removed. The next entry says so.
+    /// Committed transactions whose records can be removed. The next entry records the removal.
     settled: BTreeSet<TxId>,
     /// How many requests about each transaction are in the lock queue. Proposals about these
     /// transactions are not forgotten.
@@ -246,7 +248,7 @@ pub struct Sequencer {
     ownership: Ownership,
     /// The last entry that changed the ownership.
     changed_at: u64,
-    /// No new transaction over several cohorts begins with these rows.
+    /// New multi-cohort transactions on these rows are paused.
     paused: Option<Slice>,
     building: Option<(EntryBuilder, Proposed)>,
 }
@@ -255,8 +257,8 @@ impl Sequencer {
     /// A sequencer at the start of a leadership.
     ///
     /// `proposer` must be unique to this process run. The leadership's first sequence must be at
-    /// least two above every sequence that this run has used. Look-ups from an earlier leadership
-    /// of the same run are then known to be too old.
+    /// least two above every sequence that this run has used. Lookups from an earlier leadership of
+    /// the same run are then known to be too old.
     pub fn new(leadership: EntryLeadership, proposer: u64) -> Sequencer {
         let before = leadership.first.saturating_sub(1);
         Sequencer {
@@ -303,12 +305,12 @@ impl Sequencer {
         }
     }
 
-    /// The sequence of the leadership's first entry.
+    /// The sequence number of the leadership's first entry.
     pub fn first(&self) -> u64 {
         self.leadership.first
     }
 
-    /// The sequence of the entry being built, or of the next one.
+    /// The sequence number of the entry being built, or of the next one.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -318,16 +320,17 @@ impl Sequencer {
         self.building.as_ref().map_or(0, |(builder, _)| builder.bytes())
     }
 
-    /// Judges a transaction and, unless the look-up must be repeated, adds it to the entry being
+    /// Validates a transaction and, unless the lookup must be repeated, adds it to the entry being
     /// built.
     ///
-    /// `issue` returns the time for a write in the entry with the given sequence, later than
-    /// another given time; see [`CohortClock::issue`](crate::rules::clock::CohortClock::issue). It
-    /// is called for a transaction that commits, and for one whose rows have values that expire.
+    /// `issue` returns the timestamp for a write in the entry with the given sequence, later than
+    /// another given timestamp; see
+    /// [`CohortClock::issue`](crate::rules::clock::CohortClock::issue). It is called for a
+    /// transaction that commits, and for one whose rows have values that expire.
     ///
-    /// `again` says that the transaction may have been submitted before, or may be submitted again.
-    /// Its outcome is then always recorded, as for every ID chosen by a client. Otherwise a client
-    /// could receive a refusal that a delayed duplicate makes untrue.
+    /// `again` indicates that the transaction may have been submitted before, or may be submitted
+    /// again. Its outcome is then always recorded, as for every ID chosen by a client. Otherwise a
+    /// client could receive a rejection that a delayed duplicate then contradicts.
     pub fn write(
         &mut self,
         mut issue: impl FnMut(u64, TxClock) -> TxClock,
@@ -366,8 +369,8 @@ impl Sequencer {
             Err(Stop::Refused { refusal, newest_entry }) => {
                 let outcome = Outcome::Refused(refusal);
                 if !recorded {
-                    // There is nothing to record. But the versions that caused the refusal must be
-                    // applied first.
+                    // There is nothing to record. But the versions that caused the rejection must
+                    // be applied first.
                     return Verdict::Decided { outcome, sequence: newest_entry };
                 }
                 return self.record(&tx.id, fingerprint, outcome);
@@ -397,7 +400,8 @@ impl Sequencer {
                 WriteOp::Delete | WriteOp::Hold => None,
             };
             builder.write(op.table, &op.key, value, &info);
-            // The key is copied, because it would otherwise keep the memory of its whole request.
+            // The key is copied, because it would otherwise keep the memory of its whole request
+            // alive.
             rows.push((op.table, Bytes::copy_from_slice(&op.key)));
         }
         proposed.rows.extend_from_slice(&rows);
@@ -413,12 +417,12 @@ impl Sequencer {
         Verdict::Decided { outcome, sequence }
     }
 
-    /// Remembers a version in the entry being built, with its value if a change computed it.
+    /// Remembers a version in the entry being built, with its value if a patch computed it.
     fn remember(&mut self, row: (TableId, Bytes), latest: Latest, computed: Option<&Value>) {
         if row.0 == MARKERS {
             self.table_event = self.sequence;
         }
-        // An earlier result must go even if it is from the same entry.
+        // An earlier result must be discarded even if it is from the same entry.
         self.forget_results(&row);
         if let Some(value) = computed {
             self.values.insert(row.clone(), value.clone(), self.sequence, self.applied);
@@ -434,7 +438,7 @@ impl Sequencer {
         }
     }
 
-    /// Has a request repeat its look-up once this entry is applied.
+    /// Makes a request repeat its lookup once this entry is applied.
     fn look_after(&self, entry: u64) -> Stop {
         Stop::Look(if entry <= self.applied {
             Verdict::Reread
@@ -443,8 +447,8 @@ impl Sequencer {
         })
     }
 
-    /// Raises horizons. Without any, only ensures that there is an entry, for its ceiling. Returns
-    /// the sequence of the entry.
+    /// Raises horizons. If none are given, only ensures that there is an entry to carry the
+    /// ceiling. Returns the sequence number of the entry.
     pub fn touch(&mut self, horizons: &[(Option<TableId>, TxClock)]) -> u64 {
         self.open().0.horizons(horizons);
         self.sequence
@@ -489,7 +493,7 @@ impl Sequencer {
     }
 
     /// The newest version of the row of an operation, and the entry that proposed it; 0 if the
-    /// look-up found it.
+    /// lookup found it.
     fn latest(&self, position: usize, op: &RowOp, observed: &Observed) -> (Latest, u64) {
         match self.rows.get(&(op.table, op.key.clone())) {
             Some(row) if observed.sequence < row.sequence => (row.latest, row.sequence),
@@ -499,9 +503,9 @@ impl Sequencer {
 
     /// Checks the transaction's conditions, and computes the new values of rows that it changes.
     ///
-    /// `issue` returns the time of the write, later than another given time. It is called only if a
-    /// value expires: whether it has expired depends on that time. Unless it `commits`, the
-    /// transaction is only prepared.
+    /// `issue` returns the timestamp of the write, later than another given timestamp. It is called
+    /// only if a value expires: whether it has expired depends on that timestamp. Unless it
+    /// `commits`, the transaction is only prepared.
     fn plan(
         &self,
         issue: &mut impl FnMut(TxClock) -> TxClock,
@@ -548,7 +552,7 @@ impl Sequencer {
             .map(|()| plan)
     }
 
-    /// Checks the transaction's conditions against its rows, as they count at a time.
+    /// Checks the transaction's conditions against its rows as of the given timestamp.
     fn judge(&self, tx: &Transaction, observed: &Observed, at: TxClock) -> Judged {
         let mut judged = Judged::default();
         let mut collision = None;
@@ -559,7 +563,7 @@ impl Sequencer {
             judged.ends |= stored.ttl.is_some();
             let latest = stored.at(at);
             judged.latest = judged.latest.max(latest.time);
-            // A client that overwrites a copy has to win over it in every cell.
+            // A client write that overwrites a replicated version must supersede it in every cell.
             if let Some(origin) = op.origin.filter(|_| !planted::is(Bug::ClockNotRaised)) {
                 judged.latest = judged.latest.max(origin.time);
             }
@@ -582,7 +586,7 @@ impl Sequencer {
                 stale.get_or_insert(position as u32);
             }
         }
-        // If there are both, the collision is reported.
+        // A collision takes precedence over a failed condition.
         judged.refusal = collision
             .map(|op| Refusal::Collision { op })
             .or(stale.map(|op| Refusal::Stale { op, latest: judged.latest }));
@@ -612,41 +616,41 @@ impl Sequencer {
         };
         match computed {
             Some(result) => Ok(result.clone()),
-            // What takes long is left to the next look-up.
+            // Expensive patches are deferred to the next lookup.
             None => patch.apply(old, budget).map_err(|OverBudget| self.look_after(entry)),
         }
     }
 }
 
-/// What the conditions of a transaction come to.
+/// The result of evaluating a transaction's conditions.
 #[derive(Debug, Default)]
 struct Judged {
     refusal: Option<Refusal>,
-    /// The latest time of all rows.
+    /// The latest timestamp among the rows.
     latest: TxClock,
     /// The newest entry on which this depends.
     newest_entry: u64,
     /// Whether one of the rows has a value that expires.
     ends: bool,
-    /// The operations that do not take place.
+    /// The operations that are skipped.
     skipped: BTreeSet<usize>,
-    /// The records of those that have lost a conflict.
+    /// The conflict records of operations that lost a conflict.
     conflicts: Vec<Write>,
 }
 
-/// What a transaction whose conditions hold writes.
+/// The writes of a transaction whose conditions hold.
 #[derive(Debug, Default)]
 struct Plan {
-    /// The time of the write, if its conditions depend on it.
+    /// The timestamp of the write, if its conditions depend on it.
     time: Option<TxClock>,
-    /// Otherwise the write has to get a time after this one.
+    /// Otherwise, the write's timestamp must be later than this.
     after: TxClock,
-    /// The operations that do not take place.
+    /// The operations that are skipped.
     skipped: BTreeSet<usize>,
     /// The new values of the rows that it changes, by the position of the operation.
     values: BTreeMap<usize, Value>,
-    /// The rows that the cohort adds: records of copies that have lost a conflict, index rows, and
-    /// events.
+    /// The rows that the cohort adds: records of replicated writes that have lost a conflict, index
+    /// rows, and events.
     added: Vec<Write>,
     /// The index keys of the new versions, by the position of the operation.
     index_keys: BTreeMap<usize, IndexKeys>,
@@ -658,7 +662,7 @@ struct Plan {
 struct KeptTtls(BTreeMap<usize, Option<Ttl>>);
 
 impl KeptTtls {
-    /// What is stored with the version that an operation writes.
+    /// The metadata of the version that an operation writes.
     fn info(&self, position: usize, op: &RowOp, tx: &Transaction) -> VersionInfo {
         VersionInfo { ttl: self.0.get(&position).copied().unwrap_or(op.ttl), ..op.info(tx.author) }
     }
@@ -687,7 +691,7 @@ impl Plan {
     }
 }
 
-/// Why there is no plan.
+/// The reason that no write plan was produced.
 enum Stop {
     /// A condition does not hold. That is certain once entry `newest_entry` is applied.
     Refused {
@@ -697,7 +701,7 @@ enum Stop {
     Look(Verdict),
 }
 
-/// The results of changes that were proposed lately.
+/// The results of recently proposed patches.
 #[derive(Debug, Default)]
 struct ProposedValues {
     values: HashMap<(TableId, Bytes), (u64, Value)>,
@@ -705,7 +709,7 @@ struct ProposedValues {
 }
 
 impl ProposedValues {
-    /// Beyond this size, those in the store are dropped.
+    /// Above this size, values that have reached the store are dropped.
     const BYTES_MAX: usize = 16 << 20;
 
     /// The value that an entry proposed for a row.

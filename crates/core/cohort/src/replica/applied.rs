@@ -26,7 +26,7 @@ impl Shared {
         locked(&self.closed).applied(position);
     }
 
-    /// Wakes the tasks that wait for a later closed time or for applied entries.
+    /// Wakes the tasks that wait for a later closed timestamp or for applied entries.
     pub(crate) fn notify_closed(&self) {
         if self.closed_watch.receiver_count() != 0 {
             self.closed_watch.send_replace(());

@@ -7,11 +7,11 @@ use skein_model::{Slice, TxClock, locked};
 use std::sync::Mutex;
 use tokio::sync::mpsc;
 
-/// A listener that is further behind is dropped, and has to read the table again.
+/// A listener with more unread events than this is dropped, and must reread the table.
 const UNREAD_MAX: usize = 64 << 10;
 
-/// The keys of events as they are written, with the times of the writes. It is closed as soon as
-/// one is left out.
+/// A channel of event keys and their write timestamps. The channel is closed as soon as an event is
+/// missed.
 pub type EventArrivals = mpsc::Receiver<(EventKey, TxClock)>;
 
 type Listener = (Slice, mpsc::Sender<(EventKey, TxClock)>);

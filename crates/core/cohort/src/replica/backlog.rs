@@ -1,8 +1,9 @@
 //! Measures the queueing delay of requests to the sequencer, for load shedding.
 //!
-//! The sequencer takes requests in the order in which they arrive. So a new one waits about as long
-//! as the first in the queue has waited already, or longer. When that is too long, an early refusal
-//! leaves the client time to try another way, and leaves the queued requests time for their entry.
+//! The sequencer takes requests in the order in which they arrive, so a new request waits about as
+//! long as the first in the queue has waited already, or longer. When that is too long, an early
+//! rejection leaves the client time to try another way, and leaves the queued requests time for
+//! their entry.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -12,7 +12,7 @@
 //! change log omits them. Otherwise the importer would have to insert each of them below later
 //! versions, which costs many times more than a new version.
 //!
-//! Items follow each other. All integers are little-endian:
+//! Items are stored consecutively. All integers are little-endian:
 //!
 //! ```text
 //! versions: | 1 | time u64 | writes u32 | write … |         (write as in an entry)
@@ -38,9 +38,9 @@ use tokio::time::Instant;
 
 /// A change log without requests for this long is dropped.
 pub const CHANGE_LOG_KEPT_FOR: Duration = Duration::from_secs(30);
-/// The limit for the number of change logs on one replica.
+/// The maximum number of change logs on one replica.
 const CHANGE_LOGS_MAX: usize = 64;
-/// The memory that an item needs besides its bytes.
+/// The memory overhead of an item, in bytes.
 const OVERHEAD: usize = 64;
 /// The number of items processed before the lock is released.
 const ITEMS_MAX: usize = 4096;
@@ -54,7 +54,7 @@ const EXTENSION: u8 = 3;
 pub enum Item {
     /// Versions were written.
     Versions {
-        /// Their time.
+        /// The timestamp of the versions.
         time: TxClock,
         /// The writes; never empty.
         writes: Vec<Write>,
@@ -115,7 +115,7 @@ fn encode_versions(slice: Slice, time: TxClock, writes: &[Write]) -> Option<Byte
     Some(out.freeze())
 }
 
-/// Appends the events of tables to encoded items.
+/// Appends table events to encoded items.
 pub(crate) fn with_table_events(items: &[u8], rows: &Rows) -> Bytes {
     let mut out = BytesMut::from(items);
     for (table, state) in rows.table_states() {
@@ -208,12 +208,12 @@ struct ChangeLog {
     bytes: usize,
     /// The exporter's ceiling, if the slice is frozen. No items follow.
     frozen: Option<TxClock>,
-    /// Whether the change log exceeded its limits and is useless.
+    /// Whether the change log exceeded its limits and is unusable.
     lost: bool,
     asked: Instant,
 }
 
-/// Some items of a change log.
+/// A batch of items from a change log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeLogChunk {
     /// For [`decode_items`]; may be empty.
@@ -230,7 +230,7 @@ pub struct ChangeLogChunk {
 pub(crate) struct ChangeLogs {
     change_logs: Mutex<Kept>,
     any: AtomicBool,
-    /// The limit for unfetched bytes. Beyond it, the largest change log is dropped.
+    /// The maximum number of unfetched bytes. Above it, the largest change log is dropped.
     bytes_max: usize,
 }
 
@@ -241,7 +241,7 @@ struct Kept {
 }
 
 impl ChangeLogs {
-    /// No change logs yet. `bytes_max` limits their total size.
+    /// Creates an empty set of change logs. `bytes_max` limits their total size.
     pub(crate) fn new(bytes_max: usize) -> ChangeLogs {
         ChangeLogs { change_logs: Mutex::default(), any: AtomicBool::new(false), bytes_max }
     }
@@ -278,7 +278,7 @@ impl ChangeLogs {
         number
     }
 
-    /// Whether there are any. If not, changes need not be recorded.
+    /// Whether there are any change logs. If not, changes need not be recorded.
     pub(crate) fn any(&self) -> bool {
         self.any.load(Ordering::Acquire)
     }
@@ -298,8 +298,8 @@ impl ChangeLogs {
         Some(change_log.of)
     }
 
-    /// The items from number `from` on, of about `bytes_max` bytes. Earlier items are removed.
-    /// `None` if the change log is lost.
+    /// Returns about `bytes_max` bytes of items, starting at item `from`. Earlier items are
+    /// removed. `None` if the change log is lost.
     pub(crate) fn fetch(
         &self,
         number: u64,
@@ -338,7 +338,7 @@ impl ChangeLogs {
         })
     }
 
-    /// The number of items that a change log has had so far.
+    /// The total number of items appended to a change log so far.
     pub(crate) fn items(&self, number: u64) -> u64 {
         let kept = locked(&self.change_logs);
         kept.change_logs
@@ -347,7 +347,7 @@ impl ChangeLogs {
     }
 
     /// Records that the importer's chunk between two positions was read, with all versions later
-    /// than `since`, when the change log had had this many items.
+    /// than `since`, when the change log had received this many items.
     pub(crate) fn read(
         &self,
         number: u64,
@@ -361,7 +361,7 @@ impl ChangeLogs {
         }
     }
 
-    /// Records applied versions with their time, and the record of their transaction.
+    /// Records applied versions with their timestamp, and the record of their transaction.
     pub(crate) fn committed(&self, id: &TxId, record: &TxRecord, time: TxClock, writes: &[Write]) {
         self.each(|change_log| {
             if let Some(versions) = encode_versions(change_log.of.slice, time, writes) {

@@ -2,7 +2,7 @@
 //! and the horizons that are about to rise. No horizon passes a pin.
 //!
 //! A pin lasts as long as one request. Between two requests of a scan, the replica does not know
-//! whether another one will come. So it *keeps* the history at the scan's time for a while, by
+//! whether another one will come. So it *keeps* the history at the scan's timestamp for a while, by
 //! default [`KEPT_FOR`].
 
 use skein_model::locked;
@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the history at a scan's time stays readable after a request, so that the next request
-/// can continue.
+/// How long the history at a scan's timestamp stays readable after a request, so that the next
+/// request can continue.
 pub const KEPT_FOR: Duration = Duration::from_secs(60);
-/// The limit for scans whose history is kept between two requests.
+/// The maximum number of scans whose history is kept between two requests.
 const KEPT_MAX: usize = 64 << 10;
 
 /// The pins of a replica. Clones share them.
@@ -27,15 +27,15 @@ pub(crate) struct Pins {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The read times of running requests, each with the number of requests.
+    /// The read timestamps of running requests, each with the number of requests.
     times: BTreeMap<TxClock, usize>,
-    /// Times that are kept readable, and until when.
+    /// The timestamps that are kept readable, with their expiry times.
     kept: BTreeMap<TxClock, Instant>,
     /// Horizons that were proposed and may be in force before the next scan begins.
     intended: BTreeMap<Option<TableId>, TxClock>,
 }
 
-/// Keeps the history at one time readable until it is dropped.
+/// Keeps the history at one timestamp readable until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Pin {
     pins: Pins,
@@ -43,7 +43,8 @@ pub(crate) struct Pin {
 }
 
 impl Pins {
-    /// No pins. `kept_for` says how long history is kept between two requests of a scan.
+    /// Creates an empty set of pins. `kept_for` is how long history is kept between two requests of
+    /// a scan.
     pub(crate) fn new(kept_for: Duration) -> Pins {
         Pins { state: Arc::default(), kept_for }
     }
@@ -57,10 +58,10 @@ impl Pins {
         locked(&self.state)
     }
 
-    /// Keeps `table` readable at `time`. The error is the oldest time that is still possible.
+    /// Keeps `table` readable at `time`. The error is the oldest timestamp that is still readable.
     ///
-    /// `present` is the horizon in force, and `own` says whether it belongs to the table itself
-    /// rather than being the default.
+    /// `present` is the horizon in force, and `own` indicates whether it belongs to the table
+    /// itself rather than being the default.
     pub(crate) fn pin(
         &self,
         table: TableId,
@@ -87,8 +88,9 @@ impl Pins {
         self.lock().intended.clear();
     }
 
-    /// Decides which horizons are to rise. `plan` receives the oldest time that is pinned or kept,
-    /// which no horizon may pass. From then on, no scan can pin a time below the new horizons.
+    /// Decides which horizons are to rise. `plan` receives the oldest timestamp that is pinned or
+    /// kept, which no horizon may pass. From then on, no scan can pin a timestamp below the new
+    /// horizons.
     pub(crate) fn intend(
         &self,
         now: Instant,
@@ -109,8 +111,8 @@ impl Pins {
 }
 
 impl Pin {
-    /// Keeps the pinned time readable for [`Pins::kept_for`] from `now` on. Returns false if too
-    /// many times are kept.
+    /// Keeps the pinned timestamp readable for [`Pins::kept_for`] from `now` on. Returns false if
+    /// too many timestamps are kept.
     pub(crate) fn keep(self, now: Instant) -> bool {
         let mut state = self.pins.lock();
         if KEPT_MAX <= state.kept.len() && !state.kept.contains_key(&self.time) {

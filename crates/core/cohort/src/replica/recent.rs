@@ -1,8 +1,9 @@
 //! The change feed's in-memory buffer: the names (table and key) of recently written rows, in
 //! timestamp order. Watchers get changes from here without a scan of the table.
 //!
-//! This contains only names and times; the values are in the store. Names are recorded only while
-//! there are watchers, and up to [`BYTES_MAX`] bytes. Older changes must be found in the history.
+//! This contains only names and timestamps; the values are in the store. Names are recorded only
+//! while there are watchers, and up to [`BYTES_MAX`] bytes. Older changes must be found in the
+//! history.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,9 +14,9 @@ use std::ops::Bound;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The limit for the bytes of the names of one cohort.
+/// The maximum size of one cohort's buffer, in bytes.
 const BYTES_MAX: usize = 4 << 20;
-/// The memory that a name needs besides its key.
+/// The memory overhead of a buffered row name in addition to its key, in bytes.
 const OVERHEAD_BYTES: usize = 96;
 /// After this time without a watcher, recording stops.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
@@ -26,19 +27,19 @@ const LOOKED_AT_MAX: usize = 16 << 10;
 /// `time` the rows up to `key`, or all rows if there is no key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangesAt {
-    /// The time.
+    /// The timestamp.
     pub time: TxClock,
     /// A key within a transaction.
     pub key: Option<Bytes>,
 }
 
 impl ChangesAt {
-    /// The position after all changes at or before a time.
+    /// The position after all changes at or before a timestamp.
     pub fn after(time: TxClock) -> ChangesAt {
         ChangesAt { time, key: None }
     }
 
-    /// The latest time up to which no change is missing.
+    /// The latest timestamp up to which no change is missing.
     pub fn whole(&self) -> TxClock {
         if self.key.is_some() { self.time.prev() } else { self.time }
     }
@@ -69,7 +70,7 @@ impl Watched {
 /// The changes since a watcher's last request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Changes {
-    /// The written versions, in the order of time and then of keys.
+    /// The written versions, ordered by timestamp and then by key.
     Written {
         /// The versions.
         rows: Vec<ScanRow>,
@@ -83,11 +84,11 @@ pub enum Changes {
     },
 }
 
-/// The names of recently written rows. Pure.
+/// The names (table and key) of recently written rows. Does no I/O.
 #[derive(Debug)]
 pub(crate) struct Recent {
     on: bool,
-    /// All applied writes after this time are recorded.
+    /// All applied writes after this timestamp are recorded.
     floor: TxClock,
     names: BTreeSet<(TxClock, TableId, Bytes)>,
     bytes: usize,
@@ -152,7 +153,7 @@ impl Recent {
     }
 
     /// The names of watched rows after `at` and at or before `until`, limited to `max`, and the
-    /// position up to which they are complete. The error is the time after which names are
+    /// position up to which they are complete. The error is the timestamp after which names are
     /// recorded.
     pub(crate) fn names(
         &self,
@@ -173,7 +174,8 @@ impl Recent {
             if until < *time {
                 break;
             }
-            // The current name may belong to another table. Everything before its time is complete.
+            // The current name may belong to another table. Everything before its timestamp is
+            // complete.
             if LOOKED_AT_MAX <= looked_at && *at < ChangesAt::after(time.prev()) {
                 names.retain(|(written, _)| written < time);
                 return Ok((names, ChangesAt::after(time.prev())));
@@ -199,7 +201,7 @@ impl PartialOrd for ChangesAt {
 
 impl Ord for ChangesAt {
     /// Orders positions by how much they include: without a key, a position includes everything at
-    /// its time.
+    /// its timestamp.
     fn cmp(&self, other: &ChangesAt) -> std::cmp::Ordering {
         let rank = |at: &ChangesAt| (at.time, at.key.is_none());
         rank(self).cmp(&rank(other)).then_with(|| self.key.cmp(&other.key))

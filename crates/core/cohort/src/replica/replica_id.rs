@@ -2,9 +2,9 @@
 //! deletion.
 //!
 //! The ID is durable before the replica sends any message under it. A deleted replica leaves a
-//! mark, so the next one in the same directory gets a new ID. The mark is written first, then the
-//! log is forgotten, then the store is deleted. After a crash in between, the rest is done when the
-//! next replica begins, or when the peer cleans up its stores.
+//! marker, so the next replica in the same directory gets a new ID. The marker is written first,
+//! then the log is discarded, then the store is deleted. After a crash in between, the rest is done
+//! when the next replica starts, or when the peer cleans up its stores.
 
 use crate::rules::error::RequestError;
 use skein_model::{RaftGroupId, ReplicaId, StoreId};
@@ -14,20 +14,20 @@ use skein_storage::log::{GroupLog, LogError};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// What is needed to create a replica or to continue an existing one.
+/// The parameters for creating a replica or reopening an existing replica.
 pub(crate) struct Beginning<'a> {
     pub(crate) drives: &'a Arc<dyn Drives>,
     pub(crate) group: RaftGroupId,
     pub(crate) log: &'a GroupLog,
     pub(crate) store: StoreId,
-    /// Whether the replica belongs to the first members of the group.
+    /// Whether the replica is an initial member of the group.
     pub(crate) founder: bool,
     /// The ID for a new replica. It must never have been used.
     pub(crate) drawn: ReplicaId,
 }
 
 impl Beginning<'_> {
-    /// Returns the ID of the replica. Records the ID of a new one.
+    /// Returns the replica's ID, first recording it if the replica is new.
     pub(crate) async fn begin(self) -> Result<ReplicaId, RequestError> {
         let (drives, group) = (self.drives.clone(), self.group);
         let (replica_id, kept) =
@@ -53,10 +53,12 @@ impl Beginning<'_> {
     }
 }
 
-/// Deletes a replica that is not running: marks its ID as ended, forgets its log and deletes its
-/// store. The caller has made sure that the group does not depend on the replica.
+/// Deletes a replica that is not running: marks its ID as retired, discards its log and deletes its
+/// store. The caller must ensure that the group does not depend on the replica.
 ///
-/// Errors: a step that failed; repeat the call. The ID has ended as soon as its mark is written.
+/// # Errors
+///
+/// Fails if any step fails; retry the call. The ID is retired as soon as its marker is written.
 pub async fn remove_replica(
     drives: Arc<dyn Drives>,
     group: RaftGroupId,

@@ -27,20 +27,21 @@ use ownership::{OwnershipChange, ownership_in};
 use shortage::{Begun, Shortage};
 use steps::{EndedSteps, Steps};
 
-/// The limit for the bytes of entries that are applied as one. It keeps a thread busy for a few
-/// milliseconds at most.
+/// The maximum size of a batch of entries that are applied together, in bytes. Such a batch
+/// occupies a thread for a few milliseconds at most.
 const JOINED_BYTES_MAX: usize = 32 << 10;
 
 /// Applies entries to the rows and informs [`Shared`].
 ///
-/// The store keeps the group's place after a header, which names the last entry that counted:
+/// The store keeps the group's applied state (its *place*) after a header, which identifies the
+/// last entry that took effect:
 ///
 /// ```text
 /// | 128 u8 | proposer u64 | sequence u64 | the group's place |
 /// ```
 ///
-/// Integers are little-endian, drawn in `docs/FORMAT.md`. Places without the header come from an
-/// older format and can still be read. No place of the group itself begins with 128.
+/// Integers are little-endian; see `docs/format/records.md`. Applied states without the header come
+/// from an older format and can still be read. The group's own encoding never begins with 128.
 pub(crate) struct RowsMachine {
     /// Identifies the entries of this process run.
     run: u64,
@@ -53,13 +54,13 @@ pub(crate) struct RowsMachine {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    /// The last entry that counted.
+    /// The last entry that took effect.
     counted: Predecessor,
     /// The latest term of an entry applied since the start.
     term: u64,
 }
 
-/// The first byte of a place with a header.
+/// The first byte of an applied state with a header.
 const HEAD: u8 = 128;
 const HEAD_BYTES: usize = 17;
 
@@ -72,7 +73,7 @@ fn with_head(counted: Predecessor, place: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// Splits a stored place into the last entry that counted and the group's place.
+/// Splits a stored applied state into the last entry that took effect and the group's own state.
 fn split_head(mut stored: Bytes) -> Result<(Predecessor, Bytes), MachineError> {
     if stored.first() != Some(&HEAD) {
         return Ok((Predecessor::default(), stored));
@@ -141,7 +142,8 @@ impl RowsMachine {
         }
         if change.as_ref().is_some_and(OwnershipChange::opens) {
             // For rows that another cohort owned before, this replica does not know the recent
-            // writes. The entry's ceiling has no lead, and is at least the exporter's.
+            // writes. The entry's ceiling is not ahead of the clock, and is at least the
+            // exporter's.
             self.shared.raise_exposed(changes.ceiling.unwrap_or_default());
             locked(&self.shared.recent).forget();
         }
@@ -163,14 +165,14 @@ impl RowsMachine {
         };
         // No scan finds an event before it is announced.
         self.shared.arrivals.announce(commits());
-        // This comes before the clock counts the entry as applied. A time that is closed afterwards
-        // then names this position.
+        // This comes before the clock counts the entry as applied. A timestamp that is closed
+        // afterwards then refers to this position.
         let names = |recent: &mut Recent| {
             for (time, writes) in commits() {
                 writes.iter().for_each(|write| recent.add(time, write.table, &write.key));
             }
         };
-        // Prepared rows block readers before the clock lets any read at their time.
+        // Prepared rows block readers before the clock permits any read at their timestamp.
         let (prepared, ended) = steps.locks.into_iter().partition::<Vec<_>, _>(|(_, intent)| {
             intent.as_ref().is_some_and(|intent| intent.attempt.prepared.is_some())
         });
@@ -198,19 +200,19 @@ impl RowsMachine {
     }
 }
 
-/// Entries that are applied as one.
+/// A batch of entries that are applied together.
 struct Joined {
-    /// The number of entries, including those of Raft itself.
+    /// The number of entries, including Raft's internal entries.
     count: usize,
-    /// The last entry that counted.
+    /// The last entry that took effect.
     counted: Predecessor,
-    /// The cohort's own entries, each with whether it counts. One that does not count has no
-    /// effect, like an entry of Raft itself.
+    /// The cohort's own entries, each with a validity flag. An invalid entry has no effect, like
+    /// Raft's internal entries.
     entries: Vec<(WriteEntry, bool)>,
 }
 
 impl Joined {
-    /// Takes as many entries as can be applied as one after `counted`.
+    /// Takes as many entries as can be applied in one batch after `counted`.
     fn from_first(
         entries: &[skein_raft::CommittedEntry],
         counted: Predecessor,
@@ -257,14 +259,16 @@ fn position_of(rows: &Rows) -> Result<u64, MachineError> {
 }
 
 /// The last entry that the group's log must have held for these rows to have their state. `None` if
-/// the rows came as a snapshot or are empty. This serves to inspect a replica that is not running.
+/// the rows came as a snapshot or are empty. Used to inspect a replica that is not running.
 ///
-/// Errors: [`MachineError::Damaged`] if the rows' place in the log is invalid.
+/// # Errors
+///
+/// [`MachineError::Damaged`] if the rows' applied state is invalid.
 pub fn rows_rest_on(rows: &Rows) -> Result<Option<RestsOn>, MachineError> {
     rows.meta().applied.map_or(Ok(None), |stored| skein_raft::place_rests_on(split_head(stored)?.1))
 }
 
-/// The last entry that counted, according to these rows.
+/// The last entry that took effect, according to these rows.
 fn counted_in(rows: &Rows) -> Result<Predecessor, MachineError> {
     Ok(match rows.meta().applied {
         Some(stored) => split_head(stored)?.0,
@@ -285,8 +289,7 @@ fn machine_error_of(error: RequestError) -> MachineError {
     }
 }
 
-/// Adds the changes of applied entries to the change logs, with versions in the order of their
-/// times.
+/// Adds the changes of applied entries to the change logs, with versions in timestamp order.
 fn record_changes(shared: &Shared, joined: &Joined, steps: &EndedSteps, change: Option<&OwnershipChange>) {
     let change_logs = &shared.change_logs;
     let of_steps = steps.committed.iter().map(|(held, time)| {
@@ -365,7 +368,7 @@ impl Machine for RowsMachine {
     type Staging = RowsStaging;
 
     fn place(&self) -> Option<Bytes> {
-        // [`RowsMachine::open`] reports a place that cannot be split.
+        // [`RowsMachine::open`] reports an applied state that cannot be parsed.
         self.shared.rows().meta().applied.and_then(|stored| Some(split_head(stored).ok()?.1))
     }
 
@@ -377,8 +380,8 @@ impl Machine for RowsMachine {
         self.apply_now(entries)
     }
 
-    /// Reads on this replica name the position that they need, so they do not depend on the lag.
-    /// Change logs need every write at once. So do clients that wait for entries from this
+    /// Reads on this replica specify the position that they need, so they do not depend on the lag.
+    /// Change logs need every write immediately, as do clients that wait for entries from this
     /// replica's leadership.
     fn may_lag(&self) -> bool {
         !self.shared.change_logs.any() && !self.shared.awaits_entries()
@@ -448,7 +451,7 @@ impl Machine for RowsMachine {
     }
 }
 
-/// Completes a staged store with the group's place and makes it the current one.
+/// Completes a staged store with the group's applied state and makes it the current store.
 fn finish(
     mut staged: RowsStaging,
     place: Bytes,
@@ -457,7 +460,7 @@ fn finish(
 ) -> Result<(Rows, Predecessor), MachineError> {
     let position = position_at(place.clone()).map_err(|e| MachineError::Refused(e.to_string()))?;
     let import = staged.import.take().ok_or_else(cut_short)?;
-    // The store contains the place of the replica from which it was copied.
+    // The store contains the applied state of the replica from which it was copied.
     let counted = match import.applied() {
         Some(stored) => split_head(stored.clone())?.0,
         None => Predecessor::default(),
@@ -465,14 +468,14 @@ fn finish(
     import.finish(position, Some(with_head(counted, &place))).map_err(import_error)?;
     let rows = Rows::open(staged.engine).map_err(machine_error)?;
     drives.promote(group).map_err(|error| match machine_error_of(error.into()) {
-        // The store may or may not be the current one now. A restart finds out.
+        // It is unknown whether this store is now the current store. A restart resolves this.
         MachineError::Full(detail) => MachineError::Failed(detail),
         other => other,
     })?;
     Ok((rows, counted))
 }
 
-/// Runs blocking work on a thread where that is allowed.
+/// Runs blocking work on a blocking thread.
 async fn off_thread<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> Result<T, MachineError> + Send + 'static,
@@ -494,7 +497,7 @@ fn cut_short() -> MachineError {
     MachineError::Refused("writing a chunk of rows was interrupted".into())
 }
 
-/// The rows at one moment.
+/// A point-in-time view of the rows.
 pub(crate) struct RowsView {
     export: Export,
     place: Option<Bytes>,
@@ -533,7 +536,7 @@ impl skein_raft::View for RowsView {
 /// A store that is being filled.
 pub(crate) struct RowsStaging {
     engine: Arc<dyn Engine>,
-    /// `None` while a chunk is being written, and for good if that was interrupted.
+    /// `None` while a chunk is being written. Remains `None` if the write was interrupted.
     import: Option<Import>,
     begun: Begun,
     shortage: Arc<Shortage>,

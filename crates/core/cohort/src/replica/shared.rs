@@ -2,26 +2,26 @@
 //! the clients waiting for each entry.
 //!
 //! A *leadership* is one uninterrupted period in which this replica leads: one term, one sequencer,
-//! one clock. Requests, entries and waiters name the leadership to which they belong. The sequences
-//! of entries rise over all leaderships of a process run, so a look-up from one leadership is never
-//! mistaken for one from another.
+//! one clock. Requests, entries and waiters name the leadership to which they belong. The sequence
+//! numbers of entries increase across all leaderships of a process run, so a lookup from one
+//! leadership is never mistaken for one from another.
 //!
 //! Invariants, tested in `tests/cohort/replicas` and beside the code of each file:
-//! * A leadership begins when everything of earlier terms is applied here. Its clock starts above
-//!   the ceiling found then. Every time that was ever promised, or issued in an entry that counts,
+//! * A leadership begins when all entries of earlier terms are applied here. Its clock starts above
+//!   the ceiling found then. Every timestamp that was ever promised, or issued in a valid entry,
 //!   lies at or below that ceiling.
-//! * A waiter is answered once. The answer is the result when its entry is applied. It is "not
-//!   written" when the entry can never be applied, because the log has an entry of a later term or
-//!   the entry was void. It is "unknown" when this replica may not find out in time.
-//! * A reader of the present gets its time from the clock of a leadership. It gets its rows only if
-//!   the lease of that leadership's term is valid *afterwards*. At that moment, which is after the
+//! * A waiter receives one response. The response is the result when its entry is applied. It is
+//!   "not written" when the entry can never be applied, because the log has an entry of a later
+//!   term or the entry was void. It is "unknown" when this replica may not find out in time.
+//! * A current read gets its timestamp from the clock of a leadership. It gets its rows only if the
+//!   lease of that leadership's term is valid *afterwards*. At that moment, which is after the
 //!   request arrived, no other replica had led a later term. So every write acknowledged before the
 //!   request was acknowledged either by this replica or before its leadership. Such a write is
-//!   applied here and lies at or before the read time. The answer may take any time from there.
-//!   Writes that other leaders acknowledge meanwhile are later than the ceiling, and so later than
-//!   the read time, and they did not end before the read began.
-//! * A reader of a named time needs no lease: times at or below the ceiling are settled for all
-//!   later leaders.
+//!   applied here and lies at or before the read timestamp. The response may then be delayed
+//!   arbitrarily. Writes that other leaders acknowledge meanwhile are later than the ceiling, and
+//!   so later than the read timestamp, and they did not end before the read began.
+//! * A read at an explicit timestamp needs no lease: timestamps at or below the ceiling are final
+//!   for all later leaders.
 
 use crate::replica::arrivals::Arrivals;
 use crate::replica::backlog::Backlog;
@@ -47,9 +47,10 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-/// How long entries have no lead once a transfer may begin. By then the group takes no more.
+/// How long entries carry a ceiling that is not ahead of the clock, once a leadership transfer may
+/// begin. By the end of this period the group accepts no more entries.
 const RELEASED_FOR: Duration = Duration::from_millis(250);
-/// The shortest time for which a transfer waits for the proposal of such an entry.
+/// The minimum time that a leadership transfer waits for such an entry to be proposed.
 const RELEASE_WITHIN_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that returns microseconds since the Unix epoch.
@@ -60,11 +61,11 @@ pub type WallClock = std::sync::Arc<dyn Fn() -> u64 + Send + Sync>;
 pub(crate) enum Reply {
     /// The transaction is durably decided.
     Done(Outcome),
-    /// The durable state of a transaction over several cohorts.
+    /// The durable state of a multi-cohort transaction.
     Stands(TxState),
     /// The ownership has durably changed.
     OwnershipChanged,
-    /// The look-up was too old. Repeat it and submit the request again.
+    /// The lookup was too old. Repeat it and submit the request again.
     Reread,
     /// The request failed.
     Failed(RequestError),
@@ -83,12 +84,12 @@ pub(crate) struct Waiter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) term: u64,
-    /// The sequence of the leadership's first entry.
+    /// The sequence number of the leadership's first entry.
     pub(crate) first: u64,
-    /// When it began.
+    /// When the leadership began.
     pub(crate) since: Instant,
-    /// The present at its beginning, if no replica led the group before. No earlier time was ever
-    /// issued or promised.
+    /// The timestamp at which the leadership began, if the group had no earlier leader. No earlier
+    /// timestamp was ever issued or promised.
     pub(crate) bootstrapped_at: Option<TxClock>,
 }
 
@@ -104,7 +105,8 @@ pub(crate) struct LeaderState {
     pub(crate) rows: Rows,
     /// The number of reads since the proposer last reset it.
     pub(crate) reads: u32,
-    /// Until when the ceilings of entries have no lead, because a transfer is near.
+    /// Until this instant, ceilings are not set ahead of the clock, because a leadership transfer
+    /// is imminent.
     pub(crate) released_until: Option<Instant>,
 }
 
@@ -122,7 +124,7 @@ struct Waiting {
     /// The latest term with an applied entry. Pending entries of earlier terms will never be
     /// written.
     superseded: u64,
-    /// Entries up to this sequence are given up.
+    /// Entries up to this sequence number are no longer awaited.
     given_up: u64,
 }
 
@@ -136,35 +138,36 @@ struct Pending {
 pub(crate) struct Shared {
     pub(crate) wall: WallClock,
     leader_state: Mutex<LeaderState>,
-    /// The sequence of the last applied entry of this replica. Readers of rows load it before they
-    /// look.
+    /// The sequence number of the last applied entry of this replica. Readers of rows load it
+    /// before their lookup.
     applied: AtomicU64,
     /// Changes with `applied`, when the leadership ends, and when the replica fails.
     applied_watch: watch::Sender<u64>,
     waiting: Mutex<Waiting>,
     /// The prepared transactions according to the applied entries.
     locks: Mutex<AppliedLocks>,
-    /// Their number. If there are none, `locks` need not be read.
+    /// The number of prepared transactions. If there are none, `locks` need not be read.
     locks_held: watch::Sender<usize>,
     any_locks: AtomicBool,
-    /// The latest time that this replica has exposed to any client, or is about to, according to
-    /// the applied entries.
+    /// The latest timestamp that this replica has exposed to any client, or is about to, according
+    /// to the applied entries.
     max_exposed_time: AtomicU64,
-    /// The same without the ceilings that stand in for unknown times. A leader has reached it.
+    /// Like `max_exposed_time`, but excluding ceilings that substitute for unknown timestamps. Some
+    /// leader's clock has reached this value.
     max_applied_time: AtomicU64,
-    /// Asks the proposer for an entry whose ceiling has no lead.
+    /// Asks the proposer for an entry whose ceiling is not ahead of the clock.
     pub(crate) release_wanted: Notify,
     /// Notified when such an entry is proposed.
     pub(crate) released: Notify,
     write_pause: Mutex<WritePause>,
     /// How long requests wait for the sequencer.
     pub(crate) backlog: Backlog,
-    /// The time up to which this replica can be read, whichever replica leads.
+    /// The timestamp up to which this replica can be read, under any leader.
     pub(crate) closed: Mutex<ClosedTime>,
     /// Recently written rows, for watchers. Locked after `closed` where both are needed.
     pub(crate) recent: Mutex<Recent>,
     pub(crate) arrivals: Arrivals,
-    /// Changes when the closed time may have risen.
+    /// Changes when the closed timestamp may have risen.
     pub(crate) closed_watch: watch::Sender<()>,
     /// The cohort's ownership according to the applied entries.
     ownership: Mutex<Arc<Ownership>>,
@@ -179,7 +182,7 @@ pub(crate) struct Shared {
     /// See [`CohortOptions::scans_at_once`](crate::CohortOptions::scans_at_once).
     pub(crate) scans_at_once: Arc<Semaphore>,
     failure: OnceLock<RequestError>,
-    /// Whether new transactions are refused.
+    /// Whether new transactions are rejected.
     shutting_down: AtomicBool,
     /// Why a durable entry cannot be applied yet: the store has no space.
     store_full: watch::Sender<Option<String>>,
@@ -251,8 +254,8 @@ impl Shared {
     }
 
     /// Begins a leadership whose entries start at sequence `first`, at least two above all
-    /// sequences used before. Everything of earlier terms and leaderships is applied or never will
-    /// be. `resumes` says that the last leadership was of the same term.
+    /// sequences used before. Every entry of earlier terms and leaderships is applied or never will
+    /// be. `resumes` indicates that the last leadership was of the same term.
     pub(crate) fn begin_leadership(&self, term: u64, first: u64, leader: Option<ReplicaAddr>, resumes: bool) {
         {
             let mut leader_state = self.leader_state();
@@ -274,8 +277,8 @@ impl Shared {
         self.applied_watch.send_replace(first.saturating_sub(1));
     }
 
-    /// Ends the leadership, if there is one. From now on, requests are referred to `leader`.
-    /// Entries under way keep their waiters for now.
+    /// Ends the leadership, if there is one. From now on, requests are redirected to `leader`.
+    /// Entries in progress keep their waiters for now.
     pub(crate) fn end_leadership(&self, leader: Option<ReplicaAddr>) {
         let ended = {
             let mut leader_state = self.leader_state();
@@ -297,24 +300,26 @@ impl Shared {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// This replica has exposed no later time to any client, be it an acknowledgement, a row or a
-    /// refusal.
+    /// An upper bound on the timestamps that this replica has exposed to clients in
+    /// acknowledgements, rows or rejections.
     pub(crate) fn max_exposed_time(&self) -> TxClock {
         TxClock(self.max_exposed_time.load(Ordering::SeqCst))
     }
 
-    /// Records that a time is about to be exposed.
+    /// Records that a timestamp is about to be exposed.
     pub(crate) fn raise_exposed(&self, time: TxClock) {
         self.max_exposed_time.fetch_max(time.0, Ordering::SeqCst);
         self.max_applied_time.fetch_max(time.0, Ordering::Relaxed);
     }
 
-    /// The latest time of an applied write, as far as this replica has seen it since it started.
+    /// The latest timestamp of an applied write, as far as this replica has seen it since it
+    /// started.
     pub(crate) fn max_applied_time(&self) -> TxClock {
         TxClock(self.max_applied_time.load(Ordering::Relaxed))
     }
 
-    /// Has the ceiling lowered to the present, so that a successor need not wait for it.
+    /// Requests that the ceiling be lowered to the current time, so that a successor need not wait
+    /// for it.
     pub(crate) async fn release_ceiling(&self) {
         // The entry may have to wait for earlier ones. Without it the successor would wait for the
         // ceiling, and serve nothing meanwhile.
@@ -334,7 +339,7 @@ impl Shared {
         self.shutting_down.load(Ordering::Acquire)
     }
 
-    /// Pauses the issuing of times for this long, unless there was a pause a short while ago.
+    /// Pauses the issuing of timestamps for this long, unless there was a pause a short while ago.
     pub(crate) fn begin_write_pause(&self, length: Duration) {
         locked(&self.write_pause).begin(Instant::now(), length);
     }
@@ -344,8 +349,8 @@ impl Shared {
         locked(&self.write_pause).until(Instant::now())
     }
 
-    /// An entry of this replica is applied and visible. Informs readers of the present first, then
-    /// the entry's waiters.
+    /// Records that an entry of this replica is applied and visible. Notifies current reads first,
+    /// then the entry's waiters.
     pub(crate) fn entry_applied(&self, sequence: u64, ceiling: TxClock) {
         self.leader_state().clock.applied(sequence, ceiling);
         self.applied.fetch_max(sequence, Ordering::AcqRel);
@@ -355,7 +360,7 @@ impl Shared {
         }
     }
 
-    /// An entry of another replica, or of an earlier run, is applied.
+    /// Records that an entry of another replica, or of an earlier run, is applied.
     pub(crate) fn foreign_entry_applied(&self, ceiling: TxClock) {
         self.leader_state().clock.saw_ceiling(ceiling);
     }
@@ -404,7 +409,7 @@ impl Shared {
         }
         self.count_intents(&locks);
         drop(locks);
-        // Wakes readers that wait for them.
+        // Wakes readers that wait for these intents.
         self.applied_watch.send_modify(|_| ());
     }
 
@@ -428,12 +433,12 @@ impl Shared {
         locked(&self.locks)
     }
 
-    /// Whether there are any.
+    /// Whether there are any prepared transactions.
     pub(crate) fn has_locks(&self) -> bool {
         self.any_locks.load(Ordering::Acquire)
     }
 
-    /// The number of prepared transactions, for watching.
+    /// Subscribes to the number of prepared transactions.
     pub(crate) fn watch_intents(&self) -> watch::Receiver<usize> {
         self.locks_held.subscribe()
     }
@@ -484,7 +489,7 @@ impl Shared {
         !locked(&self.waiting).entries.is_empty()
     }
 
-    /// Adds a waiter to an entry that was proposed earlier. Answers it at once if that entry is
+    /// Adds a waiter to an entry that was proposed earlier. Responds immediately if that entry is
     /// applied.
     pub(crate) fn join(&self, sequence: u64, waiter: Waiter) {
         let mut waiting = locked(&self.waiting);
@@ -513,7 +518,7 @@ impl Shared {
         }
     }
 
-    /// The entry is not written anywhere and never will be.
+    /// Records that the entry was not written anywhere and never will be.
     pub(crate) fn not_written(&self, sequence: u64) {
         self.refuse(self.take_waiters(sequence));
     }
@@ -572,7 +577,7 @@ impl Shared {
         self.failure.get().cloned()
     }
 
-    /// Converts the error. A fatal one also stops this replica.
+    /// Converts the error. A fatal error also stops this replica.
     pub(crate) fn note(&self, error: RowsError) -> RequestError {
         let error = RequestError::from(error);
         if error.is_fatal() {
@@ -581,7 +586,8 @@ impl Shared {
         error
     }
 
-    /// Stops this replica from writing, and after damage also from reading. The first reason stays.
+    /// Stops this replica from writing, and after corruption also from reading. The first reason is
+    /// kept.
     pub(crate) fn fail(&self, error: RequestError) {
         if self.fail_quietly(error.clone()) {
             tracing::error!(%error, "this replica has stopped accepting writes");
@@ -600,12 +606,12 @@ impl Shared {
         first
     }
 
-    /// Refuses new transactions. Those that are under way continue.
+    /// Rejects new transactions. Those that are in progress continue.
     pub(crate) fn begin_shutdown(&self) {
         self.shutting_down.store(true, Ordering::Release);
     }
 
-    /// Why new transactions are refused, if they are.
+    /// Why new transactions are rejected, if they are.
     pub(crate) fn refusal(&self) -> Option<RequestError> {
         self.failure().or_else(|| self.is_shutting_down().then_some(RequestError::Closing))
     }

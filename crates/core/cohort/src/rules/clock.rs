@@ -1,27 +1,28 @@
 //! The cohort's hybrid logical clock: which timestamps it may issue and promise, and for which
 //! writes a read has to wait.
 //!
-//! It combines four facts:
-//! * `hybrid`: the latest time issued or promised. It never falls.
-//! * `ceiling`: replicated. Each entry sets it, and a new leader issues only times above that of
-//!   the last entry. Any entry in flight may be the last one, so no promise lies above any of
-//!   theirs. An issued time may lie above it, because the time's own entry carries a higher
-//!   ceiling.
-//! * `outstanding`: the entries that are proposed and not yet applied, each with its first time. A
-//!   read at or after that time has to wait for the entry's result. A read of the present uses a
-//!   time just before it and does not wait.
-//! * `cut`: the latest time of a scan over several cohorts. Such a scan shows all writes issued up
-//!   to that time, applied or not, and nothing later. A read of the present after the scan must
-//!   show at least the same, so it waits for those writes.
+//! The clock has four components:
+//! * `hybrid`: the latest timestamp issued or promised. It never decreases.
+//! * `ceiling`: replicated. Each entry sets it, and a new leader issues only timestamps above that
+//!   of the last entry. Any entry in flight may be the last one, so no promise lies above any of
+//!   their ceilings. An issued timestamp may lie above it, because the timestamp's own entry
+//!   carries a higher ceiling.
+//! * `outstanding`: the entries that are proposed and not yet applied, each with its first
+//!   timestamp. A read at or after that timestamp must wait for the entry's result. A current read
+//!   uses a timestamp just before it and does not wait.
+//! * `cut`: the latest timestamp of a multi-cohort scan. Such a scan shows all writes issued up to
+//!   that timestamp, applied or not, and nothing later. A current read after the scan must show at
+//!   least the same, so it waits for those writes.
 //!
 //! **Time does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it has
-//! passed when a successor is elected. A successor that comes earlier waits for it. To spare it
-//! that wait, the last entry before a transfer, a shutdown or a slice handoff has no lead.
+//! passed when a successor is elected. A successor that is elected earlier waits for it. To spare
+//! it that wait, the last entry before a leadership transfer, a shutdown or a slice handoff has no
+//! lead.
 //!
 //! **Time never stands still.** If the wall clock was ahead and is corrected, `hybrid` remains
-//! ahead of it. Until the wall clock has caught up, time advances at half its speed. So times
-//! continue to be closed, which watchers and retention need. The clocks agree again after twice the
-//! time by which the wall clock was ahead.
+//! ahead of it. Until the wall clock has caught up, time advances at half its speed. Timestamps
+//! therefore continue to be closed, which watchers and retention need. The clocks agree again after
+//! twice the time by which the wall clock was ahead.
 
 use skein_model::planted::{self, Bug};
 use skein_model::{HybridClock, TxClock};
@@ -31,18 +32,18 @@ use std::time::Duration;
 /// How far a renewed ceiling lies ahead of the wall clock, in microseconds: the default Raft lease.
 pub const CEILING_LEAD_MICROS: u64 = 900_000;
 
-/// The same for a cohort whose time is ahead of the wall clock.
+/// The ceiling's lead, in microseconds, for a cohort whose clock is ahead of the wall clock.
 const CEILING_LEAD_MICROS_MIN: u64 = 300_000;
 
-/// The range for one step of time in microseconds. The minimum avoids rounding losses. The maximum
-/// protects against a leap of the wall clock.
+/// The range of one clock step, in microseconds. The minimum avoids rounding losses. The maximum
+/// protects against a jump of the wall clock.
 const STEP_MICROS: std::ops::RangeInclusive<u64> = 1_000..=1_000_000;
 
 /// Pure state. The caller passes the wall clock in microseconds since the Unix epoch.
 #[derive(Debug)]
 pub struct CohortClock {
     hybrid: HybridClock,
-    /// The least ceiling of the last applied entry and of those in `proposed`.
+    /// The lowest ceiling of the last applied entry and of those in `proposed`.
     ceiling: TxClock,
     /// The ceilings of the entries that are proposed and not yet applied, by sequence.
     proposed: VecDeque<(u64, TxClock)>,
@@ -50,18 +51,18 @@ pub struct CohortClock {
     cut: TxClock,
     /// The wall clock at the last step.
     wall: u64,
-    /// The latest time issued or promised at the last step.
+    /// The latest timestamp issued or promised at the last step.
     stepped: TxClock,
 }
 
-/// What a read of the present may wait for.
+/// What a current read may wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wait {
-    /// For a higher ceiling, and for writes that a scan over several cohorts shows. So the read
-    /// gets the present.
+    /// Wait for a higher ceiling and for writes visible to a multi-cohort scan, so that the read
+    /// gets the current timestamp.
     ForAll,
-    /// The ceiling has just risen, or cannot rise, so the read gets a time at or below it. It
-    /// still waits for writes that a scan over several cohorts shows.
+    /// The ceiling has just risen, or cannot rise, so the read gets a timestamp at or below it. It
+    /// still waits for writes that a multi-cohort scan shows.
     ForScans,
     /// Like `ForScans`, but unapplied entries will never be applied on any replica, so no scan
     /// shows them.
@@ -71,18 +72,18 @@ pub enum Wait {
 /// How a read may proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadAt {
-    /// Read at this time. It is promised, and everything at or before it is applied.
+    /// Read at this timestamp. It is promised, and everything at or before it is applied.
     Now(TxClock),
-    /// The time is promised. Wait until this entry is applied, then read.
+    /// The timestamp is promised. Wait until this entry is applied, then read.
     AfterEntry {
-        /// The time to read at.
+        /// The timestamp to read at.
         time: TxClock,
-        /// The sequence of the last entry that may contain a write at or before that time.
+        /// The sequence of the last entry that may contain a write at or before that timestamp.
         sequence: u64,
     },
-    /// The ceiling is too low to promise the time. Have it raised above `time`, then try again.
+    /// The ceiling is too low to promise the timestamp. Raise it above `time`, then retry.
     RaiseCeiling {
-        /// The time that could not be promised.
+        /// The timestamp that could not be promised.
         time: TxClock,
     },
 }
@@ -93,7 +94,8 @@ impl CohortClock {
         CohortClock::resuming(ceiling, ceiling)
     }
 
-    /// The clock of a leader that knows the `last` time that any leader has issued or promised.
+    /// The clock of a leader that knows the `last` timestamp that any leader has issued or
+    /// promised.
     pub fn resuming(last: TxClock, ceiling: TxClock) -> CohortClock {
         // Everything issued before an earlier leader's cuts is applied by now.
         CohortClock {
@@ -107,8 +109,8 @@ impl CohortClock {
         }
     }
 
-    /// How long a new leader waits before it starts at `ceiling`, so that it issues no times in the
-    /// future. If the ceiling is far ahead, a clock was wrong, and waiting would not help.
+    /// How long a new leader waits before it starts at `ceiling`, so that it issues no timestamps
+    /// in the future. If the ceiling is far ahead, a clock was wrong, and waiting would not help.
     pub fn wait_for(ceiling: TxClock, wall: u64) -> Duration {
         match ceiling.0.saturating_sub(wall) {
             ahead if 2 * CEILING_LEAD_MICROS < ahead => Duration::ZERO,
@@ -122,8 +124,8 @@ impl CohortClock {
         if wall < self.wall || *STEP_MICROS.start() <= passed {
             self.wall = wall;
             if TxClock(wall) <= self.hybrid.last() {
-                // A time from another cohort may contain this step already. If each cohort added
-                // its own on top, their times would run away from the wall clock.
+                // A timestamp from another cohort may already include this step. If each cohort
+                // added its own step, their clocks would drift away from the wall clock.
                 let step = passed.min(*STEP_MICROS.end()) / 2;
                 self.hybrid.promise(TxClock(self.stepped.0.saturating_add(step)));
             }
@@ -131,20 +133,21 @@ impl CohortClock {
         }
     }
 
-    /// The present: at or after every time issued or promised.
+    /// The current timestamp, which is at or after every timestamp issued or promised.
     pub fn now(&self, wall: u64) -> TxClock {
         self.hybrid.now(wall)
     }
 
     /// Chooses the ceiling of entry `sequence`, which is proposed now. Once the entry is applied,
-    /// `floor` can be promised. Without `has_lead`, the ceiling is the present.
+    /// `floor` can be promised. Without `has_lead`, the ceiling is the current timestamp.
     pub fn propose(&mut self, sequence: u64, wall: u64, floor: TxClock, has_lead: bool) -> TxClock {
-        // Later entries must not take the floor back.
+        // Later entries must not lower the ceiling below this floor.
         self.hybrid.promise(floor);
         let now = self.hybrid.now(wall);
         let ceiling = if has_lead {
-            // Measured from the wall clock. Measured from the present, each new leader would begin
-            // further ahead, and transactions over several cohorts would carry that to the others.
+            // The lead is measured from the wall clock. If it were measured from the cohort's
+            // clock, each new leader would start further ahead, and multi-cohort transactions would
+            // spread the offset to other cohorts.
             let lead =
                 if planted::is(Bug::DistantCeiling) { 4 * CEILING_LEAD_MICROS } else { CEILING_LEAD_MICROS };
             TxClock(wall.saturating_add(lead).max(now.0.saturating_add(CEILING_LEAD_MICROS_MIN)))
@@ -157,9 +160,9 @@ impl CohortClock {
         ceiling
     }
 
-    /// Issues the time of the next write, which belongs to entry `sequence`. The time is later than
-    /// all times issued and promised, than `after` and than the wall clock. From now on, reads
-    /// treat the entry as outstanding.
+    /// Issues the timestamp of the next write, which belongs to entry `sequence`. The timestamp is
+    /// later than all timestamps issued and promised, than `after` and than the wall clock. From
+    /// now on, reads treat the entry as outstanding.
     pub fn issue(&mut self, sequence: u64, wall: u64, after: TxClock) -> TxClock {
         self.go_on(wall);
         let time = self.hybrid.issue(wall, after);
@@ -169,13 +172,14 @@ impl CohortClock {
         time
     }
 
-    /// Whether a time was issued for this entry, which is not applied yet.
+    /// Whether a timestamp was issued for this entry, which is not applied yet.
     pub fn has_issued_for(&self, sequence: u64) -> bool {
         self.outstanding.back().is_some_and(|(last, _)| *last == sequence)
     }
 
-    /// Issues the time of a write that no entry records. Such a time has to stay below the ceiling,
-    /// so that no later leader issues it again. The error is the time that the ceiling has to pass.
+    /// Issues the timestamp of a write that no entry records. Such a timestamp must stay below the
+    /// ceiling, so that no later leader issues it again. The error is the timestamp that the
+    /// ceiling must pass.
     pub fn issue_unlogged(&mut self, wall: u64, after: TxClock) -> Result<TxClock, TxClock> {
         self.go_on(wall);
         let time = self.hybrid.issue(wall, after);
@@ -192,27 +196,28 @@ impl CohortClock {
     }
 
     /// Records a ceiling that another leader has set. That leader's clock had come within one lead
-    /// of it. This replica cannot promise the times in between, because the other may issue them.
+    /// of it. This replica cannot promise the timestamps in between, because the other leader may
+    /// issue them.
     pub fn saw_ceiling(&mut self, ceiling: TxClock) {
         self.hybrid.promise(TxClock(ceiling.0.saturating_sub(CEILING_LEAD_MICROS)));
     }
 
-    /// Chooses the time for a read of the present, which shows every acknowledged write. The read
-    /// waits for an unacknowledged write only if a scan over several cohorts shows it.
+    /// Chooses the timestamp for a current read, which shows every acknowledged write. The read
+    /// waits for an unacknowledged write only if a multi-cohort scan shows it.
     pub fn read_present(&mut self, wall: u64, wait: Wait) -> ReadAt {
         self.go_on(wall);
         if let Some(sequence) = self.outstanding_at(self.cut).filter(|_| wait != Wait::ForNothing) {
             return ReadAt::AfterEntry { time: self.cut, sequence };
         }
         if let Some((_, first)) = self.outstanding.front() {
-            // No time was ever promised. The ceiling of zero is older than all kept history, so a
-            // scan at it would fail.
+            // No timestamp was ever promised. The ceiling of zero is older than all kept history,
+            // so a scan at it would fail.
             if self.ceiling == TxClock::ZERO && wait == Wait::ForAll {
                 return ReadAt::RaiseCeiling { time: first.prev() };
             }
-            // Everything before `first` is applied, and every time issued later is greater than
-            // `first`. But the entry may never become durable, and the next leader does not know
-            // its times. It only stays above the ceiling.
+            // Everything before `first` is applied, and every timestamp issued later is greater
+            // than `first`. But the entry may never become durable, and the next leader does not
+            // know its timestamps. It only stays above the ceiling.
             return ReadAt::Now(first.prev().min(self.ceiling));
         }
         let mut time = self.hybrid.now(wall);
@@ -227,8 +232,8 @@ impl CohortClock {
         ReadAt::Now(time)
     }
 
-    /// Promises the latest time for which everything at or before it is applied and no later write
-    /// will lie at or before it.
+    /// Closes and returns the latest timestamp up to which all writes are applied and no future
+    /// write can occur.
     pub fn close(&mut self, wall: u64) -> TxClock {
         self.go_on(wall);
         let mut time = self.hybrid.now(wall).min(self.ceiling);
@@ -239,16 +244,18 @@ impl CohortClock {
         time
     }
 
-    /// The present, or the time before the first write that is not applied. Promises nothing.
+    /// The current timestamp, or the timestamp just before the first unapplied write. Makes no
+    /// promise.
     pub fn applied_time(&mut self, wall: u64) -> TxClock {
         self.go_on(wall);
         self.outstanding.front().map_or(self.hybrid.now(wall), |(_, first)| first.prev())
     }
 
-    /// A read at a given time. It advances the clock to that time, so the caller must have checked
-    /// that the wall clock or the clock of some leader has reached it.
+    /// A read at a given timestamp. It advances the clock to that timestamp, so the caller must
+    /// have checked that the wall clock or the clock of some leader has reached it.
     pub fn read_at(&mut self, time: TxClock) -> ReadAt {
-        // This also applies to a time that was issued already: its write may never become durable.
+        // This also applies to a timestamp that was issued already: its write may never become
+        // durable.
         if self.ceiling < time {
             return ReadAt::RaiseCeiling { time };
         }
@@ -259,7 +266,7 @@ impl CohortClock {
         }
     }
 
-    /// Like [`CohortClock::read_at`], for a scan over several cohorts.
+    /// Like [`CohortClock::read_at`], for a multi-cohort scan.
     pub fn cut_at(&mut self, time: TxClock) -> ReadAt {
         let read = self.read_at(time);
         if !matches!(read, ReadAt::RaiseCeiling { .. }) {
@@ -268,7 +275,7 @@ impl CohortClock {
         read
     }
 
-    /// The latest time of a scan over several cohorts that this leader knows of.
+    /// The latest timestamp of a multi-cohort scan that this leader knows of.
     pub fn cut(&self) -> TxClock {
         self.cut
     }
@@ -290,14 +297,14 @@ impl CohortClock {
         self.hybrid.promise(time);
     }
 
-    /// A transaction over several cohorts is about to be written at this time, which another cohort
+    /// A multi-cohort transaction is about to be written at this timestamp, which another cohort
     /// assigned. Every later write lies after it, and so does every read that begins once it is
     /// applied.
     pub fn pass_commit(&mut self, time: TxClock) {
         self.hybrid.promise(time);
     }
 
-    /// The latest time issued or promised.
+    /// The latest timestamp issued or promised.
     pub fn last(&self) -> TxClock {
         self.hybrid.last()
     }
@@ -481,7 +488,7 @@ mod tests {
             last = closed;
             assert_eq!(closed == TxClock(wall), 120_000 <= tick, "{tick}");
         }
-        // Neither a leap of the wall clock nor frequent calls move the time ahead.
+        // Neither a jump of the wall clock nor frequent calls move the time ahead.
         let mut clock = CohortClock::starting_at(TxClock(2 * WALL));
         clock.applied(0, TxClock(3 * WALL));
         clock.close(WALL);

@@ -1,18 +1,19 @@
 //! Closed timestamps for follower reads, as in CockroachDB: the timestamp up to which any replica
 //! may serve reads without contacting the leader.
 //!
-//! A time is *closed* for a cohort when no later write gets a time at or before it, whichever
-//! replica leads. A replica that has applied all writes up to a closed time reads there what the
-//! leader would read. A leader closes a time ([`Closed`]) that it has promised. Such a time lies at
-//! or below the ceiling, before all entries that are proposed and not applied, and before the
-//! prepared times of all undecided transactions. The leader sends it with its position in the log.
-//! A replica must have applied the log up to that position before it uses the promise.
+//! A timestamp is *closed* for a cohort when no later write gets a timestamp at or before it, under
+//! any leader. A replica that has applied all writes up to a closed timestamp reads there what the
+//! leader would read. A leader closes a timestamp ([`Closed`]) that it has promised. Such a
+//! timestamp lies at or below the ceiling, before all entries that are proposed and not applied,
+//! and before the prepare timestamps of all undecided transactions. The leader sends it with its
+//! position in the log. A replica must have applied the log up to that position before it uses the
+//! promise.
 //!
 //! The ceiling binds all later leaders, so the promise holds even if its sender had been deposed
-//! without knowing it. Only one property needs the lease: that reads at the time show *everything
-//! acknowledged before the leader was asked*. Such a promise is called *fresh*.
+//! without knowing it. Only one property needs the lease: that reads at the timestamp show
+//! *everything acknowledged before the leader was asked*. Such a promise is called *fresh*.
 //!
-//! A replica could derive more by itself: the latest applied time is closed, too, except for
+//! A replica could derive more locally: the latest applied timestamp is closed, too, except for
 //! undecided transactions. But then it might expose a write before the leader has applied it, and
 //! cuts rely on the leader's knowledge of what was exposed (`cut.rs`).
 
@@ -21,15 +22,15 @@ use skein_model::TxClock;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// The limit for promises whose position is not applied yet.
+/// The maximum number of promises whose position is not applied yet.
 const WAITING_MAX: usize = 16;
-/// The limit for remembered fresh promises.
+/// The maximum number of remembered fresh promises.
 const WHOLE_MAX: usize = 32;
 
-/// A leader's promise that a time is closed.
+/// A leader's promise that a timestamp is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closed {
-    /// No later write gets a time at or before this.
+    /// No later write gets a timestamp at or before this.
     pub time: TxClock,
     /// A replica that has applied the log up to this position has all writes up to `time`.
     pub position: u64,
@@ -37,16 +38,16 @@ pub struct Closed {
     pub fresh: bool,
 }
 
-/// A replica's knowledge of closed times. Pure.
+/// The closed timestamps known to a replica. Does no I/O.
 #[derive(Debug, Default)]
 pub struct ClosedTime {
     /// The log is applied up to this position.
     applied: u64,
     /// The latest promise whose position is applied.
     promised: TxClock,
-    /// The promises whose position is not applied yet, with the moments of their requests.
+    /// The promises whose position is not applied yet, with the times of their requests.
     waiting: VecDeque<(Closed, Instant)>,
-    /// The times of applied fresh promises. Reads at such a time show everything that was
+    /// The timestamps of applied fresh promises. Reads at such a timestamp show everything that was
     /// acknowledged before the moment stored with it.
     fresh: VecDeque<(TxClock, Instant)>,
 }
@@ -68,7 +69,8 @@ impl ClosedTime {
             self.reach(closed, asked);
             return;
         }
-        // The first promises become usable soonest, and the latest promise closes the most.
+        // The first promises become usable soonest, and the latest promise has the highest
+        // timestamp.
         if WAITING_MAX <= self.waiting.len() {
             self.waiting.pop_back();
         }
@@ -92,12 +94,13 @@ impl ClosedTime {
         self.applied
     }
 
-    /// The latest closed time up to which everything is applied.
+    /// The latest closed timestamp up to which everything is applied.
     pub fn time(&self) -> TxClock {
         self.promised
     }
 
-    /// A moment such that reads at the closed time `at` show everything acknowledged before it.
+    /// A moment such that reads at the closed timestamp `at` show everything acknowledged before
+    /// it.
     pub fn shows(&self, at: TxClock) -> Option<Instant> {
         self.fresh.iter().filter(|(time, _)| *time <= at).map(|(_, asked)| *asked).max()
     }

@@ -1,16 +1,16 @@
-//! The coordinator of two-phase commit: decides the steps of a transaction over several cohorts,
-//! from the first request to the client's response.
+//! The coordinator of two-phase commit: decides the steps of a multi-cohort transaction, from the
+//! first request to the client's response.
 //!
 //! [`Coordinator`] is pure: it receives replies and returns what to send next.
 //! `tasks/transactions.rs` sends it.
 //!
-//! The first attempt asks all participants and the anchor at once, and waits only a moment for
+//! The first attempt asks all participants and the anchor in parallel, and waits only briefly for
 //! locked rows. If it fails, the anchor stages the next attempt, and the locks of the first one are
 //! released. The participants are then asked one after the other, in an order that is the same for
-//! all transactions, and each may wait as long as there is time.
+//! all transactions, and each may wait until the deadline.
 //!
 //! **No lasting deadlock.** In a later attempt, a transaction that waits in one cohort holds locks
-//! only in the cohorts before it in the order. A first attempt waits only a moment. A write within
+//! only in the cohorts before it in the order. A first attempt waits only briefly. A write within
 //! one cohort holds no locks while it waits. Each cohort grants all rows of a request at once, in
 //! the order of arrival. So consider the last cohort in the order in which any later attempt waits:
 //! the transaction that waits there waits only for others that end soon.
@@ -32,7 +32,7 @@ const ATTEMPTS_MAX: u32 = 64;
 /// A cohort that takes part in the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Site {
-    /// Whether it has rows of the transaction.
+    /// Whether the cohort has rows of the transaction.
     pub rows: bool,
     /// Whether it is the anchor, which keeps the outcome.
     pub anchor: bool,
@@ -51,10 +51,10 @@ pub enum Send {
         stage: bool,
         /// Whether the cohort prepares its rows.
         prepare: bool,
-        /// Whether to wait for locked rows as long as there is time, instead of for a moment.
+        /// Whether to wait for locked rows until the deadline, rather than briefly.
         patient: bool,
     },
-    /// Tells a participant that an attempt was given up.
+    /// Notifies a participant that an attempt was abandoned.
     GiveUp {
         /// The participant's position among the sites.
         to: usize,
@@ -71,14 +71,14 @@ pub enum Send {
 /// The reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum SiteReply<E> {
-    /// The state of the transaction at that cohort. A refusal numbers the operations as in the
+    /// The state of the transaction at that cohort. A rejection numbers the operations as in the
     /// whole transaction.
     TxState(TxState),
     /// Rows stayed locked. Nothing was done.
     RowsLocked,
-    /// The rows belong to another cohort, or are moving there. Nothing was done now.
+    /// The rows belong to another cohort, or are moving there. This request had no effect.
     Moved,
-    /// No answer. The request may have been carried out.
+    /// No response. The request may have been carried out.
     Failed(E),
 }
 
@@ -90,12 +90,12 @@ pub enum NextStep<E> {
     /// Wait for the remaining replies.
     Wait,
     /// Another coordinator runs this transaction. Wait for its outcome, or [take
-    /// over](Coordinator::take_over) when its attempt is given up.
+    /// over](Coordinator::take_over) when its attempt is abandoned.
     Follow,
     /// Rows moved to other cohorts. Plan the transaction again, and continue with
     /// [`Coordinator::replanned`].
     Replan {
-        /// Whether the attempt is known to be staged, so that it has to be given up.
+        /// Whether the attempt is known to be staged, so that it must be abandoned.
         staged: bool,
     },
     /// The transaction has ended.
@@ -110,7 +110,7 @@ pub enum End<E> {
     Committed {
         /// The attempt's number.
         attempt: u32,
-        /// The time of the transaction.
+        /// The commit timestamp.
         time: TxClock,
     },
     /// The anchor has recorded this outcome.
@@ -123,13 +123,13 @@ pub enum End<E> {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Phase<E> {
-    /// The first attempt: all cohorts at once.
+    /// The first attempt, which is sent to all cohorts in parallel.
     Parallel,
     /// The anchor stages the next attempt.
     Staging,
     /// Participants release the locks of the last attempt.
     Releasing,
-    /// Participants prepare one after the other. This one is asked now.
+    /// Participants prepare sequentially. Holds the position of the current participant.
     Ordered(usize),
     /// The anchor records an outcome.
     Deciding {
@@ -251,7 +251,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         }
     }
 
-    /// Continues after the attempt of another coordinator that was given up.
+    /// Takes over after another coordinator's attempt was abandoned.
     pub fn take_over(&mut self, given_up: u32) -> NextStep<E> {
         self.go_on(given_up)
     }
@@ -264,7 +264,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         self.go_on(self.attempt)
     }
 
-    /// Draws the conclusion from the replies of this attempt.
+    /// Determines the next step from the replies of this attempt.
     fn conclude(&mut self) -> NextStep<E> {
         let states = || {
             self.replies.iter().flatten().filter_map(|reply| match reply {
@@ -322,7 +322,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         NextStep::Send(vec![Send::Begin { to, attempt, stage: true, prepare: false, patient: true }])
     }
 
-    /// Whether a site has to be told that an attempt was given up. The anchor knows already.
+    /// Whether a site must be notified that an attempt was abandoned. The anchor knows already.
     fn is_released(&self, to: usize) -> bool {
         to != self.anchor && self.sites.get(to).is_some_and(|site| site.rows)
     }
@@ -336,7 +336,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         if send.is_empty() { self.ask_after(None) } else { NextStep::Send(send) }
     }
 
-    /// Asks the next participant. If all have replied, draws the conclusion.
+    /// Asks the next participant. If all have replied, evaluates the replies.
     fn ask_after(&mut self, at: Option<usize>) -> NextStep<E> {
         let from = at.map_or(0, |at| at + 1);
         let Some(to) = (from..self.sites.len()).find(|to| self.sites[*to].rows) else {
@@ -358,8 +358,8 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 }
 
-/// Merges the refusals of several cohorts. A collision takes precedence, then the first operation
-/// counts. `latest` is the latest version of all rows.
+/// Merges the rejections of several cohorts. A collision takes precedence, then the first
+/// operation. `latest` is the latest version of all rows.
 fn merged<'a>(states: impl Iterator<Item = &'a TxState> + Clone) -> Option<Refusal> {
     let refusals = states.clone().filter_map(|state| match state {
         TxState::Refused(refusal) => Some(refusal),
@@ -387,15 +387,16 @@ fn merged<'a>(states: impl Iterator<Item = &'a TxState> + Clone) -> Option<Refus
 /// What the participants' replies mean for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Conclusion {
-    /// The transaction is committed at this time.
+    /// The transaction is committed at this timestamp.
     Committed(TxClock),
     /// The attempt will never be committed.
     GivenUp,
-    /// It is not known yet.
+    /// The outcome is not yet known.
     Open,
 }
 
-/// Draws the conclusion from the replies of all participants. `None` stands for a missing reply.
+/// Determines an attempt's outcome from the replies of all participants. `None` stands for a
+/// missing reply.
 pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     let committed = answers.iter().flatten().find_map(|state| match state {
         TxState::Decided(Outcome::Committed(time)) => Some(*time),
@@ -422,13 +423,13 @@ pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     }
 }
 
-/// Whether a participant knows that the transaction is committed, judging by its reply to that
-/// message.
+/// Whether a participant knows that the transaction is committed, judging by its reply to the
+/// commit notification.
 ///
 /// Every participant has prepared a transaction that the anchor records as committed, and keeps it
-/// prepared until it learns the outcome. So a participant that holds nothing of it has written its
-/// rows. It may not remember the outcome: the record may be too old, or may have stayed with the
-/// anchor's cohort in a resharding.
+/// prepared until it learns the outcome. So a participant that holds no intent for it has written
+/// its rows. It may not remember the outcome: the record may be too old, or may have stayed with
+/// the anchor's cohort in a resharding.
 pub fn knows_outcome(state: &TxState) -> bool {
     match state {
         TxState::Decided(_) | TxState::GivenUp(_) | TxState::Nothing { .. } => true,

@@ -1,22 +1,23 @@
 //! A cohort's contribution to a *consistent cut*: one timestamp for several cohorts at which a scan
-//! of the present is consistent with the real-time order of acknowledged writes.
+//! of current data is consistent with the real-time order of acknowledged writes.
 //!
-//! A time at or after the present of each cohort is not sufficient. Suppose a scan reads at time r.
-//! Write T1 in one cohort gets the time t1 > r and is acknowledged. *After that*, write T2 begins
-//! in another cohort with a slower clock and gets the time t2 <= r. The scan would show T2 without
-//! T1.
+//! A timestamp at or after the current time of each cohort is not sufficient. Suppose a scan reads
+//! at timestamp r. Write T1 in one cohort gets the timestamp t1 > r and is acknowledged. *After
+//! that*, write T2 begins in another cohort with a slower clock and gets the timestamp t2 <= r. The
+//! scan would show T2 without T1.
 //!
 //! The scan therefore needs a moment with two properties: every cohort is already *raised* to r, so
-//! it issues no more times at or below r; and no cohort has *exposed* anything later than r to a
-//! client. T1 was exposed before T2 began. If that was before the moment, it contradicts t1 > r. If
-//! it was after the moment, T2 began later still, which contradicts t2 <= r.
+//! it issues no more timestamps at or below r; and no cohort has *exposed* anything later than r to
+//! a client. T1 was exposed before T2 began. If that was before the moment, it contradicts t1 > r.
+//! If it was after the moment, T2 began later still, which contradicts t2 <= r.
 //!
 //! The scan has all leaders raised to r. Then it asks them whether they have exposed anything
-//! later. Suppose a leader answers no, still leads and is still in the same term. Then it had
-//! exposed nothing later at the moment between the two rounds. If a leader has exposed something,
-//! the scan tries another r. A write is exposed a sync and a round trip after its time was issued,
-//! so the answer is mostly no. If that fails repeatedly, the leaders are asked to pause writes for
-//! a short while, which ensures success. The proof does not depend on that pause.
+//! later. Suppose a leader reports that it has not, still leads and is still in the same term. Then
+//! it had exposed nothing later at the moment between the two rounds. If a leader has exposed
+//! something, the scan tries another r. A write is exposed a sync and a round trip after its
+//! timestamp was issued, so usually nothing later has been exposed. If that fails repeatedly, the
+//! leaders are asked to pause writes for a short while, which ensures success. The proof does not
+//! depend on that pause.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{Slice, TxClock};
@@ -27,15 +28,15 @@ mod find;
 pub(crate) use find::wait_before_raise;
 pub use find::{CutError, find_cut};
 
-/// A request to a leader on the way to a cut.
+/// A request to a leader in the consistent cut protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutRequest {
-    /// Asks for the leader's present time. The answer promises nothing.
+    /// Requests the leader's current timestamp. The response makes no promise.
     Present,
-    /// Asks the leader to give every later write a time after `at`. See
+    /// Asks the leader to give every later write a timestamp after `at`. See
     /// [`Cohort::raise_to`](crate::Cohort::raise_to).
     Raise {
-        /// The time.
+        /// The timestamp.
         at: TxClock,
         /// How long to pause writes.
         write_pause: Duration,
@@ -43,7 +44,7 @@ pub enum CutRequest {
     /// Asks whether the leader has exposed nothing later than `at`. See
     /// [`Cohort::has_shown_nothing_after`](crate::Cohort::has_shown_nothing_after).
     Unshown {
-        /// The time to which the leader was raised.
+        /// The timestamp to which the leader was raised.
         at: TxClock,
         /// The term in which that happened.
         term: u64,

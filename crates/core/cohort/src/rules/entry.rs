@@ -1,8 +1,8 @@
 //! The content of a cohort's Raft entry: decided transactions, in timestamp order.
 //!
-//! The sequencer checks conditions before it proposes. So an entry holds outcomes, and the state of
+//! The sequencer checks conditions before it proposes, so an entry holds outcomes, and the state of
 //! the rows cannot make its application fail. Layout (all integers little-endian), also drawn in
-//! `docs/FORMAT.md`:
+//! `docs/format/records.md`:
 //!
 //! ```text
 //! | version u8 = 7 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |
@@ -22,12 +22,12 @@
 //! Replicas apply the ownership steps first, then the other steps, then the decisions, and last the
 //! extensions of TTLs.
 //!
-//! An entry depends on the earlier entries of its proposer, because its conditions were judged
-//! against their writes. So it counts only in its place. It must be appended in the term in which
-//! its proposer led, and either directly follow its predecessor or be the first of its leadership.
-//! Every replica treats any other entry as *void* and changes nothing. This matters when a replica
-//! loses and regains the leadership between two entries, or when the log refuses one entry and
-//! accepts the next.
+//! An entry depends on the earlier entries of its proposer, because its conditions were checked
+//! against their writes. It is therefore valid only at its intended position. It must be appended
+//! in the term in which its proposer led, and either directly follow its predecessor or be the
+//! first of its leadership. Every replica treats any other entry as *void* and changes nothing.
+//! This matters when a replica loses and regains the leadership between two entries, or when the
+//! log rejects one entry and accepts the next.
 
 use crate::rules::ownership::OwnershipStep;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -51,7 +51,7 @@ const _: () = assert!(TX_ID_DIGITS_MAX / 2 <= u16::MAX as usize, "an ID's length
 /// The outcome of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Committed: every row was written with this time.
+    /// Committed: every row was written with this timestamp.
     Committed(TxClock),
     /// Not written, because the rows did not satisfy the conditions.
     Refused(Refusal),
@@ -68,7 +68,7 @@ pub struct Write {
     pub key: Bytes,
     /// The new value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// What else to store of the version.
+    /// The version's metadata.
     pub info: VersionInfo,
 }
 
@@ -90,11 +90,11 @@ pub struct Decision {
 pub struct EntryLeadership {
     /// The term in which the proposer led.
     pub term: u64,
-    /// The sequence of the leadership's first entry.
+    /// The sequence number of the leadership's first entry.
     pub first: u64,
 }
 
-/// The last entry that counted. The next one must follow it.
+/// The last entry that took effect. The next entry must follow it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Predecessor {
     /// See [`WriteEntry::proposer`].
@@ -113,14 +113,14 @@ pub struct WriteEntry {
     /// The proposer's own entry number since it started. It identifies the entry when it is
     /// applied.
     pub sequence: u64,
-    /// Every issued or promised time stays at or below this until a later entry changes it.
+    /// Every issued or promised timestamp stays at or below this until a later entry changes it.
     pub ceiling: TxClock,
-    /// The oldest readable times that this entry raises: of one table, or (`None`) of all tables
-    /// without a horizon of their own.
+    /// The oldest readable timestamps that this entry raises: of one table, or (`None`) of all
+    /// tables without a horizon of their own.
     pub horizons: Vec<(Option<TableId>, TxClock)>,
-    /// The transactions, the committed ones in the order of their times.
+    /// The transactions, the committed ones in the order of their timestamps.
     pub decisions: Vec<Decision>,
-    /// Steps of transactions over several cohorts.
+    /// Steps of multi-cohort transactions.
     pub steps: Vec<Step>,
     /// Changes of the slices that this cohort owns.
     pub ownership_steps: Vec<OwnershipStep>,
@@ -218,7 +218,7 @@ impl EntryBuilder {
         encode_write(&mut self.bytes, table, key, value, info);
     }
 
-    /// Adds a step of a transaction over several cohorts.
+    /// Adds a step of a multi-cohort transaction.
     pub fn step(&mut self, step: &Step) {
         self.step_count += 1;
         encode_step(&mut self.steps, step);
@@ -266,10 +266,10 @@ impl EntryBuilder {
     }
 }
 
-/// The bytes of a decision without ID and writes.
+/// The size of a decision without its ID and writes, in bytes.
 const DECISION_BYTES_MIN: usize = 27;
 
-/// The bytes of a tombstone with an empty key.
+/// The size of a tombstone with an empty key, in bytes.
 const WRITE_BYTES_MIN: usize = 11;
 
 /// Reads fields from the front of an entry. An error names the field at which the bytes end.
@@ -316,8 +316,8 @@ impl Reader {
 }
 
 impl WriteEntry {
-    /// Whether the entry counts if it was appended in `term` and `before` is the last entry that
-    /// counted.
+    /// Whether the entry takes effect, given that it was appended in `term` and that `before` is
+    /// the last entry that took effect.
     pub fn counts(&self, term: u64, before: Predecessor) -> bool {
         let follows =
             before.proposer == self.proposer && before.sequence.checked_add(1) == Some(self.sequence);
@@ -610,7 +610,7 @@ mod tests {
         assert!(second.counts(5, first.as_predecessor()));
         assert!(!second.counts(6, first.as_predecessor()));
         assert!(!second.counts(5, another));
-        // The second entry was refused, and the third was accepted.
+        // The second entry was rejected, and the third was accepted.
         assert!(!third.counts(5, first.as_predecessor()));
     }
 

@@ -11,13 +11,13 @@ use skein_storage::log::LogError;
 use skein_storage::rows::RowsError;
 use std::time::Duration;
 
-/// Why a request about rows has no result. Each variant says what state the request left behind.
+/// The reason that a row request failed. Each variant describes what state the request left behind.
 ///
-/// The same value travels from the cohort through other peers to the client. Without a note, the
-/// request has written nothing.
+/// The same value travels from the cohort through other peers to the client. Unless stated
+/// otherwise, the request has written nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
-    /// The time ran out before the request could change anything.
+    /// The request timed out before it could change anything.
     #[error("no quorum answered within {waited:?}")]
     TimedOut {
         /// How long the request waited.
@@ -32,13 +32,13 @@ pub enum RequestError {
         /// What ended the wait.
         why: String,
     },
-    /// The requested time is before the table's kept history.
+    /// The requested timestamp is before the table's retained history.
     #[error("history before {oldest} is no longer kept")]
     Gone {
-        /// The oldest readable time.
+        /// The oldest readable timestamp.
         oldest: TxClock,
     },
-    /// The requested time is too far in the future.
+    /// The requested timestamp is too far in the future.
     #[error(transparent)]
     FutureTime(#[from] FutureTime),
     /// The disk has no space for writes. Reads still work.
@@ -47,12 +47,12 @@ pub enum RequestError {
         /// The space needed and the space available.
         detail: String,
     },
-    /// There is too much other work.
+    /// The peer is overloaded.
     #[error("the server is overloaded: {detail}")]
     Overloaded {
         /// The limit that was reached.
         detail: String,
-        /// When to try again.
+        /// How long to wait before retrying.
         retry_after: Duration,
     },
     /// The request waited until its deadline, for its turn or for locked rows.
@@ -72,7 +72,7 @@ pub enum RequestError {
         /// The transaction's ID.
         id: TxId,
     },
-    /// Stored data failed a check. The replica no longer answers.
+    /// Stored data failed an integrity check. The replica no longer serves requests.
     #[error("stored data is damaged: {detail}")]
     Damaged {
         /// The file or keyspace, and the problem.
@@ -85,7 +85,7 @@ pub enum RequestError {
         /// The failed operation.
         detail: String,
     },
-    /// This replica does not lead the cohort, or is gone. Repeat the request at the leader.
+    /// This replica does not lead the cohort, or is gone. Retry the request at the leader.
     #[error("this replica does not lead the cohort{}", leader.map(|l| format!("; {} does", l.host)).unwrap_or_default())]
     NotLeader {
         /// The leader, as far as this replica knows.
@@ -103,19 +103,19 @@ pub enum RequestError {
         /// The reason.
         detail: String,
     },
-    /// Undecided transactions over several cohorts prevent the request. Nothing was done.
+    /// Undecided multi-cohort transactions prevent the request. Nothing was done.
     #[error("{held} transactions over several cohorts are still undecided")]
     TransactionsPending {
         /// The number of these transactions.
         held: usize,
     },
-    /// The request does not fit the cohort's current imports and exports. Nothing was done.
+    /// The request is inconsistent with the cohort's current imports and exports. Nothing was done.
     #[error("the request does not match the cohort's current imports and exports")]
     StaleHandoff,
     /// The cohort or the whole server is shutting down.
     #[error("the server is shutting down")]
     Closing,
-    /// No peer that could answer was reached.
+    /// No peer that could serve the request was reachable.
     #[error("{detail}")]
     Unreachable {
         /// The peer, and the reason.
@@ -130,13 +130,13 @@ pub enum RequestError {
         /// The reason that the other peers gave.
         why: String,
     },
-    /// The catalog was not read or changed, or the outcome is unknown. The text says which.
+    /// The catalog was not read or changed, or the outcome is unknown. The message states which.
     #[error("{detail}")]
     Catalog {
         /// The reason.
         detail: String,
     },
-    /// The peer that checked the user's rights has an older access list than the leader.
+    /// The peer that checked the user's permissions has an older access list than the leader.
     #[error("users or rights have changed, and this peer is learning of it")]
     StaleAccess,
     /// The table is dropped, and neither restored nor purged yet.
@@ -145,7 +145,7 @@ pub enum RequestError {
         /// The table.
         table: TableId,
     },
-    /// The table is kept in memory, and the request needs more than the present value of one row.
+    /// The table is kept in memory, and the request needs more than the current value of one row.
     #[error("table {table} is kept in memory only, so it has no scans, history, watches or batches")]
     MemoryTable {
         /// The table.
@@ -154,15 +154,16 @@ pub enum RequestError {
     /// A row is larger than all the memory that its table may use.
     #[error("the row takes {bytes} bytes, and its table may keep only {max} in memory")]
     LargerThanTable {
-        /// The size of the row in memory.
+        /// The size of the row in memory, in bytes.
         bytes: u64,
-        /// The limit.
+        /// The limit, in bytes.
         max: u64,
     },
-    /// A newer version of the cell's groups has to decide whether the write is allowed.
+    /// A newer version of the cell's replication group configuration must decide whether the write
+    /// is allowed.
     #[error("the group of a table is changing")]
     Fenced,
-    /// Another cell of the table's group accepts the writes of the row.
+    /// Writes to the row are accepted by another cell of the table's replication group.
     #[error("cell {writer} of group {group} accepts the writes of this row")]
     WrittenElsewhere {
         /// The group's name.
@@ -170,10 +171,10 @@ pub enum RequestError {
         /// The name of that cell in the group.
         writer: String,
     },
-    /// The request is not possible for a table in a group.
+    /// The request is not supported for a table in a replication group.
     #[error("{detail}")]
     InGroup {
-        /// The reason, and the way out.
+        /// The reason, and how to resolve it.
         detail: String,
     },
     /// A key, a value or the whole transaction does not fit into a log entry.
@@ -182,7 +183,7 @@ pub enum RequestError {
         /// The size and the limit.
         detail: String,
     },
-    /// The transaction adds index keys to unique indexes, and has to reserve them first.
+    /// The transaction adds index keys to unique indexes, and must reserve them first.
     #[error(
         "there was no time to check the unique members: other writes use the same values, or the batch is large"
     )]
@@ -190,19 +191,19 @@ pub enum RequestError {
         /// The index keys.
         index_keys: Vec<skein_model::index::Unreserved>,
     },
-    /// This cell has yet to get the rows from the other cells of a group.
+    /// This cell has not yet received the rows from the other cells of a replication group.
     #[error("{detail}")]
     Filling {
-        /// What it waits for, and the way out.
+        /// What the cell is waiting for, and how to resolve it.
         detail: String,
     },
 }
 
-/// The delay that an overloaded peer asks clients for.
+/// The retry delay that an overloaded peer sends to clients.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl RequestError {
-    /// There is too much other work on this peer.
+    /// Creates the error for an overloaded peer.
     pub fn overloaded(detail: String) -> RequestError {
         RequestError::Overloaded { detail, retry_after: RETRY_AFTER }
     }

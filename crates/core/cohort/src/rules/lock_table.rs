@@ -28,7 +28,7 @@ pub enum Lock {
     Write {
         /// Whether the version is a value, not a tombstone.
         live: bool,
-        /// What else is stored of it.
+        /// The version's metadata.
         info: VersionInfo,
     },
 }
@@ -42,7 +42,7 @@ pub struct PreparedTx {
     pub fingerprint: u64,
     /// The attempt, and whether it is prepared and staged here.
     pub attempt: TxAttempt,
-    /// The time of commit, if the record remains only until all participants know.
+    /// The commit timestamp, if the record remains only until all participants know the outcome.
     pub committed: Option<TxClock>,
     /// See [`Intent::participants`].
     pub participants: Vec<u32>,
@@ -71,8 +71,8 @@ impl PreparedTx {
             },
             committed: held.committed,
             participants: held.participants.clone(),
-            // The keys are copied, because a key would otherwise keep the memory of its whole
-            // entry.
+            // The keys are copied, because a key would otherwise keep the memory of its whole entry
+            // alive.
             rows: holds
                 .chain(writes)
                 .map(|((table, key), lock)| ((table, Bytes::copy_from_slice(&key)), lock))
@@ -81,12 +81,12 @@ impl PreparedTx {
         }
     }
 
-    /// The tables that it locks as a whole.
+    /// The tables that the transaction locks as a whole.
     fn marked_tables(&self) -> impl Iterator<Item = TableId> {
         self.rows.iter().filter_map(|((table, key), _)| Some(Marker::of(*table, key)?.table))
     }
 
-    /// What remains at the anchor after the commit.
+    /// The record that remains at the anchor after the commit.
     pub fn as_committed(&self, time: TxClock) -> PreparedTx {
         let attempt = TxAttempt { prepared: None, ..self.attempt.clone() };
         PreparedTx { attempt, committed: Some(time), rows: Vec::new(), bytes: 64, ..self.clone() }
@@ -128,7 +128,7 @@ impl LockTable {
         self.locks.len()
     }
 
-    /// Their approximate size in the store, in bytes.
+    /// The approximate size of all intents in the store, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -196,7 +196,7 @@ impl LockTable {
         }
     }
 
-    /// The prepared time of the attempt that is going to write the row.
+    /// The prepare timestamp of the attempt that is going to write the row.
     pub fn writer(&self, row: &Row) -> Option<TxClock> {
         if self.rows.is_empty() {
             return None;
@@ -204,7 +204,7 @@ impl LockTable {
         self.locks.get(self.rows.get(row)?.writer.as_ref()?)?.attempt.prepared
     }
 
-    /// The earliest prepared time of an undecided attempt.
+    /// The earliest prepare timestamp of an undecided attempt.
     pub fn earliest(&self) -> Option<TxClock> {
         earliest(self.locks.values())
     }
@@ -219,7 +219,7 @@ fn earliest<'a>(locks: impl Iterator<Item = &'a Arc<PreparedTx>>) -> Option<TxCl
 pub(crate) struct AppliedLocks {
     /// By transaction ID, with the moment at which the attempt was first seen.
     locks: BTreeMap<TxId, (Arc<PreparedTx>, Instant)>,
-    /// The rows to be written, in key order, with the prepared time and the writer.
+    /// The rows to be written, in key order, with the prepare timestamp and the writer.
     writes: BTreeMap<TableId, BTreeMap<Bytes, (TxClock, TxId)>>,
     /// The same for tables that a [`Marker`] has locked as a whole.
     tables: BTreeMap<TableId, (TxClock, TxId)>,
@@ -245,7 +245,7 @@ impl AppliedLocks {
         self.locks.get(id).map(|(intent, _)| intent)
     }
 
-    /// The earliest prepared time of an undecided attempt.
+    /// The earliest prepare timestamp of an undecided attempt.
     pub(crate) fn earliest(&self) -> Option<TxClock> {
         earliest(self.iter())
     }
@@ -283,10 +283,10 @@ impl AppliedLocks {
         Some(removed)
     }
 
-    /// The transaction that is going to write the row, and its prepared time.
+    /// The transaction that is going to write the row, and its prepare timestamp.
     pub(crate) fn writer(&self, table: TableId, key: &[u8]) -> Option<&(TxClock, TxId)> {
         let of_row = self.writes.get(&table).and_then(|keys| keys.get(key));
-        // Both exist only while the entry is applied that ends the earlier one.
+        // Both locks exist only while the entry that releases the earlier lock is being applied.
         of_row.into_iter().chain(self.tables.get(&table)).max_by_key(|(time, _)| *time)
     }
 
@@ -295,12 +295,12 @@ impl AppliedLocks {
         self.writes.keys().copied()
     }
 
-    /// Whether a read of the row at this time has to wait.
+    /// Whether a read of the row at this timestamp must wait.
     pub(crate) fn hinders(&self, table: TableId, key: &[u8], at: TxClock) -> bool {
         self.writer(table, key).is_some_and(|(time, _)| *time <= at)
     }
 
-    /// Whether a scan of these rows at this time has to wait.
+    /// Whether a scan of these rows at this timestamp must wait.
     pub(crate) fn hinders_scan(&self, table: TableId, from: &[u8], end: Option<&[u8]>, at: TxClock) -> bool {
         if table == OUTCOMES || table == ORIGINS {
             return self.earliest().is_some_and(|time| time <= at);

@@ -5,14 +5,14 @@
 //! **import** slices of the rows from the old ones, one slice at a time. The rows are divided into
 //! as many slices as the larger of the two numbers of cohorts.
 //!
-//! 1. The importer records the slice and its exporter, under an *epoch* that rises with each
+//! 1. The importer records the slice and its exporter, under an *epoch* that increases with each
 //!    attempt ([`OwnershipStep::StartImport`]). The exporter records the export
 //!    ([`OwnershipStep::StartExport`]) and from then on raises no horizon.
 //! 2. The importer copies the stored rows ([`OwnershipStep::ImportRows`]). Then it applies the
 //!    writes made meanwhile, in the exporter's order ([`OwnershipStep::ImportChanges`]).
 //! 3. The exporter **freezes** the slice ([`OwnershipStep::Freeze`]): no later entry of its log
-//!    concerns the slice. The record keeps the exporter's ceiling. Every time that the exporter has
-//!    promised lies at or below it.
+//!    concerns the slice. The record keeps the exporter's ceiling. Every timestamp that the
+//!    exporter has promised lies at or below it.
 //! 4. The importer applies all changes up to the freeze and **opens** the slice
 //!    ([`OwnershipStep::Open`]), with a clock that continues above that ceiling.
 //!
@@ -25,12 +25,12 @@
 //!
 //! A cohort either imports or exports. An exporter is about to be removed.
 //!
-//! **Transactions over several cohorts** do not move while they are undecided. A freeze waits until
-//! those that concern the slice have ended. Opening waits until all transactions that the importer
-//! has prepared have ended. Neither cohort starts new ones meanwhile. So all intents of a
-//! transaction belong to one division of the rows into cohorts. Some of the importer's transactions
-//! may need an answer from the owner of the frozen slice before they can end. An importer that
-//! cannot open soon therefore continues under a later epoch, which undoes the freeze.
+//! **Multi-cohort transactions** do not move while they are undecided. A freeze waits until those
+//! that concern the slice have ended. Opening waits until all transactions that the importer has
+//! prepared have ended. Neither cohort starts new ones meanwhile. So all intents of a transaction
+//! belong to one division of the rows into cohorts. Some of the importer's transactions may need a
+//! response from the owner of the frozen slice before they can end. An importer that cannot open
+//! soon therefore continues under a later epoch, which undoes the freeze.
 //!
 //! All rules here are pure, and the same on every replica.
 
@@ -48,7 +48,7 @@ const OWNERSHIP_VERSION: u8 = 1;
 /// The slices that a cohort owns, as sent to the callers of the cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OwnedSlices {
-    /// Rises with each change.
+    /// Increases with each change.
     pub version: u64,
     /// Whether the cohort owns only the slices in `imported`, not all rows.
     pub limited: bool,
@@ -99,7 +99,7 @@ pub struct SliceImport {
     pub from: RaftGroupId,
     /// The current epoch.
     pub epoch: u64,
-    /// All writes at or before this time have been copied.
+    /// All writes at or before this timestamp have been copied.
     pub since: TxClock,
     /// The value of `since` after the current pass over the exporter's rows.
     pub floor: TxClock,
@@ -165,7 +165,7 @@ pub enum OwnershipStep {
     ImportRows {
         /// The current epoch.
         epoch: u64,
-        /// All writes at or before this time were in the exporter's store before the chunk was
+        /// All writes at or before this timestamp were in the exporter's store before the chunk was
         /// read.
         settled: TxClock,
         /// Where the pass continues; `None` at its end.
@@ -175,7 +175,7 @@ pub enum OwnershipStep {
         /// The chunk, for [`raw_entries`](skein_storage::rows::raw_entries).
         chunk: Bytes,
     },
-    /// Repeats changes that the exporter has made since; see [`crate::replica::change_log`].
+    /// Replays changes that the exporter has made since; see [`crate::replica::change_log`].
     ImportChanges {
         /// The current epoch.
         epoch: u64,
@@ -284,7 +284,7 @@ impl Ownership {
                 match self.export_mut(*slice, *to) {
                     Some(exports) if epoch <= exports.epoch => return false,
                     Some(exports) => (exports.epoch, exports.state) = (epoch, state),
-                    // A request to export the slice in an earlier epoch may still be on its way.
+                    // A request to export the slice in an earlier epoch may still be in flight.
                     None => self.exports.push(SliceExport { slice: *slice, to: *to, epoch, state }),
                 }
                 self.owned.version += 1;

@@ -6,10 +6,11 @@ use crate::rules::error::RequestError;
 use skein_model::{ContentType, Expect, Patch, Refusal, Transaction, TxId, WriteOp};
 use skein_storage::rows::{TxOutcome, TxRecord};
 
-/// The outcome in a stored record. `None` if the record only says that attempts were given up.
+/// The outcome in a stored record. `None` if the record only states that attempts were abandoned.
 ///
-/// Errors: [`RequestError::IdReused`] if the record belongs to a transaction with different
-/// operations.
+/// # Errors
+///
+/// [`RequestError::IdReused`] if the record belongs to a transaction with different operations.
 pub(crate) fn recorded(
     id: &TxId,
     record: TxRecord,
@@ -27,8 +28,8 @@ pub(crate) fn recorded(
     if reused { Err(RequestError::IdReused { id: id.clone() }) } else { Ok(Some(outcome)) }
 }
 
-/// A hash of the transaction's operations, which reveals an ID that is used again for something
-/// else. Never zero, which stands for "not compared".
+/// A hash of the transaction's operations, which detects reuse of an ID for a different
+/// transaction. Never zero, which stands for "not compared".
 pub fn fingerprint(tx: &Transaction) -> u64 {
     let request = |expect: &Expect| if let Expect::StandsFor(digest) = expect { Some(*digest) } else { None };
     if let Some(digest) = tx.ops.first().and_then(|op| op.expect.iter().find_map(request)) {
@@ -39,7 +40,7 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
         hash.update(&(bytes.len() as u64).to_le_bytes());
         hash.update(bytes);
     };
-    // No condition and a condition at time zero are different.
+    // An absent condition differs from a condition at timestamp zero.
     field(tx.condition.map(|c| c.0.to_le_bytes()).as_ref().map_or(&[], |c| c));
     for op in &tx.ops {
         field(&op.table.0.to_le_bytes());
@@ -78,7 +79,8 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
             }
             _ => {}
         }
-        // Absent from operations without them, whose fingerprint has to stay the same.
+        // These fields are hashed only when set, so that the fingerprints of other operations do
+        // not change.
         if op.or_skip {
             field(&[8]);
         }
@@ -101,7 +103,7 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
-                // The server adds these, and each attempt may have other ones.
+                // The server adds these, and they may differ between attempts.
                 Expect::Reserved(_) | Expect::NotBefore(_) | Expect::StandsFor(_) | Expect::NoTriggers => {
                     continue;
                 }
@@ -120,7 +122,7 @@ mod tests {
     use skein_model::{RowOp, TableId, TxClock, Value};
 
     /// The fingerprint is stored with each outcome and compared with the one that a later release
-    /// computes; see `docs/FORMAT.md`.
+    /// computes; see `docs/format/store.md`.
     #[test]
     fn the_fingerprint_of_a_transaction_is_the_same_in_every_release() {
         let row = |key: &'static str, op, expect| RowOp {

@@ -1,32 +1,31 @@
-//! Two-phase commit with parallel commits: the rules of one cohort for a transaction over several
-//! cohorts.
+//! Two-phase commit with parallel commits: the rules of one cohort for a multi-cohort transaction.
 //!
 //! Such a transaction has *participants*, which are the cohorts of its rows, and an *anchor*, which
 //! is the cohort that its ID hashes to. Its coordinator runs numbered *attempts*. Each participant
-//! **prepares** an attempt: it locks the rows and assigns a time. The anchor **stages** the
+//! **prepares** an attempt: it locks the rows and assigns a timestamp. The anchor **stages** the
 //! attempt: it records the participants. Once the anchor has staged an attempt and all participants
-//! have prepared it, all durably, the transaction *is* committed at the latest of the times,
-//! whether or not any component has noticed. So the coordinator answers its client after the
+//! have prepared it, all durably, the transaction *is* committed at the latest of the timestamps,
+//! whether or not any component has noticed. So the coordinator responds to its client after the
 //! latency of one entry. The remaining steps only record the result.
 //!
 //! The anchor's record is the authority. It changes from one attempt to the next, or to an outcome,
 //! only in these cases:
 //! * The attempt's *owner* requests it. The owner is the one coordinator whose number is in the
-//!   staged record. Only the owner may answer a client before the outcome is recorded, so it knows
-//!   whether it has done so.
+//!   staged record. Only the owner may respond to a client before the outcome is recorded, so it
+//!   knows whether it has done so.
 //! * Any component has learned that all participants prepared the attempt. Then the record changes
 //!   to committed.
-//! * Any component has learned that a participant durably refuses the attempt for ever. Then the
-//!   record changes to given up.
+//! * Any component has learned that a participant durably rejects the attempt forever. Then the
+//!   record changes to abandoned.
 //!
 //! Two clients never receive different outcomes, because the anchor's record changes only once from
-//! an attempt to an outcome. Suppose the owner answered "committed" because all participants had
-//! prepared. Then no participant refuses that attempt, or ever will. So only the owner could give
-//! it up, and it does not. If another component has recorded the outcome first, the owner learns
-//! that outcome instead.
+//! an attempt to an outcome. Suppose the owner responded "committed" because all participants had
+//! prepared. Then no participant rejects that attempt, or ever will. So only the owner could
+//! abandon it, and it does not. If another component has recorded the outcome first, the owner
+//! learns that outcome instead.
 //!
 //! Messages may be lost, delayed and duplicated. Each request names its attempt, and the cohort
-//! judges it by its durable state. A late message may leave a participant's rows locked. The
+//! checks it against its durable state. A late message may leave a participant's rows locked. The
 //! transaction that has to wait for them, or after a while the cohort itself, then asks the anchor.
 //! The anchor knows of a later attempt or an outcome, or else ends the attempt.
 //!
@@ -37,8 +36,8 @@
 //! **A coordinator plans for one division of the rows into cohorts**, and a resharding creates
 //! another division. Two coordinators of one transaction may know different divisions and use the
 //! same attempt numbers. So each attempt carries the number of its division, and rows prepared
-//! under one division do not count under another. The staged record says under which division to
-//! ask the participants.
+//! under one division do not count under another. The staged record specifies under which division
+//! to ask the participants.
 //!
 //! The rules are pure: [`rule`] takes the known state and returns a decision. The
 //! [sequencer](crate::leader::sequencer) carries it out.
@@ -55,7 +54,7 @@ pub struct TxAttempt {
     pub number: u32,
     /// The coordinator's number, if the attempt is staged here.
     pub staged: Option<u64>,
-    /// The time that this cohort assigned, if it has prepared its rows.
+    /// The timestamp that this cohort assigned, if it has prepared its rows.
     pub prepared: Option<TxClock>,
     /// The division of the rows for which the attempt was planned.
     pub division: u64,
@@ -66,7 +65,7 @@ pub struct TxAttempt {
 pub struct TxKnowledge {
     /// The outcome, if the transaction is decided.
     pub decided: Option<Outcome>,
-    /// The attempts up to this number are given up here.
+    /// The attempts up to this number are abandoned here.
     pub given_up: u32,
     /// The current attempt.
     pub attempt: Option<TxAttempt>,
@@ -86,29 +85,29 @@ pub enum TxRequest {
         /// The division of the rows for which the attempt was planned.
         division: u64,
     },
-    /// Reports the end of an attempt. Any component that knows the end may send this.
+    /// Reports the result of an attempt. Any component that knows the result may send this.
     Settle {
         /// The attempt's number.
         attempt: u32,
-        /// The time of commit; `None` if the attempt is given up.
+        /// The commit timestamp; `None` if the attempt was abandoned.
         commit: Option<TxClock>,
     },
     /// Asks a participant whether it has prepared an undecided attempt. If it has not and `prevent`
-    /// is set, it refuses the attempt from now on.
+    /// is set, it rejects the attempt from now on.
     Prepared {
         /// The attempt's number.
         attempt: u32,
-        /// Whether to refuse the attempt from now on.
+        /// Whether to reject the attempt from now on.
         prevent: bool,
         /// The division of the rows for which the attempt was planned, according to the anchor.
         division: u64,
     },
     /// Asks the anchor whether it has staged an undecided attempt. If it has not and `prevent` is
-    /// set, it refuses the attempt from now on.
+    /// set, it rejects the attempt from now on.
     Staged {
         /// The attempt's number.
         attempt: u32,
-        /// Whether to refuse the attempt from now on.
+        /// Whether to reject the attempt from now on.
         prevent: bool,
     },
     /// Asks the anchor to record an outcome without writes.
@@ -171,16 +170,16 @@ impl Begin {
     }
 }
 
-/// A cohort's answer about a transaction.
+/// The state of a transaction, as reported by a cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TxState {
     /// The transaction has an outcome.
     Decided(Outcome),
-    /// The attempts up to this number are given up.
+    /// The attempts up to this number are abandoned.
     GivenUp(u32),
-    /// The cohort has prepared and staged the attempt, as far as it was asked to.
+    /// The cohort has prepared and staged the attempt, to the extent requested.
     Prepared {
-        /// The assigned time; zero if no rows were to be prepared.
+        /// The assigned timestamp; zero if no rows were to be prepared.
         time: TxClock,
         /// The latest version among its rows in this cohort, if they were just looked up; else
         /// zero.
@@ -201,7 +200,7 @@ pub enum TxState {
     },
     /// The cohort knows nothing of that attempt.
     Nothing {
-        /// The attempts up to this number are given up.
+        /// The attempts up to this number are abandoned.
         given_up: u32,
     },
     /// Another coordinator is running the transaction.
@@ -211,30 +210,30 @@ pub enum TxState {
 /// What the cohort does about a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum TxDecision {
-    /// Answer without a change.
+    /// Respond without changing any state.
     Answer(TxState),
-    /// Answer that an attempt is staged here, with its participants. Nothing changes.
+    /// Respond that an attempt is staged here, with its participants. Nothing changes.
     AnswerStaged,
     /// Drop the record of an earlier attempt and take part in this one: stage it, and prepare its
-    /// rows if possible. Whatever is already prepared or staged of the attempt stays.
+    /// rows if possible. Any part of the attempt that is already prepared or staged is kept.
     Begin {
         /// Whether to stage the attempt.
         stage: bool,
-        /// Whether to judge, lock and prepare rows.
+        /// Whether to validate, lock and prepare rows.
         prepare: bool,
     },
-    /// Write the attempt's versions at this time, record the commit and unlock the rows.
+    /// Write the attempt's versions at this timestamp, record the commit and unlock the rows.
     Commit(TxClock),
-    /// Unlock the rows, write nothing, and record a commit at this time. The transaction was
+    /// Unlock the rows, write nothing, and record a commit at this timestamp. The transaction was
     /// committed and written here before this attempt was prepared.
     Forget(TxClock),
-    /// Record that the attempts up to this number are given up, and unlock their rows.
+    /// Record that the attempts up to this number are abandoned, and unlock their rows.
     GiveUp(u32),
     /// Record the outcome and unlock the rows.
     Record,
 }
 
-/// Decides about a request, based on what the cohort knows.
+/// Decides how to handle a request, based on what the cohort knows.
 pub fn rule(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
     if let Some(outcome) = &known.decided {
         return TxDecision::Answer(TxState::Decided(outcome.clone()));
@@ -252,9 +251,9 @@ pub fn rule(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
             begin(present, attempt, stage, prepare, division)
         }
         TxRequest::Settle { attempt, commit } => match (present, commit) {
-            // A commit is never earlier than any prepared time of its attempt. So this attempt was
-            // repeated after the end of the transaction, in a cohort that has the rows but not the
-            // transaction's record. Writing the versions again would hide later writes.
+            // A commit is never earlier than any prepare timestamp of its attempt. So this attempt
+            // was repeated after the end of the transaction, in a cohort that has the rows but not
+            // the transaction's record. Writing the versions again would hide later writes.
             (Some(TxAttempt { number, staged: None, prepared: Some(prepared), .. }), Some(time))
                 if *number == attempt && time < *prepared =>
             {

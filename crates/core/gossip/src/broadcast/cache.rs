@@ -1,7 +1,7 @@
 //! Payloads retained for neighbours that request them, limited by size, count and age.
 //!
 //! All neighbours share the budget. When it is used up, the neighbour that accounts for most of it
-//! loses its oldest payload. So a flooding neighbour displaces only what it brought itself.
+//! loses its oldest payload. A flooding neighbour therefore evicts only its own payloads.
 
 use super::message::{Body, Gossip, Short, Span};
 use super::{Channel, Mark, MessageId};
@@ -21,7 +21,7 @@ pub struct Kept {
     /// The tag and number of its [`Short`] ID; the mark is in the bytes.
     tag: u32,
     seq: u32,
-    /// When it arrived: the lower half of the time in microseconds, which wraps around after 71
+    /// The arrival time: the lower half of the time in microseconds, which wraps around after 71
     /// minutes.
     came: u32,
     /// The neighbours it was forwarded to on arrival.
@@ -30,9 +30,9 @@ pub struct Kept {
     pub given: [LinkSet; 2],
     channel: Channel,
     path: u8,
-    /// The number of links it passed to get here; 0 for this peer's own.
+    /// The hop count on arrival; 0 for a local broadcast.
     hops: u8,
-    /// The link by which it came, or [`OWN`], or [`LOST`].
+    /// The link on which the broadcast arrived, or [`OWN`], or [`LOST`].
     from: u8,
     /// Whether its origin had no tree here when it arrived.
     pub fresh: bool,
@@ -42,7 +42,7 @@ pub struct Kept {
 /// The broadcast is this peer's own.
 const OWN: u8 = LINKS_MAX as u8;
 
-/// The link by which it came is down.
+/// The link on which the broadcast arrived is down.
 const LOST: u8 = OWN + 1;
 
 impl Kept {
@@ -86,7 +86,8 @@ impl Kept {
         Body { bytes: Arc::clone(&self.bytes), path_at: self.path_at }
     }
 
-    /// The link by which it came; `None` for this peer's own, or if that link is down.
+    /// The link on which the broadcast arrived; `None` for a local broadcast, or if that link is
+    /// down.
     pub fn from(&self) -> Option<Link> {
         Link::from_index(self.from.into())
     }
@@ -121,11 +122,11 @@ pub struct Cache {
     /// All blocks except the first and the last are full. A single growing list would move on each
     /// growth and fragment the heap, for each of many peers in a process.
     blocks: Vec<Block>,
-    /// The number of free places at the start of the first block.
+    /// The number of free slots at the start of the first block.
     gone: u32,
     len: u32,
     bytes: usize,
-    /// When the oldest arrived.
+    /// The arrival time of the oldest broadcast.
     oldest: Time,
     /// The keys of the trees by which broadcasts travel, if they differ from the origins' tags.
     #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
@@ -158,7 +159,7 @@ impl Cache {
         }
     }
 
-    /// Removes what is older than `age`, and frees the memory when nothing is left.
+    /// Removes broadcasts older than `age`, and frees the memory when nothing is left.
     pub fn expire(&mut self, now: Time, age: Duration) {
         let horizon = now - age.min(AGE_MAX);
         while self.len > 0 && self.oldest < horizon {
@@ -169,8 +170,8 @@ impl Cache {
         }
     }
 
-    /// When the oldest expires, given the retention time. An eighth is added, so that several
-    /// expire together.
+    /// The expiry time of the oldest broadcast. An eighth is added to the retention time, so that
+    /// several broadcasts expire together.
     #[inline]
     pub fn due(&self, age: Duration) -> Option<Time> {
         let age = age.min(AGE_MAX);
@@ -267,13 +268,13 @@ impl Cache {
         self.blocks.iter().flat_map(|block| block.iter()).flatten()
     }
 
-    /// When it arrived; never before the oldest.
+    /// The arrival time of `kept`, which is never before that of the oldest broadcast.
     fn time(&self, kept: &Kept) -> Time {
         Time(self.oldest.0 + u64::from(kept.came.wrapping_sub(self.oldest.0 as u32)))
     }
 
-    /// The place of the broadcast to evict: the oldest from the source that uses most of the
-    /// budget. The last one is exempt, because it has just been added.
+    /// The index of the broadcast to evict: the oldest from the source that uses most of the
+    /// budget. The newest broadcast is exempt, because it has just been added.
     fn least_missed(&self, bytes_max: usize, count_max: usize) -> usize {
         let (first, last) = (self.gone as usize, (self.gone + self.len) as usize - 1);
         let from = |at: usize| self.get(at).map(|kept| (usize::from(kept.from), kept.bytes.len()));
@@ -288,7 +289,7 @@ impl Cache {
         (first..last).find(costs_most).unwrap_or(first)
     }
 
-    /// Removes the broadcast at this place; the ones before it move up.
+    /// Removes the broadcast at this index, and shifts the earlier entries to close the gap.
     fn discard(&mut self, place: usize) {
         let Some(kept) = self.slot(place).and_then(Option::take) else { return };
         self.bytes -= kept.bytes.len();

@@ -1,9 +1,9 @@
-//! Configuration of the broadcasts. The defaults are the values that measured best.
+//! Broadcast configuration. The defaults are the values that performed best in measurements.
 
 use std::time::Duration;
 
-/// How an origin's broadcast spreads at a peer that has no place in the origin's tree: its first
-/// one, or the first after the tree was evicted.
+/// How a peer that is not in the origin's tree forwards a broadcast. This applies to the origin's
+/// first broadcast, and to the first after the tree was evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Push to every neighbour; one that receives a duplicate prunes the link. This is Plumtree's
@@ -14,8 +14,8 @@ pub enum Start {
     Shared,
     /// Push to every neighbour for the first `eager_hops` links, where duplicates are rare. Beyond
     /// that, short announcements run ahead over every link, and each peer grafts itself to the
-    /// first neighbour that announces the broadcast. So the tree of quickest paths exists before
-    /// the payload, which follows one round trip behind.
+    /// first neighbour that announces the broadcast. As a result, the tree of fastest paths exists
+    /// before the payload, which follows one round trip behind.
     Scout {
         /// The number of links along which the payload is pushed at first, 0 to 4. With five links
         /// per peer, four hops reach some 400 peers.
@@ -30,7 +30,7 @@ pub enum Keying {
     Origin,
     /// One tree per sequence of the last 1 to 4 peers that a message passed ("the path is the
     /// key"). This is an experimental alternative for comparison with [`Keying::Origin`]; all peers
-    /// must use the same.
+    /// must use the same setting.
     LastPeers(u8),
 }
 
@@ -44,15 +44,15 @@ pub struct BroadcastConfig {
     /// The maximum number of trees, 16 to 1024; 16 bytes each. With [`Keying::LastPeers`] of k and
     /// d links: (d - 1)ᵏ or more.
     pub trees_max: usize,
-    /// The maximum number of origins' runs whose past broadcasts are remembered, 256 to 65 536; 44
-    /// bytes each. With more origins than this within [`BroadcastConfig::keep_for`], a late copy
-    /// may be delivered again.
+    /// The maximum number of origin incarnations whose past broadcasts are remembered, 256 to 65
+    /// 536; 44 bytes each. With more origins than this within [`BroadcastConfig::keep_for`], a late
+    /// copy may be delivered again.
     pub origins_max: usize,
     /// How long an announcement waits to share a message with others, 0 to 100 ms.
     pub announce_after: Duration,
     /// How long to wait for the parent to deliver an announced message before grafting to an
     /// announcer, 50 ms to 1 s. It must exceed the normal difference between paths. At 200 ms, some
-    /// peers behind a peer with 500 ms of delay do not find a quicker path with the first message
+    /// peers behind a peer with 500 ms of delay do not find a faster path with the first message
     /// and wait again with the second.
     pub graft_after: Duration,
     /// How long to wait for the response to a graft before asking the next announcer, 100 ms to 3
@@ -60,26 +60,26 @@ pub struct BroadcastConfig {
     pub graft_again: Duration,
     /// How long to keep asking for a message, 5 s to 5 min.
     pub give_up_after: Duration,
-    /// How much sooner than the parent another link must deliver to count as quicker, 1 to 100 ms.
+    /// How much sooner than the parent another link must deliver to count as faster, 1 to 100 ms.
     pub quicker_by: Duration,
-    /// How often in a row a link must be quicker before it becomes the parent, 1 to 10.
+    /// How many consecutive times a link must be faster before it becomes the parent, 1 to 10.
     pub quicker_times: u8,
     /// How much sooner than the parent another link must deliver to become the parent at once, 10
     /// to 500 ms; more than the jitter of a link.
     pub much_quicker_by: Duration,
-    /// Payloads retained for grafts: the maximum in bytes, at least a few of the longest (256 KiB
-    /// and more).
+    /// The maximum total size of the payloads retained for grafts, in bytes. It should hold at
+    /// least a few maximum-size payloads (256 KiB or more).
     pub keep_bytes_max: usize,
-    /// Payloads retained for grafts: the maximum number, 64 to 4096.
+    /// The maximum number of payloads retained for grafts, 64 to 4096.
     pub keep_count_max: usize,
-    /// Payloads retained for grafts: how long, 10 s to 5 min. After a partition of at most this
+    /// How long payloads are retained for grafts, 10 s to 5 min. After a partition of at most this
     /// length, the two sides still exchange what they missed.
     pub keep_for: Duration,
-    /// The maximum number of announced messages awaited at once, 256 to 16 384; 40 bytes each while
-    /// it lasts.
+    /// The maximum number of announced messages awaited at once, 256 to 16 384; each takes 40 bytes
+    /// while it is pending.
     pub wanted_max: usize,
-    /// The maximum number of these that one neighbour was the first to announce; a quarter to all
-    /// of `wanted_max`.
+    /// The maximum number of awaited messages that one neighbour was the first to announce; a
+    /// quarter to all of `wanted_max`.
     pub wanted_share: usize,
 }
 

@@ -1,5 +1,5 @@
-//! A fingerprint index over a list of rows: it holds one byte of each row's key. So a search reads
-//! one piece of memory and then, nearly always, only the row that it wants.
+//! A fingerprint index over a list of rows: it holds one byte of each row's key. As a result, a
+//! search reads one piece of memory and then, nearly always, only the row that it wants.
 
 /// Bytes stored in the index itself: enough for the number of active origins in most overlays.
 const INLINE: usize = 24;
@@ -8,7 +8,7 @@ const INLINE: usize = 24;
 #[derive(Debug, Default)]
 pub struct Index {
     first: [u8; INLINE],
-    /// The bytes of further rows.
+    /// The key bytes of the rows that do not fit inline.
     #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
     rest: Option<Box<Vec<u8>>>,
 }
@@ -36,7 +36,7 @@ impl Index {
         first.chain(rest.filter(move |(one, _)| **one == byte).map(|(_, at)| at))
     }
 
-    /// Sets the key of the row at this place, which may be the first free one.
+    /// Sets the key of the row at this index, which may be the first unused index.
     pub fn set(&mut self, at: usize, key: u32) {
         match self.first.get_mut(at) {
             Some(byte) => *byte = key as u8,

@@ -9,12 +9,12 @@ use ring::digest::{Context, SHA256};
 ///
 /// A broadcast that another peer forges under the same number has a different ID, so it does not
 /// displace the genuine one. A collision takes 2⁴⁷ attempts on average, and a broadcast travels for
-/// seconds. The hash is no signature: any peer can forge new broadcasts.
+/// seconds. The hash is not a signature: any peer can forge new broadcasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mark(pub [u8; Mark::BYTES]);
 
 impl Mark {
-    /// Its length.
+    /// The length of a mark, in bytes.
     pub const BYTES: usize = 6;
 
     /// The mark of a broadcast; the mark in `id` is ignored.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_model::HostId;
 use std::sync::Arc;
 
-/// The maximum number of peers that a message can list as the last it passed; see
+/// The maximum number of peers that a message can list as its most recent hops; see
 /// [`Keying::LastPeers`](super::Keying::LastPeers).
 pub const PATH_MAX: usize = 4;
 
@@ -26,7 +26,7 @@ pub struct Short {
 }
 
 impl Short {
-    /// The tag of the first origin that a broadcast message names, if a cheap look finds it.
+    /// The tag of the first origin that a broadcast message names, if it can be found cheaply.
     #[inline]
     pub(crate) fn peek(message: &Frame) -> Option<u32> {
         let head = message.head();
@@ -69,14 +69,14 @@ impl Have {
 /// A run of consecutive broadcasts of one origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The first one.
+    /// The first broadcast of the span.
     pub first: Short,
-    /// The hashes of the ones after it.
+    /// The hashes of the subsequent broadcasts.
     pub more: Vec<Mark>,
 }
 
 impl Span {
-    /// The short ID of each.
+    /// The short ID of each broadcast in the span.
     pub(super) fn each(self) -> impl Iterator<Item = Short> {
         let Self { first, more } = self;
         let marks = std::iter::once(first.mark).chain(more);
@@ -132,7 +132,7 @@ pub struct Gossip {
     pub id: MessageId,
     /// The component it is for.
     pub channel: Channel,
-    /// The number of links it passed, including the one by which it came; 255 for more.
+    /// The hop count, including the last link. Saturates at 255.
     pub hops: u8,
     /// The number of path hashes before the payload; at most [`PATH_MAX`].
     pub path: u8,
@@ -140,7 +140,7 @@ pub struct Gossip {
 }
 
 impl Gossip {
-    /// A broadcast that has passed no link. The mark in `id` is ignored and computed.
+    /// Creates a broadcast with a hop count of zero. The mark in `id` is ignored and recomputed.
     pub fn new(id: MessageId, channel: Channel, payload: &[u8]) -> Self {
         let id = MessageId { mark: Mark::of(id, channel, payload), ..id };
         Self { id, channel, hops: 0, path: 0, body: Body::new(id, [&[], payload]) }
@@ -184,7 +184,7 @@ pub enum BroadcastMessage {
     /// `0x20 | channel + 16 × path: u8 | hops: u8 | origin: u64 | incarnation | seq | mark: 6 bytes
     /// | body |`: a payload, pushed along the tree or sent in response to a graft.
     Gossip(Gossip),
-    /// `0x21`, same fields: a payload sent in response to a pull, outside of any tree.
+    /// `0x21`, same fields: a payload sent in response to a pull, outside any tree.
     Supply(Gossip),
     /// `0x22 (| tag: u32 | seq | mark | held: u8 |)+`: the sender has these broadcasts.
     Have(Vec<Have>),
@@ -192,19 +192,19 @@ pub enum BroadcastMessage {
     /// A receiver that does not know the origin grafts itself to the first sender and relays the
     /// scout at once. See [`Start::Scout`](super::Start::Scout).
     Scout(Vec<Short>),
-    /// `0x24 (| tag: u32 | seq | mark |)+`: requests these broadcasts, and the following ones of
-    /// their origins.
+    /// `0x24 (| tag: u32 | seq | mark |)+`: requests these broadcasts, and subsequent broadcasts
+    /// from their origins.
     Graft(Vec<Short>),
     /// `0x25 (| tag: u32 | seq | mark |)+`: requests these broadcasts only.
     Pull(Vec<Short>),
-    /// `0x26 | tag: u32 | seq | mark |`: the sender had this broadcast already and wants no more of
-    /// its origin over this link.
+    /// `0x26 | tag: u32 | seq | mark |`: the sender had this broadcast already and wants no more
+    /// broadcasts from its origin over this link.
     Prune(Short),
     /// `0x27 | tag: u32 |`: the sender wants the following broadcasts of this origin over this
-    /// link, because it is quicker than the previous parent.
+    /// link, because it is faster than the previous parent.
     Adopt(u32),
     /// `0x28 | tag: u32 |`: the sender wants no more broadcasts of this origin over this link,
-    /// because it found a quicker one.
+    /// because it found a faster one.
     Release(u32),
     /// `0x29 (| tag: u32 | first | mark | more | mark × more |)+`: the broadcasts that the sender
     /// still retains; sent once to a new neighbour.
@@ -294,8 +294,8 @@ fn read_seq(reader: &mut Reader) -> Result<u32, DecodeError> {
     }
 }
 
-/// One or more elements until the message ends. Each takes at least eleven bytes, so the allocation
-/// is bounded by the message.
+/// Reads one or more elements until the message ends. Each takes at least eleven bytes, so the
+/// allocation is bounded by the message.
 fn list<T>(
     reader: &mut Reader,
     mut one: impl FnMut(&mut Reader) -> Result<T, DecodeError>,

@@ -14,7 +14,7 @@ enum Kind {
     Recent,
 }
 
-/// The messages that follow from a list of announcements.
+/// The messages to send in response to a list of announcements.
 #[derive(Default)]
 struct Asks {
     asks: Vec<(Link, bool, Short)>,
@@ -75,8 +75,8 @@ impl Broadcast {
             }
         }
         if gossip.hops == u8::MAX {
-            // Such a broadcast travels in circles, among peers that receive from more origins than
-            // they remember.
+            // Such a broadcast is looping among peers that receive from more origins than they
+            // remember.
             return Err(Refused::Implausible("a broadcast that passed too many links"));
         }
         let path = match self.config.keying {
@@ -108,7 +108,7 @@ impl Broadcast {
             return Ok(());
         }
         if !gossip.is_true_to_its_name() {
-            // The genuine payload is still expected from others.
+            // The genuine payload is still expected from other neighbours.
             return Err(Refused::Implausible("a payload that is not what its name says"));
         }
         let want = self.wanted.remove(short);
@@ -206,8 +206,8 @@ impl Broadcast {
             from,
             forwarded: eager,
         });
-        // Another neighbour announced it before the parent delivered it. If that repeats, the
-        // neighbour becomes the parent.
+        // Another neighbour announced the broadcast before the parent delivered it. If this happens
+        // repeatedly, the neighbour becomes the parent.
         if let Some(want) = want
             && from.is_some()
             && parent == from
@@ -334,7 +334,7 @@ impl Broadcast {
     }
 
     /// Compares a link with the parent, which delivered the broadcast at `came`; by `link` it would
-    /// have arrived at `would`. A link that is quicker often enough becomes the parent.
+    /// have arrived at `would`. A link that is faster often enough becomes the parent.
     fn compare(&mut self, link: Link, short: Short, would: Time, came: Time, cx: &mut Cx<'_>) {
         if self.config.keying != Keying::Origin || would + self.config.quicker_by > came {
             return;
@@ -352,7 +352,7 @@ impl Broadcast {
         self.send(parent, &BroadcastMessage::Release(short.tag), cx);
     }
 
-    /// Handles a request for payloads; with `graft` the neighbour also wants the following ones.
+    /// Handles a request for payloads; with `graft` the neighbour also wants subsequent broadcasts.
     fn on_request(
         &mut self,
         from: Link,

@@ -7,21 +7,21 @@ use crate::time::Time;
 use skein_model::HostId;
 
 /// The number of latest broadcasts of an origin for which duplicates are detected; older ones are
-/// refused.
+/// rejected.
 pub const WINDOW: u32 = 128;
 
-/// How far ahead of an origin's known numbers a broadcast may be. A greater leap is a forgery that
+/// How far ahead of an origin's known numbers a broadcast may be. A greater jump is a forgery that
 /// would make the origin's genuine broadcasts too old.
 pub const LEAP_MAX: u32 = 1 << 20;
 
-/// What is known of a broadcast.
+/// The result of the duplicate check for a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sight {
     /// It has not been received.
     New,
     /// It has been received.
     Seen,
-    /// It is too far behind its origin's newest to tell.
+    /// The broadcast is too far behind its origin's newest broadcast to be checked.
     TooOld,
     /// It is implausibly far ahead.
     TooFar,
@@ -32,7 +32,7 @@ pub enum Sight {
 struct Row {
     tag: u32,
     highest: u32,
-    /// When a broadcast of it last arrived, as a [`stamp`].
+    /// When a broadcast of this incarnation last arrived, as a [`stamp`].
     used: u32,
     run: Run,
     /// Bit i: `highest - i` has been received.
@@ -64,16 +64,16 @@ fn stamp(now: Time) -> u32 {
     (now.0 >> 16) as u32
 }
 
-/// The windows of all known runs of origins; the least recently used one is evicted.
+/// The windows of all known origin incarnations; the least recently used one is evicted.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// By tag.
+    /// Indexes the rows by tag.
     index: Index,
     rows: Vec<Row>,
 }
 
 impl Seen {
-    /// What is known of the broadcast with this short ID.
+    /// Checks whether the broadcast with this short ID is a duplicate.
     pub fn sight(&self, tag: u32, seq: u32) -> Sight {
         match self.by_tag(tag) {
             Some(row) => row.sight(seq),
@@ -81,7 +81,7 @@ impl Seen {
         }
     }
 
-    /// What is known of the broadcast.
+    /// Checks whether the broadcast is a duplicate.
     pub fn sight_of(&self, id: MessageId) -> Sight {
         match self.find(id) {
             Some(at) => self.rows[at].sight(id.seq),
@@ -89,8 +89,8 @@ impl Seen {
         }
     }
 
-    /// Records a broadcast as received; it must not be [`Sight::TooOld`]. At most `max` runs of
-    /// origins are remembered.
+    /// Records a broadcast as received; it must not be [`Sight::TooOld`]. At most `max` origin
+    /// incarnations are remembered.
     pub fn mark(&mut self, id: MessageId, now: Time, max: usize) {
         let at = match self.find(id) {
             Some(at) => at,
@@ -118,7 +118,7 @@ impl Seen {
         runs.map(Run::incarnation).max()
     }
 
-    /// The number of runs of origins that are remembered.
+    /// The number of origin incarnations that are remembered.
     pub fn len(&self) -> usize {
         self.rows.len()
     }

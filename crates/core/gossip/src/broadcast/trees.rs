@@ -1,6 +1,6 @@
 //! This peer's parent and children in each Plumtree broadcast tree, one small row per tree. When
 //! there is no room for another, the neighbour that is the parent of most trees loses the least
-//! recently used of them. So a neighbour that forges origins displaces no trees of other
+//! recently used of them. As a result, a neighbour that forges origins displaces no trees of other
 //! neighbours.
 
 use super::index::Index;
@@ -13,18 +13,18 @@ pub struct Tree {
     pub children: LinkSet,
     /// The link by which broadcasts arrive; `None` at the origin, and when the link is down.
     pub parent: Option<Link>,
-    /// The link that would recently have been quicker than the parent.
+    /// The link that would recently have been faster than the parent.
     rival: Option<Link>,
-    /// How often in a row it was.
+    /// The number of consecutive times that `rival` was faster.
     wins: u8,
-    /// The low bits of the latest broadcast for which it was.
+    /// The low bits of the sequence number of the latest broadcast for which `rival` was faster.
     won: u8,
     used: u32,
 }
 
 impl Tree {
     /// Records that `link` would have delivered broadcast `seq` clearly sooner than the parent.
-    /// Returns whether it was quicker `needed` times in a row and should become the parent.
+    /// Returns whether it was faster `needed` times in a row and should become the parent.
     pub fn outdone(&mut self, link: Link, seq: u32, needed: u8) -> bool {
         let since = (seq as u8).wrapping_sub(self.won);
         if self.rival == Some(link) && since == 0 {
@@ -63,7 +63,7 @@ impl Trees {
         self.place(key).map(|at| &self.rows[at].1)
     }
 
-    /// The tree for changing, if it is known; counts as a use.
+    /// Returns a mutable reference to the tree, if it is known, and marks it as recently used.
     pub fn get_mut(&mut self, key: u32) -> Option<&mut Tree> {
         let at = self.place(key)?;
         self.clock = self.clock.wrapping_add(1);

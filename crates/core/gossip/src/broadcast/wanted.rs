@@ -26,9 +26,9 @@ pub struct Want {
     pub informed: LinkSet,
     /// The first announcer; the entry counts against its share.
     pub first: Link,
-    /// How often all announcers were asked in vain.
+    /// The number of rounds in which all announcers were asked without success.
     pub rounds: u8,
-    /// Whether to pull it, outside of any tree.
+    /// Whether to pull it, outside any tree.
     pub pull: bool,
 }
 
@@ -50,8 +50,7 @@ impl Want {
         Some(link)
     }
 
-    /// How long to wait for a response, given the first wait. It doubles each round, up to 16
-    /// times.
+    /// The response timeout. It starts at `first` and doubles each round, up to a factor of 16.
     pub fn patience(&self, first: Duration) -> Duration {
         first * (1 << self.rounds.min(4))
     }
@@ -66,7 +65,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// The entry of this broadcast, for changing. After a change of its `due`, call
+    /// Returns a mutable reference to this broadcast's entry. After changing its `due`, call
     /// [`Wanted::hasten`].
     pub fn get(&mut self, short: Short) -> Option<&mut Want> {
         self.place(short).ok().map(|at| &mut self.wants[at])
@@ -93,7 +92,7 @@ impl Wanted {
         Some(want)
     }
 
-    /// Moves the next deadline to this time if it is later.
+    /// Brings the next deadline forward to `due`, unless it is already earlier.
     pub fn hasten(&mut self, due: Time) {
         self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
     }

@@ -34,7 +34,10 @@ struct ReceivedRecord<'a> {
 impl Facts {
     /// Applies the items that are new here, from a broadcast by `origin` or (`None`) from an
     /// exchange. Returns how many were new.
-    /// * Errors: why the first item was refused, if none was applied.
+    ///
+    /// # Errors
+    ///
+    /// If no item was applied, returns the reason why the first item was rejected.
     pub(super) fn take_items(
         &mut self,
         items: Vec<Item>,
@@ -64,8 +67,8 @@ impl Facts {
             // The neighbour may have the same gap and have requested the same changes.
             self.pace.again(link, cx.now, &self.config);
         }
-        // The sender of a broadcast only relays it; what it lacks itself shows in the next
-        // exchange.
+        // The sender of a broadcast only relays it; the next exchange reveals what the sender
+        // lacks.
         if origin.is_none() && !back.items.is_empty() {
             let mut room = self.config.chunk_bytes;
             back.items.retain(|item| {
@@ -237,8 +240,8 @@ impl Facts {
         }
     }
 
-    /// Handles facts of this peer that came from another one: after a restart those of the previous
-    /// run, else a forgery.
+    /// Handles this peer's own attributes when another peer sends them. After a restart they are
+    /// from the previous incarnation; otherwise they are forged.
     fn hear_of_ourselves(
         &mut self,
         version: Version,
@@ -261,7 +264,7 @@ impl Facts {
         Ok(())
     }
 
-    /// Refuses a version that an owner last seen at `known` cannot have reached.
+    /// Rejects a version that an owner last seen at `known` cannot have reached.
     fn plausible_leap(&self, known: Version, version: Version) -> Result<(), Refused> {
         let leap = match version.incarnation.checked_sub(known.incarnation) {
             None => true,

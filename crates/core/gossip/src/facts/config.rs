@@ -1,4 +1,4 @@
-//! Configuration and counters of the facts.
+//! Configuration and counters for node attributes (facts).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub struct FactsConfig {
     /// The maximum number of keys per peer; must be the same at all peers. Sensible values: 16 to
     /// 256.
     pub keys_max: usize,
-    /// The maximum number of peers whose facts are stored; more are refused. Sensible value: twice
+    /// The maximum number of peers whose facts are stored; more are rejected. Sensible value: twice
     /// the largest number of peers ever expected.
     pub hosts_max: usize,
     /// The maximum size of all peers' facts together, in bytes. Sensible value: `hosts_max` times a
@@ -65,11 +65,12 @@ pub struct FactsConfig {
     /// The maximum number of departed peers remembered; the oldest are evicted first. Sensible
     /// values: `hosts_max` / 8 and more.
     pub tombstones_max: usize,
-    /// The maximum number of peers in doubt at once. Sensible value: as many as may fail together;
-    /// with fewer, the remaining reports spread by exchanges, which takes longer.
+    /// The maximum number of peers that can be suspected of having left at the same time. Sensible
+    /// value: as many as may fail together; with fewer, the remaining reports spread by exchanges,
+    /// which takes longer.
     pub doubts_max: usize,
     /// The maximum plausible growth of a peer's incarnation from the last known one. Sensible
-    /// values: 2^50 (35 years in microseconds) if incarnations are times; less if they count
+    /// values: 2^50 (35 years in microseconds) if incarnations are timestamps; less if they count
     /// starts.
     pub incarnation_leap_max: u64,
     /// The maximum plausible growth of a peer's counter from the last known one. Sensible values:
@@ -110,7 +111,7 @@ impl Default for FactsConfig {
     }
 }
 
-/// FactsCounters since the start.
+/// Counters for node attribute replication since startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct FactsCounters {
     /// Exchanges that this peer started.
@@ -139,12 +140,12 @@ pub struct FactsCounters {
     pub outbid: u64,
     /// Probes sent.
     pub probes: u64,
-    /// Refused: the message does not decode.
+    /// Rejected: the message does not decode.
     pub malformed: u64,
-    /// Refused: the sender is not a neighbour.
+    /// Rejected: the sender is not a neighbour.
     pub strangers: u64,
-    /// Refused: the message contradicts what is known, or exceeds a limit.
+    /// Rejected: the message contradicts what is known, or exceeds a limit.
     pub implausible: u64,
-    /// Refused: the sender exceeds its rate limit.
+    /// Rejected: the sender exceeds its rate limit.
     pub floods: u64,
 }

@@ -1,8 +1,8 @@
 //! Detection of departed peers by round-robin probing, as in SWIM.
 //!
 //! If every peer announced periodically that it is alive, each would pay for all others: for ten
-//! thousand peers with one announcement per hour, that is more than all other idle traffic. So
-//! peers probe instead. Each peer probes the others in turn from a random start, one per
+//! thousand peers with one announcement per hour, that is more than all other idle traffic. As a
+//! result, peers probe instead. Each peer probes the others in turn from a random start, one per
 //! `probe_every`, which costs the same in a cell of any size. A peer that loses a link also probes
 //! the former neighbour. (Random probes are from Das, Gupta and Motivala, "SWIM", DSN 2002; probing
 //! in turn is from its section 4.3.)
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 /// The maximum number of concurrent probes.
 const PROBES_MAX: usize = 32;
 
-/// How often a peer is probed before it is reported as gone.
+/// How many times a peer is probed before it is reported as gone.
 const TRIES: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]
@@ -65,11 +65,10 @@ pub enum Due {
 #[derive(Debug, Default)]
 pub struct Departed {
     doubts: BTreeMap<u64, Doubt>,
-    /// At or before the end of the first doubt.
+    /// A lower bound on the earliest end of a grace period.
     first_end: Option<Time>,
     tombstones: BTreeMap<u64, Tombstone>,
-    /// The tombstones in the order of their time. If one was renewed, its older entry remains as
-    /// well.
+    /// The tombstones in chronological order. A renewed tombstone also keeps its older entry.
     buried: VecDeque<(Time, u64)>,
     probes: Vec<Probe>,
     /// When to probe the next peer.
@@ -77,8 +76,8 @@ pub struct Departed {
 }
 
 impl Departed {
-    /// Starts to doubt that the peer is still there at this version; `false` if there are too many
-    /// doubts already.
+    /// Marks the peer as suspected of having left at this version. Returns `false` if too many
+    /// peers are already suspected.
     pub fn doubt(
         &mut self,
         place: u64,
@@ -100,13 +99,13 @@ impl Departed {
         true
     }
 
-    /// Whether the peer is in doubt.
+    /// Whether the peer is suspected of having left.
     pub fn doubted(&self, place: u64) -> bool {
         self.doubts.contains_key(&place)
     }
 
-    /// Records a version that the peer published. It ends doubts and tombstones with an older
-    /// version.
+    /// Records a version that the peer published. This clears suspicions and tombstones with an
+    /// older version.
     pub fn heard(&mut self, place: u64, version: Version) {
         if self.doubts.get(&place).is_some_and(|doubt| doubt.version < version) {
             self.doubts.remove(&place);
@@ -116,7 +115,7 @@ impl Departed {
         }
     }
 
-    /// Takes a doubt whose grace period has ended.
+    /// Removes and returns a suspicion whose grace period has ended.
     pub fn take_ended(&mut self, now: Time) -> Option<(u64, HostId, Version)> {
         if self.first_end.is_none_or(|first| now < first) {
             return None;
@@ -131,7 +130,7 @@ impl Departed {
         Some((place, doubt.host, doubt.version))
     }
 
-    /// Remembers the peer as gone at a version.
+    /// Records a tombstone for the peer at this version.
     pub fn bury(&mut self, place: u64, host: HostId, version: Version, now: Time, config: &FactsConfig) {
         self.doubts.remove(&place);
         self.tombstones.insert(place, Tombstone { host, version, since: now });
@@ -169,7 +168,7 @@ impl Departed {
         }
     }
 
-    /// Records the response to a probe; `false` if there was none.
+    /// Records the response to a probe; `false` if no probe was pending.
     pub fn answered(&mut self, host: HostId) -> bool {
         let before = self.probes.len();
         self.probes.retain(|probe| !(probe.host == host && probe.asked));

@@ -1,6 +1,6 @@
 //! The responses within an anti-entropy exchange (range-based set reconciliation). They are
-//! stateless: each response follows from the message and the local data. So no state is kept per
-//! neighbour, and a lost message only delays the repair until the next exchange.
+//! stateless: each response follows from the message and the local data. As a result, no state is
+//! kept per neighbour, and a lost message only delays the repair until the next exchange.
 
 use super::forest::{DEPTH_MAX, Element, Forest, Prefix, short};
 use super::item::Item;

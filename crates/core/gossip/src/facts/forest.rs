@@ -14,12 +14,12 @@ use skein_model::HostId;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// The number of elements from which the 256 sums are maintained; they take 2 KiB.
+/// The number of elements above which the 256 sums are maintained; they take 2 KiB.
 const BUCKETS_FROM: usize = 256;
 
-/// The place of a peer's record: a bijective hash of its ID (the finaliser of Appleby's
-/// MurmurHash3, public domain). It spreads adjacent IDs over all ranges, and no two peers share a
-/// place.
+/// The position in the hash space (*place*) of a peer's record: a bijective hash of its ID (the
+/// finaliser of Appleby's MurmurHash3, public domain). It spreads adjacent IDs over all ranges, and
+/// no two peers share a place.
 pub fn place_of(host: HostId) -> u64 {
     mix(host.0)
 }
@@ -40,10 +40,11 @@ pub fn short(sum: u64, salt: u16) -> u32 {
     (mix(sum ^ u64::from(salt).wrapping_mul(0x9E37_79B9_7F4A_7C15)) >> 40) as u32
 }
 
-/// A range: the places that start with the same nibbles. Depth 0 is the range of all places.
+/// A range of the hash space: all positions that start with the same nibbles. Depth 0 covers the
+/// whole space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Prefix {
-    /// The nibbles from the top; the rest is zero.
+    /// The prefix, in the most significant nibbles. The remaining bits are zero.
     pub bits: u64,
     /// The number of nibbles, at most [`DEPTH_MAX`].
     pub depth: u8,
@@ -53,10 +54,10 @@ pub struct Prefix {
 pub const DEPTH_MAX: u8 = 12;
 
 impl Prefix {
-    /// All places.
+    /// The whole hash space.
     pub const ALL: Prefix = Prefix { bits: 0, depth: 0 };
 
-    /// The `at`th of its sixteen parts; `None` at the maximum depth.
+    /// Returns subrange `at` of the sixteen; `None` at the maximum depth.
     pub fn child(self, at: usize) -> Option<Prefix> {
         (self.depth < DEPTH_MAX).then(|| Prefix {
             bits: self.bits | ((at as u64 & 15) << (60 - 4 * u32::from(self.depth))),
@@ -72,7 +73,7 @@ impl Prefix {
         }
     }
 
-    /// The first and last place.
+    /// The first and last hash position of the range.
     pub fn range(self) -> RangeInclusive<u64> {
         self.bits..=(self.bits | self.below())
     }
@@ -91,11 +92,11 @@ pub trait Element {
     fn heap_bytes(&self) -> usize;
 }
 
-/// Elements by place, and their sums.
+/// Elements indexed by hash position, and their sums.
 #[derive(Debug)]
 pub struct Forest<V> {
     elements: BTreeMap<u64, V>,
-    /// Sums by the first byte of the place; empty while there are few elements.
+    /// Sums by the first byte of the hash position; empty while there are few elements.
     buckets: Vec<u64>,
     sum: u64,
 }
@@ -117,12 +118,12 @@ impl<V: Element> Forest<V> {
         self.elements.len()
     }
 
-    /// The element at a place.
+    /// The element at a hash position.
     pub fn get(&self, place: u64) -> Option<&V> {
         self.elements.get(&place)
     }
 
-    /// Inserts an element and returns the previous one at this place.
+    /// Inserts an element and returns the previous one at this hash position.
     pub fn insert(&mut self, place: u64, element: V) -> Option<V> {
         let fingerprint = element.fingerprint();
         let old = self.elements.insert(place, element);
@@ -174,7 +175,7 @@ impl<V: Element> Forest<V> {
         subranges
     }
 
-    /// The elements of a range, in ascending order of places.
+    /// The elements of a range, in ascending order of hash position.
     pub fn range(&self, prefix: Prefix) -> impl Iterator<Item = (u64, &V)> {
         self.elements.range(prefix.range()).map(|(place, element)| (*place, element))
     }
@@ -184,7 +185,7 @@ impl<V: Element> Forest<V> {
         self.elements.range(prefix.range()).nth(max).is_none()
     }
 
-    /// The first element at or after a place; wraps around at the end.
+    /// The first element at or after a hash position; wraps around at the end.
     pub fn from(&self, place: u64) -> Option<&V> {
         self.elements
             .range(place..)
@@ -193,7 +194,7 @@ impl<V: Element> Forest<V> {
             .map(|(_, element)| element)
     }
 
-    /// All elements, in ascending order of places.
+    /// All elements, in ascending order of hash position.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &V)> {
         self.elements.iter().map(|(place, element)| (*place, element))
     }

@@ -63,8 +63,8 @@ pub struct Range {
     pub subranges: [Option<u32>; 16],
 }
 
-/// All elements that one peer has in a range: places in ascending order, each with three bytes of
-/// its fingerprint.
+/// All elements that one peer has in a range: hash positions in ascending order, each with three
+/// bytes of its fingerprint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List {
     /// The range.
@@ -107,9 +107,9 @@ pub enum FactsMessage {
     Have {
         /// The set.
         set: Set,
-        /// Whether the fingerprints differ, so that even an equal version has to be sent.
+        /// Whether the fingerprints differ, so that even an equal version must be sent.
         differ: bool,
-        /// Places and versions.
+        /// Hash positions and versions.
         elements: Vec<(u64, Version)>,
     },
     /// Items that the other side lacks, or some of them.
@@ -212,8 +212,8 @@ impl FactsMessage {
     }
 }
 
-/// Checks that ranges are in ascending order and do not overlap. So one message causes at most one
-/// look at each element.
+/// Checks that ranges are in ascending order and do not overlap, so that handling a message visits
+/// each element at most once.
 fn in_order(prefixes: impl Iterator<Item = Prefix>) -> Result<(), DecodeError> {
     let mut last = None;
     for prefix in prefixes {
@@ -288,7 +288,7 @@ impl Prefix {
         Ok(prefix)
     }
 
-    /// The number of leading bytes that all places in the range share.
+    /// The number of leading bytes that all hash positions in the range share.
     fn whole_bytes(self) -> usize {
         usize::from(self.depth) / 2
     }

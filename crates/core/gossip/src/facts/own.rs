@@ -10,8 +10,11 @@ use bytes::Bytes;
 
 impl Facts {
     /// Publishes a fact about this peer, or changes its value; an equal value has no effect.
-    /// * Errors: [`Refused::TooLarge`] for the key or for all facts together, [`Refused::TooMany`]
-    ///   for the number of keys; nothing is changed then.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::TooLarge`] for the key or for all facts together, [`Refused::TooMany`]
+    /// for the number of keys; in that case nothing is changed.
     pub fn publish(&mut self, key: &str, value: &[u8], cx: &mut Cx<'_>) -> Result<(), Refused> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(Refused::TooLarge { what: "a fact's key", bytes: key.len(), max: KEY_BYTES_MAX });
@@ -24,7 +27,10 @@ impl Facts {
     }
 
     /// Withdraws a fact of this peer.
-    /// * Errors: [`Refused::Stale`] when there is no such fact.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Stale`] when there is no such fact.
     pub fn retract(&mut self, key: &str, cx: &mut Cx<'_>) -> Result<(), Refused> {
         if self.own_record().and_then(|it| it.get(key)).is_none() {
             return Err(Refused::Stale);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Place {
-    /// When to start the next exchange out of turn.
+    /// When to start the next exchange outside the periodic schedule.
     due: Option<Time>,
     /// The wait until the next exchange if the last one found differences; zero while none are
     /// known.
@@ -27,7 +27,7 @@ pub struct Pace {
     places: Vec<Place>,
     /// When to start the next periodic exchange.
     turn: Option<Time>,
-    /// The newest neighbour, which is preferred for it.
+    /// The newest neighbour, which is preferred for the periodic exchange.
     newest: Option<Link>,
     /// When an exchange was last started.
     last: Option<Time>,
@@ -210,7 +210,7 @@ impl Pace {
     }
 }
 
-/// The interval with jitter of a quarter, so that peers do not run in step.
+/// The interval with 25% jitter, so that peers do not synchronise.
 fn turn(config: &FactsConfig, rng: &mut dyn Rng) -> Duration {
     let every = config.exchange_every;
     rng.random_range(every * 3 / 4..=every * 5 / 4)

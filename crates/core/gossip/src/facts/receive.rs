@@ -1,4 +1,4 @@
-//! The handling of each message about facts, from neighbours and other peers.
+//! Handles messages about node attributes, from neighbours and other peers.
 
 use super::Facts;
 use super::departed::Departed;
@@ -16,7 +16,10 @@ use rand::RngExt;
 
 impl Facts {
     /// Handles a message about facts. `link` is the link to the sender, if it is a neighbour.
-    /// * Errors: [`Refused`] says why it was dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`] describes why the message was dropped.
     pub fn handle(
         &mut self,
         from: Peer,
@@ -44,7 +47,7 @@ impl Facts {
         cx: &mut Cx<'_>,
     ) -> Result<(), Refused> {
         let Some(link) = link else {
-            // A probe is answered to any peer. The response is no larger than the probe, so it
+            // Respond to probes from any peer. The response is no larger than the probe, so it
             // cannot amplify an attack.
             return match FactsMessage::decode(tag, reader)? {
                 FactsMessage::Probe => {

@@ -11,7 +11,7 @@ use skein_model::HostId;
 /// The key prefix of facts that offer a service; the service's name follows.
 pub const SERVICE_PREFIX: &str = "service/";
 
-/// The health of a peer, as [`crate::health`] judges it.
+/// The health of a peer, as determined by [`crate::health`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Standing {
     /// No failures are known.
@@ -35,7 +35,10 @@ pub struct Offer {
 
 impl Facts {
     /// Publishes that this peer offers a service at an address.
-    /// * Errors: those of [`Facts::publish`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Facts::publish`].
     pub fn offer(&mut self, name: &str, addr: Addr, cx: &mut Cx<'_>) -> Result<(), Refused> {
         let mut value = Writer::bare(19);
         value.addr(addr);
@@ -43,7 +46,10 @@ impl Facts {
     }
 
     /// Withdraws a service of this peer.
-    /// * Errors: those of [`Facts::retract`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Facts::retract`].
     pub fn withdraw(&mut self, name: &str, cx: &mut Cx<'_>) -> Result<(), Refused> {
         self.retract(&[SERVICE_PREFIX, name].concat(), cx)
     }
@@ -74,7 +80,7 @@ impl Facts {
     }
 }
 
-/// Ignores a value that is not an address, so that a peer with another format cannot spoil the
+/// Ignores a value that is not an address, so that a peer with another format cannot corrupt the
 /// directory.
 fn read_addr(value: &[u8]) -> Option<Addr> {
     let mut reader = Reader::over(Bytes::copy_from_slice(value));

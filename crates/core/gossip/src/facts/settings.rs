@@ -1,9 +1,9 @@
 //! Settings: a last-writer-wins map of named values, replicated to all peers, in which the highest
 //! version wins.
 //!
-//! A deleted setting keeps its name and version for ever: a peer that was away for a year has to
-//! learn that it was deleted, and settings are few. So deleted settings count towards the limits,
-//! and setting one again needs no additional room.
+//! A deleted setting keeps its name and version forever: a peer that was away for a year must learn
+//! that it was deleted, and settings are few. As a result, deleted settings count towards the
+//! limits, and setting one again needs no additional room.
 
 use super::forest::{Element, Forest, mix};
 use super::item::{Item, SETTING_KEY_BYTES_MAX};
@@ -53,8 +53,8 @@ impl Element for Setting {
     }
 }
 
-/// The place of a setting: a hash of its name. If two names share a place (one chance in 2^64 per
-/// pair), the second is refused.
+/// The position of a setting: a hash of its name. If two names collide (one chance in 2^64 per
+/// pair), the second is rejected.
 pub fn place_of(key: &str) -> u64 {
     xxh3_64(key.as_bytes())
 }
@@ -93,9 +93,12 @@ impl Settings {
         self.bytes
     }
 
-    /// Stores a setting if it is newer than the present one, and returns its place.
-    /// * Errors: [`Refused::Stale`] when it is not newer, [`Refused::TooMany`] and
-    ///   [`Refused::TooLarge`] when it does not fit.
+    /// Stores a setting if it is newer than the current version, and returns its hash position.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Refused::Stale`] when it is not newer, [`Refused::TooMany`] and
+    /// [`Refused::TooLarge`] when it does not fit.
     pub(super) fn put(
         &mut self,
         key: &str,

@@ -18,7 +18,7 @@ pub struct Spread {
     sent: Version,
     /// When to broadcast this peer's facts or the report of a departed peer.
     own: Option<Time>,
-    /// The places of settings to broadcast.
+    /// The hash positions of settings to broadcast.
     settings: BTreeSet<u64>,
     settings_due: Option<Time>,
     /// The peers to report as gone.

@@ -3,8 +3,8 @@
 
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The maximum incarnation. This limit and the next are above any number that an owner reaches by
-/// itself. So an owner can always supersede a forged version of its facts.
+/// The maximum incarnation. This limit and the next are above any number that an owner reaches in
+/// normal operation. As a result, an owner can always supersede a forged version of its facts.
 pub const INCARNATION_MAX: u64 = 1 << 60;
 
 /// The maximum counter; one change per microsecond takes nine years to reach it.
@@ -16,7 +16,7 @@ pub const COUNTER_MAX: u64 = 1 << 48;
 /// with each change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
-    /// The run of the owner.
+    /// The owner's incarnation.
     pub incarnation: u64,
     /// The change within that run; the first is 1.
     pub counter: u64,
@@ -58,7 +58,7 @@ impl Version {
     }
 }
 
-/// Returns the value unless it is greater than any sender writes.
+/// Returns the value, or an error if it is greater than any valid sender writes.
 pub(super) fn bounded(value: u64, max: u64, what: &'static str) -> Result<u64, DecodeError> {
     if value <= max { Ok(value) } else { Err(DecodeError::Range(what)) }
 }

@@ -25,9 +25,9 @@ pub(super) struct Case {
     pub(super) since: Time,
     /// When this record last changed.
     pub(super) touched: Time,
-    /// How often it was avoided since it was last forgiven.
+    /// How many times the host was avoided since its failure history was last reset.
     pub(super) avoided: u8,
-    /// How often it refuted since it was last forgiven.
+    /// How many refutations the host has sent since its failure history was last reset.
     pub(super) refuted: u8,
     /// When this peer last broadcast its accusation, unless that was withdrawn.
     pub(super) reported: Option<Time>,
@@ -61,7 +61,7 @@ impl Case {
             State::Suspected => self.since + config.suspected_for,
             State::Avoided { until } => until,
             State::Trying => self.since + config.try_for,
-            // The case is then removed; later if there are past failures to forgive.
+            // The case is removed at this time, which is later if the host has a failure history.
             State::Healthy if self.avoided > 0 || self.refuted > 0 => self.touched + config.forgive_after,
             State::Healthy => self.touched + config.window,
         }

@@ -5,28 +5,28 @@ use std::time::Duration;
 /// When peers are suspected, and for how long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthConfig {
-    /// How many different peers have to accuse one; 2 to 8. With 1, any peer could have any other
-    /// one avoided. In an overlay of fewer than `quorum + 1` peers no peer is ever suspected, and
-    /// the owner has to rely on its own attempts.
+    /// How many different peers must accuse a peer before it is suspected; 2 to 8. With 1, any peer
+    /// could cause any other peer to be avoided. In an overlay of fewer than `quorum + 1` peers no
+    /// peer is ever suspected, and the owner must rely on its own attempts.
     pub quorum: usize,
-    /// How long an accusation counts; 10 s to 2 min.
+    /// How long an accusation remains valid; 10 s to 2 min.
     pub window: Duration,
     /// How long a suspected peer has to refute; several times the duration of a broadcast: 2 s to
     /// 30 s.
     pub suspected_for: Duration,
-    /// How long a peer is avoided the first time; 5 s to 1 min. The time doubles with each
-    /// repetition.
+    /// How long a peer is avoided the first time; 5 s to 1 min. The period doubles each time the
+    /// peer is avoided again.
     pub avoid_first: Duration,
     /// The maximum time for which a peer is avoided; 1 min to 1 h.
     pub avoid_max: Duration,
-    /// How long a peer stays on trial; if there are no accusations, it is healthy after that. 10 s
-    /// to 2 min.
+    /// How long a peer stays on probation; if there are no accusations, it is healthy after that.
+    /// 10 s to 2 min.
     pub try_for: Duration,
-    /// How long a peer has to be healthy until its past failures and refutations are forgotten; 2
+    /// How long a peer must be healthy before its past failures and refutations are forgotten; 2
     /// min to 1 h.
     pub forgive_after: Duration,
-    /// How often a peer can refute before further refutations are ignored, until it is forgiven; 1
-    /// to 10.
+    /// How many refutations a peer can send before the rest are ignored, until its failure history
+    /// is reset; 1 to 10.
     pub refutations_max: u8,
     /// The minimum time between a peer's own refutations; 1 s to 1 min.
     pub refute_every: Duration,
@@ -68,7 +68,7 @@ impl Default for HealthConfig {
     }
 }
 
-/// HealthCounters since the start; they saturate.
+/// Health counters since startup. They saturate instead of wrapping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HealthCounters {
     /// Valid accusations received.
@@ -87,7 +87,7 @@ pub struct HealthCounters {
     pub implausible: u32,
     /// Accusations older than the window or than the refutation.
     pub stale: u32,
-    /// Accusations beyond the accuser's quota or the room for cases.
+    /// Accusations that exceeded the accuser's quota or the limit on tracked hosts.
     pub flooded: u32,
 }
 

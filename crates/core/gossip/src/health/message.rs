@@ -18,7 +18,7 @@ const AGE_STEP: Duration = Duration::from_millis(100);
 /// accusations with lower numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct RefutationNumber {
-    /// The run of the peer.
+    /// The peer's incarnation.
     pub incarnation: u64,
     /// The refutation within that run; 0 before the first.
     pub counter: u32,
@@ -27,9 +27,9 @@ pub struct RefutationNumber {
 /// A statement about a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Notice {
-    /// The sender cannot reach it.
+    /// The sender cannot reach the host.
     Accused,
-    /// The sender can reach it again.
+    /// The sender can reach the host again.
     Withdrawn,
     /// The sender is the host itself and refutes the accusations.
     Refuted,

@@ -69,8 +69,7 @@ impl Health {
 
     /// How long to wait for the accusations of others. The wait falls into the last slot with a
     /// probability of 1/2, into the one before with 1/4, and so on. The number of slots is the
-    /// binary logarithm of the number of peers, so about one of all peers is expected in the first
-    /// slot.
+    /// binary logarithm of the number of peers, so about one peer is expected in the first slot.
     pub(super) fn patience(&self, peers: usize, rng: &mut dyn Rng) -> Duration {
         let slots = (peers.max(1)).ilog2() + 1;
         let early = rng.next_u64().leading_zeros().min(slots - 1);

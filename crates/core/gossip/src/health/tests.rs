@@ -185,7 +185,8 @@ fn a_restarted_peer_refutes_what_was_said_of_its_earlier_run() {
     assert!(world.states(7).iter().all(is_avoided));
     world.peers[7] = Health::new(Arc::new(HealthConfig::default()), HostId(7), 2);
     world.deaf.clear();
-    // Peers that still cannot reach it accuse it again, under the number that they know.
+    // Peers that still cannot reach the host accuse it again, with the refutation number that they
+    // know.
     world.pass(9 * SECOND);
     world.fail(0..4, 7);
     world.pass(3 * SECOND);
@@ -199,7 +200,8 @@ fn a_peer_that_speaks_but_cannot_be_reached_is_avoided_in_the_end() {
     for round in 0..30 {
         world.fail(0..4, 7);
         world.pass(6 * SECOND);
-        // At first it refutes successfully. Later it is avoided or, in between, on trial.
+        // At first the host refutes successfully. Later it alternates between being avoided and
+        // being on probation.
         assert!(round < 12 || !world.states(7).contains(&State::Healthy), "{:?}", world.states(7));
     }
     let most = u32::from(HealthConfig::default().refutations_max);

@@ -1,5 +1,5 @@
-//! The address book, which extends HyParView's passive view: some hundreds of contacts, two bytes
-//! each if they are in one network and on the same port.
+//! The address book, which extends HyParView's passive view: a few hundred contacts, two bytes each
+//! if they are in one network and on the same port.
 //!
 //! It is one list in three sections, `| passive | idle | doubtful |`. The front is HyParView's
 //! passive view: recently learnt contacts. A contact that a newer one displaces moves to the idle
@@ -14,15 +14,15 @@ use std::net::{Ipv6Addr, SocketAddr};
 
 mod halves;
 
-/// Entries with an upper half from here on are not IPv4 addresses (240.0.0.0/4 is reserved, RFC
-/// 1112). The rest of that half is an index into `networks`.
+/// Entries with an upper half of at least this value are not IPv4 addresses (240.0.0.0/4 is
+/// reserved, RFC 1112). The rest of that half is an index into `networks`.
 const ODD: u32 = 0xF000;
 
 /// The number of such indexes; a book holds fewer contacts.
 const NETWORKS_MAX: usize = 0x1000;
 
-/// The prefix and port of contacts that use IPv6 or another port than this peer. An entry adds the
-/// last two bytes of the address.
+/// The prefix and port of contacts that use IPv6 or a different port from this peer's. An entry
+/// adds the last two bytes of the address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Network {
     ip: [u8; 14],
@@ -33,10 +33,10 @@ struct Network {
 #[derive(Clone, Debug)]
 pub(crate) struct Book {
     entries: Halves,
-    /// Networks of the contacts that use IPv6 or another port; free places hold `None`.
+    /// Networks of the contacts that use IPv6 or a different port; free slots hold `None`.
     networks: Vec<Option<Network>>,
     passive: u16,
-    /// Entries from here on are doubtful.
+    /// The index of the first doubtful entry.
     doubtful: u16,
     port: u16,
 }
@@ -73,7 +73,7 @@ impl Book {
         usize::from(self.doubtful)
     }
 
-    /// The number of contacts that were dialled and have not answered.
+    /// The number of contacts that were dialled and have not responded.
     pub(crate) fn doubted(&self) -> usize {
         self.entries.len() - self.trusted()
     }
@@ -133,7 +133,7 @@ impl Book {
         }
     }
 
-    /// Marks the contact as doubtful: it was dialled, or does not answer.
+    /// Marks the contact as doubtful: it was dialled, or does not respond.
     pub(crate) fn doubt(&mut self, addr: Addr) {
         if let Some(at) = self.find(addr) {
             self.doubt_at(at);

@@ -1,4 +1,4 @@
-//! Configuration of the membership. The defaults are the values that measured best.
+//! Membership configuration. The defaults are the values that performed best in measurements.
 
 use super::HOPS_MAX;
 use super::book::Limits;
@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Configuration of the membership.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MembershipConfig {
-    /// The target number of links; a peer may hold one more for a while. 3 to 12. With fewer the
-    /// overlay can fall apart, and each one more costs a heartbeat.
+    /// The target number of links; a peer may hold one more for a while. 3 to 12. With fewer links
+    /// the overlay can become disconnected, and each additional link costs a heartbeat.
     pub active: usize,
     /// Contacts in the passive view. 10 to 100, well below `contacts`.
     pub passive: usize,
@@ -24,18 +24,18 @@ pub struct MembershipConfig {
     pub contacts: usize,
     /// Hops of a newcomer's request before it splits into separate walks. 0 to 6.
     pub spread_hops: u8,
-    /// Hops of each walk that looks for links (ARWL in the paper). 4 to 16. The logarithm of the
-    /// number of peers to the base `active` - 1 makes the end a random peer.
+    /// Hops of each walk that looks for links (ARWL in the paper). 4 to 16. A walk ends at a random
+    /// peer if its length is the logarithm of the number of peers to the base `active` - 1.
     pub walk_hops: u8,
     /// Contacts sent along with a new link. 0 to 32. When many peers join at once, a higher number
     /// makes the early ones known to more of the others.
     pub link_known: usize,
     /// A peer sends a heartbeat over a link on which it has sent nothing for this long. 0.2 to 5 s.
     pub beat: Duration,
-    /// A peer probes a neighbour from which nothing has come for this long. 1.3 to 2 times `beat`.
+    /// A peer probes a neighbour that has been silent for this long. 1.3 to 2 times `beat`.
     pub probe: Duration,
-    /// A neighbour from which nothing has come for this long counts as dead. More than `probe` plus
-    /// a slow link's round trip.
+    /// A neighbour that has been silent for this long is considered dead. Must exceed `probe` plus
+    /// the round-trip time of a slow link.
     pub dead: Duration,
     /// Wait between rounds of dialling. 0.1 to 1 s; about the round trips that it takes to connect.
     pub dial_wait: Duration,
@@ -44,25 +44,25 @@ pub struct MembershipConfig {
     /// How long to wait for walks to bring links, and for a contact to respond to a join. 0.5 to 5
     /// s; more than `walk_hops` + `spread_hops` hops take.
     pub walk_wait: Duration,
-    /// The longest wait before all contacts are tried again after none answered; the first wait is
+    /// The longest wait before all contacts are tried again after none responded; the first wait is
     /// a 64th of it. 5 to 120 s.
     pub retry_wait: Duration,
     /// Wait between attempts to reach a doubtful contact, while there are any. 2 to 60 s.
     pub mend_wait: Duration,
-    /// How often a peer moves within the overlay, once per `mend_wait`, if it let others in while
-    /// it was joining itself, as about half of all peers do when they start together. 0 to 20. When
-    /// 10,000 peers start at the same instant, the mean path length becomes 1.02 times a random
-    /// graph's with eight moves, 1.07 times with five, and 2.8 times with none.
+    /// How many times a peer moves within the overlay, once per `mend_wait`, if it admitted other
+    /// peers while it was joining itself, as about half of all peers do when they start together. 0
+    /// to 20. When 10,000 peers start at the same instant, the mean path length becomes 1.02 times
+    /// a random graph's with eight moves, 1.07 times with five, and 2.8 times with none.
     pub moves: u8,
     /// Wait between shuffles while the address book has room, and after the death of a neighbour. 2
     /// to 30 s.
     pub shuffle_young_wait: Duration,
-    /// Wait between shuffles otherwise. 10 to 600 s.
+    /// The interval between shuffles in all other cases. 10 to 600 s.
     pub shuffle_wait: Duration,
     /// Hops of a shuffle when the address book is full. 2 to 10.
     pub shuffle_hops: u8,
     /// Hops of a shuffle while the address book has room. 2 to 24. Each hop makes the peer known to
-    /// one more, independent of when that one joined.
+    /// one more peer, regardless of when that peer joined.
     pub shuffle_young_hops: u8,
     /// Contacts exchanged by a shuffle while the address book has room. Up to
     /// [`ADDRS_MAX`](super::ADDRS_MAX).
@@ -105,8 +105,8 @@ impl Default for MembershipConfig {
 }
 
 impl MembershipConfig {
-    /// Moves values that would break the protocol to the nearest bound: more links than there are
-    /// places, walks that every receiver refuses, waits of zero.
+    /// Clamps values that would break the protocol: more links than there are slots, walks that
+    /// every receiver rejects, and zero intervals.
     pub(super) fn within_bounds(self: Arc<Self>) -> Arc<Self> {
         let moment = Duration::from_millis(10);
         let bounded = Self {

@@ -94,8 +94,8 @@ impl Membership {
         }
     }
 
-    /// Handles a heartbeat from a peer that believes in a link that does not exist here. The link
-    /// is accepted if this peer needs one, else refused.
+    /// Handles a heartbeat from a peer that assumes a link that does not exist here. The link is
+    /// accepted if this peer needs one, and rejected otherwise.
     pub(super) fn adopt(&mut self, from: Peer, step: &mut Step<'_>) -> Result<(), Refused> {
         self.serve(None, step.now)?;
         if self.links.len() < self.config.active && !self.is_past(from, step.now) {

@@ -46,7 +46,7 @@ pub enum MembershipMessage {
     },
     /// `0x14 for two, 0x15 for one |`: the sender asks the receiver for links.
     Neighbour {
-        /// How many.
+        /// The number of links requested.
         want: WalkGoal,
     },
     /// `0x16 | addresses |`: the sender has made the receiver its neighbour.
@@ -157,7 +157,7 @@ impl MembershipMessage {
         writer.frame()
     }
 
-    /// Decodes the message after its tag. Total: any bytes give a message or an error.
+    /// Decodes the message after its tag. Any input yields either a message or an error.
     pub fn decode(tag: u8, mut reader: Reader) -> Result<Self, DecodeError> {
         let message = match tag {
             0x00 => Self::Beat,

@@ -18,10 +18,10 @@ const MADE_UP_MAX: u16 = 64;
 /// The maximum number of concurrent join requests.
 const JOINS_MAX: usize = 4;
 
-/// Neighbours that die within this time of each other count as one disaster.
+/// Neighbours that die within this time of each other count as one mass failure (*disaster*).
 const DISASTER: Duration = Duration::from_secs(2);
 
-/// The number of deaths that make a disaster.
+/// The number of neighbour failures that counts as a mass failure.
 const DISASTER_DEATHS: u8 = 3;
 
 /// The state of the search for links.
@@ -34,14 +34,14 @@ pub(super) struct Refill {
     /// Refused dials of this round that were replaced.
     made_up: u16,
     round: u8,
-    /// How many times all contacts were tried in vain.
+    /// How many times all contacts were tried without success.
     sweeps: u8,
     /// Neighbours that died shortly after each other.
     deaths: u8,
     /// All contacts were tried; the next round starts over.
     exhausted: bool,
     by: By,
-    /// Set when that has just happened: the node should supply more addresses.
+    /// Set when the contacts have just been exhausted. The node should then supply more addresses.
     at_a_loss: bool,
 }
 
@@ -77,7 +77,7 @@ impl Refill {
     /// Ends the search: the peer has enough links.
     #[inline]
     pub(super) fn rest(&mut self) {
-        // A search in progress always has a next time.
+        // A search in progress always has a deadline.
         if self.at.is_none() {
             return;
         }
@@ -138,14 +138,14 @@ impl Membership {
         }
     }
 
-    /// Treats the address like one that was dialled in vain: enough other peers cannot reach it.
+    /// Treats the address as if a dial had failed, because enough other peers cannot reach it.
     pub(crate) fn avoid(&mut self, addr: Addr) {
         if self.links.find_addr(addr).is_none() {
             self.book.doubt(addr);
         }
     }
 
-    /// Whether all contacts were just tried in vain; resets the flag.
+    /// Whether all contacts were just tried without success; resets the flag.
     pub(crate) fn is_at_a_loss(&mut self) -> bool {
         std::mem::take(&mut self.refill.at_a_loss)
     }

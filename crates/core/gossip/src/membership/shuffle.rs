@@ -8,13 +8,13 @@ use crate::time::Time;
 use rand::RngExt;
 
 /// A doubtful contact that is tried again is removed with a probability of one in this many, unless
-/// it answers.
+/// it responds.
 const TRIES: u32 = 8;
 
 /// The maximum number of outstanding responses to offers; some never come.
 const RETURNS_MAX: u8 = 8;
 
-/// Contacts called in one step after a disaster.
+/// The number of contacts to notify in one step after a mass failure.
 const CALLED: u16 = 8;
 
 /// Shuffles at the short interval after the death of a neighbour.
@@ -37,7 +37,7 @@ pub(super) struct Shuffling {
     asked: u8,
     /// Responses expected from peers whose shuffles ended here.
     returns: u8,
-    /// Contacts still to be called after a disaster.
+    /// The number of contacts still to be notified after a mass failure.
     calls: u16,
     /// Remaining moves within the overlay; see `begin_to_move`.
     moves: u8,
@@ -65,8 +65,8 @@ impl Membership {
 
     /// Schedules some moves within the overlay. It is called when a newcomer becomes a neighbour of
     /// a peer that is still joining itself. Then many peers have just started and link to the
-    /// nearest ones, which gives no random graph. Moving after the peer has learnt of more distant
-    /// ones corrects that.
+    /// nearest ones, which does not produce a random graph. Moving after the peer has learnt of
+    /// more distant ones corrects that.
     pub(super) fn begin_to_move(&mut self) {
         self.shuffle.moves = self.config.moves;
     }
@@ -94,7 +94,7 @@ impl Membership {
         }
     }
 
-    /// Relays another peer's shuffle, or answers it where it ends.
+    /// Relays another peer's shuffle, or responds if the shuffle ends here.
     pub(super) fn handle_shuffle(
         &mut self,
         from: Peer,
@@ -181,8 +181,9 @@ impl Membership {
         self.shuffle.barren = if fruitful { 0 } else { self.shuffle.barren.saturating_add(1) };
     }
 
-    /// After several neighbours died at once, many of all peers may be dead, and some survivors may
-    /// know no live peer. So this peer calls all its contacts as soon as it has links again.
+    /// After several neighbours die at once, a large share of the peers may be dead, and some
+    /// survivors may know no live peer. This peer therefore notifies all its contacts as soon as it
+    /// has links again.
     pub(super) fn call_after_disaster(&mut self, step: &mut Step<'_>) {
         if self.shuffle.calls == 0 {
             self.shuffle.calls = self.book.trusted() as u16;
@@ -191,7 +192,7 @@ impl Membership {
         }
     }
 
-    /// Calls some contacts with a heartbeat. A peer that lacks links takes a heartbeat from an
+    /// Sends a heartbeat to some contacts. A peer that lacks links takes a heartbeat from an
     /// unknown peer as an offer of a link; others decline.
     fn call_survivors(&mut self, step: &mut Step<'_>) {
         self.shuffle.mend_at = step.now + self.config.dial_wait.mul_f64(step.rng.random_range(0.75..1.25));
@@ -213,9 +214,9 @@ impl Membership {
         self.expect(1, step.now);
     }
 
-    /// Tries a random doubtful contact again, and moves next to it if it answers. The more contacts
-    /// are doubtful, the more often a trusted one is tried instead, which may be on the far side of
-    /// a partition. Scheduled moves go to any trusted contact.
+    /// Tries a random doubtful contact again, and moves next to it if it responds. The more
+    /// contacts are doubtful, the more often a trusted one is tried instead, which may be on the
+    /// far side of a partition. Scheduled moves go to any trusted contact.
     pub(super) fn mend_if_due(&mut self, step: &mut Step<'_>) {
         if self.shuffle.mend_at > step.now {
             return;

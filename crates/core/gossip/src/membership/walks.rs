@@ -1,5 +1,5 @@
 //! Joining the overlay by random walks: a newcomer's request spreads over the network, the walks
-//! look for places, and an existing link is split to insert the newcomer.
+//! look for insertion points, and an existing link is split to insert the newcomer.
 
 use super::{Membership, MembershipMessage, Phase, Step, WalkGoal};
 use crate::addr::Peer;
@@ -152,7 +152,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Handles the news that a peer has made this one its neighbour.
+    /// Handles the notification that the sender has made this peer its neighbour.
     pub(super) fn handle_link(
         &mut self,
         from: Peer,
@@ -171,8 +171,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Handles the end of a link. The neighbour may have named a substitute, which now expects a
-    /// link from this peer.
+    /// Handles the removal of a link. The neighbour may have named a substitute, which now expects
+    /// a link from this peer.
     pub(super) fn handle_unlink(
         &mut self,
         from: Peer,
@@ -279,8 +279,8 @@ impl Membership {
         self.book.make_passive(peer.addr, self.config.limits(), step.rng);
     }
 
-    /// Removes links to a peer that asks for one. It has restarted or lost the link, whatever the
-    /// state here says.
+    /// Removes links to a peer that asks for one. That peer has restarted or lost the link,
+    /// regardless of the local state.
     fn forget_past_links(&mut self, from: Peer, step: &mut Step<'_>) {
         let past: Vec<Link> = self
             .links

@@ -3,11 +3,11 @@
 //!
 //! Walks name a joiner, unlinks name a substitute, and shuffles name dozens of contacts. An honest
 //! joiner waits for a link from the peer where its walk ended, and asking it first would add two
-//! round trips to every join. So a named peer becomes a neighbour at once, but only while few
-//! neighbours are unproven, that is, have not sent a message yet. After some unproven links turned
-//! out to lead to no live peer, named peers get an offer of a link instead, and no existing link is
-//! dropped for them until they accept it. When the address book is full, each new contact displaces
-//! another, so each neighbour has a quota of new contacts.
+//! round trips to every join. A named peer therefore becomes a neighbour at once, but only while
+//! few neighbours are unproven, that is, have not sent a message yet. After some unproven links
+//! turned out to lead to no live peer, named peers get an offer of a link instead, and no existing
+//! link is dropped for them until they accept it. When the address book is full, each new contact
+//! displaces another, so each neighbour has a quota of new contacts.
 
 use super::{Membership, MembershipMessage, Step};
 use crate::addr::{Addr, Peer};
@@ -16,10 +16,11 @@ use crate::links::{LINKS_MAX, Link};
 use crate::time::Time;
 use std::time::Duration;
 
-/// Named peers are asked first after this many unproven links failed.
+/// After this many unproven links have failed, a referred peer is offered a link instead of being
+/// linked at once.
 const BROKEN_MAX: u8 = 2;
 
-/// How long that lasts after the last failure.
+/// How long referrals are distrusted after the last failure.
 const CAUTION: Duration = Duration::from_secs(30);
 
 /// New contacts that a neighbour can bring in a burst while the address book is full. They displace
@@ -96,12 +97,12 @@ impl Membership {
         if word.broken > 0 && clock(now).wrapping_sub(word.broken_at) > CAUTION.as_millis() as u32 {
             word.broken = 0;
         }
-        // While this peer lacks links, a false name costs it no existing link.
+        // While this peer lacks links, a false referral costs it no existing link.
         let lacking = self.links.len() < self.config.active;
         word.broken < BROKEN_MAX && (lacking || self.unproven.len() < (self.config.active / 2).max(1))
     }
 
-    /// Makes a link to a peer that another one named, by `make`, or offers it one.
+    /// Links to a referred peer by calling `make`, or offers that peer a link.
     pub(super) fn take_word_of(
         &mut self,
         peer: Peer,

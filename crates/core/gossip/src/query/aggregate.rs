@@ -1,10 +1,10 @@
-//! The aggregates that a question can ask for.
+//! The aggregates that a query can ask for.
 
 use super::filter::{key, key_fault};
 use super::value::Number;
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The maximum number of peers that an answer lists by ID.
+/// The maximum number of peers that a result lists by ID.
 pub const LISTED_MAX: u16 = 1_000;
 
 /// The maximum number of histogram bounds.
@@ -13,7 +13,7 @@ pub const BOUNDS_MAX: usize = 64;
 /// The maximum `k` of a top-k query.
 pub const TOP_MAX: u16 = 256;
 
-/// The maximum number of labels that a partial answer keeps for a top-k of labels.
+/// The maximum number of labels that a partial result keeps for a top-k of labels.
 pub const KEPT_MAX: u16 = 1_024;
 
 /// The order of a top-k query.
@@ -37,41 +37,41 @@ pub enum Aggregate {
         /// How many IDs to list; 1 to [`LISTED_MAX`].
         listed: u16,
     },
-    /// The sum and the mean of a numeric fact.
+    /// The sum and the mean of a numeric node attribute.
     Sum {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
     },
-    /// The minimum and the maximum of a numeric fact, and the peers that have them (of equals, the
-    /// lower ID).
+    /// The minimum and the maximum of a numeric node attribute, and the peers that have them (the
+    /// lower ID wins a tie).
     Range {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
     },
     /// The number of values below the first bound, from each bound to below the next, and from the
     /// last bound on.
     Histogram {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
-        /// In ascending order; 1 to [`BOUNDS_MAX`] of them.
+        /// The bucket bounds in ascending order; 1 to [`BOUNDS_MAX`] of them.
         bounds: Vec<Number>,
     },
     /// The peers with the largest or smallest values.
     TopPeers {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
-        /// How many; 1 to [`TOP_MAX`].
+        /// The number of peers to return; 1 to [`TOP_MAX`].
         k: u16,
         /// Largest or smallest.
         end: End,
     },
     /// The labels with the largest totals over all peers, such as trending topics.
     TopLabels {
-        /// The fact's key; its values are labelled counters.
+        /// The node attribute's key; its values are labelled counters.
         key: String,
-        /// How many; 1 to [`TOP_MAX`].
+        /// The number of labels to return; 1 to [`TOP_MAX`].
         k: u16,
-        /// The number of labels that a partial answer keeps, from `k` to [`KEPT_MAX`]. Each total
+        /// The number of labels that a partial result keeps, from `k` to [`KEPT_MAX`]. Each total
         /// is too low by at most the grand total divided by `kept + 1`. Eight times `k` is a good
         /// choice.
         kept: u16,
@@ -79,7 +79,7 @@ pub enum Aggregate {
 }
 
 impl Aggregate {
-    /// The key of the fact that it reads, if any.
+    /// The key of the node attribute that it reads, if any.
     pub fn key(&self) -> Option<&str> {
         match self {
             Self::Count | Self::List { .. } => None,
@@ -91,7 +91,8 @@ impl Aggregate {
         }
     }
 
-    /// Why it exceeds the limits of this module; `None` if it is valid.
+    /// Returns the reason why the aggregate exceeds the limits of this module; `None` if it is
+    /// valid.
     pub fn fault(&self) -> Option<&'static str> {
         let own = match self {
             Self::Count | Self::Sum { .. } | Self::Range { .. } => None,

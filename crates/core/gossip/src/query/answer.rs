@@ -7,28 +7,28 @@ use skein_model::HostId;
 use std::fmt;
 use std::time::Duration;
 
-/// The maximum number of missing peers that an answer names.
+/// The maximum number of missing peers that a result names.
 pub const MISSING_NAMED_MAX: usize = 64;
 
-/// Which peers an answer covers. Every peer that the asker knows, or that any peer reports as asked
-/// in vain, is either counted or missing.
+/// Which peers a result covers. Every peer that the initiator knows, or that any peer reports as
+/// unresponsive, is either counted or missing.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Coverage {
-    /// The number of peers whose facts are in the answer.
+    /// The number of peers whose node attributes are in the result.
     pub counted: usize,
-    /// The number of peers known when the answer was given, including those counted and those asked
-    /// in vain.
+    /// The number of peers known when the result was produced, including those counted and those
+    /// that did not respond.
     pub known: usize,
     /// `known - counted`.
     pub missing: usize,
     /// The first [`MISSING_NAMED_MAX`] missing peers, in ascending order of IDs.
     pub missing_named: Vec<HostId>,
-    /// Counted peers that the asker did not know.
+    /// Counted peers that the initiator did not know.
     pub unheard_of: usize,
-    /// Partial answers left out, because some of their peers were counted already or there was no
+    /// Partial results left out, because some of their peers were counted already or there was no
     /// room.
     pub left_out: usize,
-    /// Whether the query ended at its deadline, while more answers were still possible.
+    /// Whether the query ended at its deadline, while more results were still possible.
     pub cut_off: bool,
 }
 
@@ -57,12 +57,12 @@ impl fmt::Display for Coverage {
     }
 }
 
-/// The answer to a query.
+/// The result to a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The owner's value from [`Input::Ask`](crate::io::Input::Ask).
     pub ticket: u64,
-    /// The question.
+    /// The query.
     pub question: Question,
     /// The aggregate over the counted peers.
     pub tally: Tally,

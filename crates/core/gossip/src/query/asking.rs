@@ -1,4 +1,4 @@
-//! The asker's side of a query: strays, when to stop waiting, and the coverage.
+//! The initiator's side of a query: direct responses, when to stop waiting, and the coverage.
 
 use super::answer::{Answer, Coverage, MISSING_NAMED_MAX};
 use super::message::{Partial, QueryId, Question};
@@ -16,13 +16,13 @@ pub(super) struct Asking {
     pub(super) id: QueryId,
     ticket: u64,
     since: Time,
-    /// Partial answers set aside until the tree has answered.
+    /// Partial results set aside until the tree has responded.
     strays: Vec<Partial>,
-    /// The sum of their peers, without regard to overlaps.
+    /// The total number of peers in the direct responses, without removing overlaps.
     stray_peers: usize,
-    /// The number of strays per sender. Only for look-ups, never iterated.
+    /// The number of direct responses per sender. Only for look-ups, never iterated.
     senders: HashMap<HostId, u8>,
-    /// Strays dropped for lack of room.
+    /// Direct responses dropped for lack of room.
     dropped: usize,
 }
 
@@ -41,7 +41,7 @@ impl Asking {
         strays + self.strays.capacity() * size_of::<Partial>() + self.senders.capacity() * 18
     }
 
-    /// Sets a stray aside.
+    /// Sets a direct response aside.
     pub(super) fn keep(
         &mut self,
         from: HostId,
@@ -63,8 +63,8 @@ impl Asking {
         Ok(())
     }
 
-    /// How long to wait for more strays, after all children have answered or a stray arrived;
-    /// `None` if all known peers are covered.
+    /// How long to wait for more direct responses, after all children have responded or a direct
+    /// response arrived; `None` if all known peers are covered.
     pub(super) fn wait(
         &self,
         tree: &Partial,
@@ -72,7 +72,7 @@ impl Asking {
         local: &dyn Local,
         now: Time,
     ) -> Option<Time> {
-        // The check scans all strays, so with many of them it runs only at powers of two.
+        // The check scans all direct responses, so with many of them it runs only at powers of two.
         if self.strays.len() < 16 || self.strays.len().is_power_of_two() {
             let known = known(local);
             let (counted, lost, _) = self.together(tree);
@@ -84,7 +84,7 @@ impl Asking {
         Some(now + if lost_any { config.silent } else { config.late })
     }
 
-    /// The peers counted and lost in total, and the indexes of the strays to merge.
+    /// The peers counted and lost in total, and the indexes of the direct responses to merge.
     fn together(&self, tree: &Partial) -> (PeerSet, PeerSet, Vec<usize>) {
         let mut order: Vec<usize> = (0..self.strays.len()).collect();
         order.sort_by_key(|at| (Reverse(self.strays[*at].peers.len()), self.strays[*at].peers.iter().next()));
@@ -101,7 +101,8 @@ impl Asking {
         (counted, lost, taken)
     }
 
-    /// The answer: that of the tree, merged with the strays that do not overlap.
+    /// Builds the final result by merging the tree's result with the direct responses that do not
+    /// overlap.
     pub(super) fn answer(
         mut self,
         tree: Partial,
@@ -111,7 +112,7 @@ impl Asking {
         now: Time,
     ) -> Answer {
         let (counted, lost, taken) = self.together(&tree);
-        // A stray whose peers are all counted anyway is not a loss.
+        // A direct response whose peers are all counted anyway is not a loss.
         let says_more = |stray: &&Partial| !stray.peers.iter().all(|host| counted.has(host));
         let left_out = self.strays.iter().filter(says_more).count();
         let mut tally = tree.tally;

@@ -8,34 +8,35 @@ use std::time::Duration;
 /// Configuration of queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryConfig {
-    /// How many queries a peer helps to answer at a time, at most half of them received from one
-    /// neighbour; 8 to 1,000. Beyond that it declines at once and is missing in the answer.
+    /// How many queries a peer takes part in at a time, at most half of them received from one
+    /// neighbour; 8 to 1,000. Beyond that it declines at once and is missing from the result.
     pub running_max: usize,
-    /// How many queries a peer can have open at a time, and how many of one asker the others
-    /// answer; 1 to 100.
+    /// How many queries a peer can have open at a time, and how many queries from one initiator the
+    /// other peers serve; 1 to 100.
     pub asking_max: usize,
     /// The shortest time limit of a query; 50 ms to 1 s.
     pub within_min: Duration,
-    /// The longest time limit; 10 s to 5 min. A peer keeps a question and its partial answer for
-    /// that long.
+    /// The longest time limit; 10 s to 5 min. A peer keeps a query and its partial result for that
+    /// long.
     pub within_max: Duration,
     /// The number of hops by which a query's time is divided; see
     /// [`Asked::share`](super::Asked::share). Somewhat above the depth of the tree (8 to 9 hops for
     /// 10,000 peers with five links each); 8 to 60.
     pub depth: u8,
-    /// How long the asker waits when the tree has answered without losses, but known peers are
-    /// missing. They may have received the question late, or be dead without having been noticed.
-    /// As long as a broadcast takes for a repair; 200 ms to 5 s.
+    /// How long the initiator waits when the tree has responded without losses, but known peers are
+    /// missing. They may have received the query late, or be dead without having been noticed.
+    /// Should match the time that a broadcast repair takes; 200 ms to 5 s.
     pub late: Duration,
-    /// How long it waits after the last stray when peers were lost: somewhat longer than it takes
-    /// to detect a dead peer that closed no connection; 1 s to 10 s.
+    /// How long the initiator waits after the last direct response when peers were lost: somewhat
+    /// longer than it takes to detect a dead peer that closed no connection; 1 s to 10 s.
     pub silent: Duration,
-    /// The maximum number of strays kept per query; 1,000 to 100,000.
+    /// The maximum number of direct responses kept per query; 1,000 to 100,000.
     pub strays_max: usize,
-    /// The maximum number of peers in all of them together, at 8 bytes each; 10,000 to 10 million.
+    /// The maximum number of peers in all direct responses together, at 8 bytes each; 10,000 to 10
+    /// million.
     pub stray_peers_max: usize,
-    /// The maximum number of strays from one peer, including those it forwards for its children;
-    /// more than [`LINKS_MAX`].
+    /// The maximum number of direct responses from one peer, including those it forwards for its
+    /// children; more than [`LINKS_MAX`].
     pub strays_each_max: u8,
 }
 
@@ -56,34 +57,34 @@ impl Default for QueryConfig {
     }
 }
 
-/// QueryCounters since the start.
+/// Query counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueryCounters {
-    /// Questions answered, completely or partially.
+    /// Queries to which this peer responded, completely or partially.
     pub questions: u64,
-    /// Questions declined because too many queries were running.
+    /// Querys declined because too many queries were running.
     pub busy: u64,
-    /// Queries of this peer that were answered.
+    /// Queries started by this peer that produced a result.
     pub asked: u64,
-    /// Partial answers received from children.
+    /// Partial results received from children.
     pub partials_in: u64,
-    /// Partial answers sent to parents.
+    /// Partial results sent to parents.
     pub partials_out: u64,
-    /// Strays received as the asker.
+    /// Direct responses received as the initiator.
     pub strays_in: u64,
-    /// Strays sent to askers, including those of children.
+    /// Direct responses sent to initiators, including those of children.
     pub strays_out: u64,
     /// Bytes of all query messages sent.
     pub bytes_out: u64,
     /// Messages that do not decode.
     pub malformed: u64,
-    /// Partial answers from peers that are not children.
+    /// Partial results from peers that are not children.
     pub strangers: u64,
     /// Duplicates, and messages about queries that are over.
     pub stale: u64,
-    /// Messages that contradict themselves or the question.
+    /// Messages that contradict themselves or the query.
     pub implausible: u64,
-    /// Strays beyond the asker's limits.
+    /// Direct responses beyond the initiator's limits.
     pub flooded: u64,
 }
 

@@ -5,7 +5,7 @@ use crate::wire::{DecodeError, Reader, Writer};
 use std::cmp::Ordering;
 use std::fmt;
 
-/// The maximum length of a fact's key in a question, in bytes.
+/// The maximum length of a node attribute's key in a query, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
 
 /// The maximum length of a text to compare with, in bytes.
@@ -26,7 +26,7 @@ pub enum Compare {
     AtMost,
     /// `=`
     Equal,
-    /// `!=`: the fact is a number, and a different one.
+    /// `!=`: the node attribute is a number, and a different one.
     Unequal,
     /// `>=`
     AtLeast,
@@ -63,8 +63,8 @@ impl fmt::Display for Compare {
     }
 }
 
-/// A condition on the facts that a peer publishes about itself. A comparison with a fact that is
-/// missing or of another type is false, and its negation by `not` is true.
+/// A condition on the node attributes that a peer publishes about itself. A comparison with a node
+/// attribute that is missing or of another type is false, and its negation by `not` is true.
 ///
 /// [`Filter::parse`] reads a filter from text, and `Display` prints text that parses to an
 /// equivalent one.
@@ -73,14 +73,14 @@ pub enum Filter {
     /// Every peer.
     #[default]
     All,
-    /// `exists key`: the peer publishes the fact.
+    /// `exists key`: the peer publishes the node attribute.
     Exists {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
     },
     /// `disk.free >= 10 GB`
     Number {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
         /// The comparison.
         compare: Compare,
@@ -89,14 +89,14 @@ pub enum Filter {
     },
     /// `zone = "north"`
     Text {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
         /// The text to compare with.
         with: String,
     },
     /// `build ^= "0.1."`: the text starts with the prefix.
     Prefix {
-        /// The fact's key.
+        /// The node attribute's key.
         key: String,
         /// The prefix.
         with: String,
@@ -128,7 +128,7 @@ impl Filter {
         }
     }
 
-    /// Why it exceeds the limits of this module; `None` if it is valid.
+    /// Returns the reason why the filter exceeds the limits of this module; `None` if it is valid.
     pub fn fault(&self) -> Option<&'static str> {
         let mut parts = 0;
         self.fault_below(0, &mut parts)
@@ -227,7 +227,7 @@ impl Filter {
     }
 }
 
-/// Why a key exceeds the limits; `None` if it is valid.
+/// The reason why a key exceeds the limits; `None` if it is valid.
 pub(crate) fn key_fault(key: &str) -> Option<&'static str> {
     match key.len() {
         0 => Some("a key is empty"),

@@ -20,15 +20,15 @@ pub const TAG_STRAY: u8 = 0x41;
 /// Tag of [`QueryMessage::Elsewhere`].
 pub const TAG_ELSEWHERE: u8 = 0x42;
 
-/// The first byte of a question's payload: the version of its format.
+/// The first byte of a query's payload: the version of its format.
 const FORM: u8 = 1;
 
-/// The ID of a query, which is that of the broadcast that carried the question.
+/// The ID of a query, which is that of the broadcast that carried it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueryId {
-    /// The asker.
+    /// The initiator.
     pub origin: HostId,
-    /// The asker's run.
+    /// The initiator's incarnation.
     pub incarnation: u64,
     /// The number of the broadcast in that run.
     pub seq: u32,
@@ -43,25 +43,25 @@ pub struct Question {
     pub filter: Filter,
     /// What to compute over them.
     pub aggregate: Aggregate,
-    /// The time limit. The answer is given at that time at the latest, even if peers are missing.
-    /// In whole milliseconds, within the bounds of [`QueryConfig`](super::QueryConfig).
+    /// The time limit. The result is reported within this time, even if peers are missing. In whole
+    /// milliseconds, within the bounds of [`QueryConfig`](super::QueryConfig).
     pub within: Duration,
 }
 
-/// A question as it is broadcast.
+/// A query as it is broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// The peer that asks. Peers that have lost their parent send their answers to its address.
+    /// The peer that asks. Peers that have lost their parent send their results to its address.
     pub asker: Peer,
     /// The number of hops by which the time is divided; see [`Asked::share`].
     pub depth: u8,
-    /// The question.
+    /// The query.
     pub question: Question,
 }
 
 impl Asked {
-    /// The time that a peer at this distance has for its answer. It decreases with every hop, so
-    /// that a parent can still merge the answer of its slowest child. One step is `within / depth`;
+    /// The time that a peer at this distance has for its result. It decreases with every hop, so
+    /// that a parent can still merge the result of its slowest child. One step is `within / depth`;
     /// it covers a hop down, a hop up and a repair of the broadcast in between. Peers beyond
     /// `depth` hops have the last step.
     pub fn share(&self, hops: u8) -> Duration {
@@ -97,25 +97,25 @@ impl Asked {
     }
 }
 
-/// The merged answer of some peers.
+/// The merged result of some peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partial {
-    /// Exactly the peers whose facts are in the tally.
+    /// Exactly the peers whose node attributes are in the tally.
     pub peers: PeerSet,
-    /// Peers that were asked and did not answer. They may still be counted in another partial
-    /// answer.
+    /// Peers that were queried and did not respond. They may still be counted in another partial
+    /// result.
     pub lost: PeerSet,
     /// The aggregate over `peers`.
     pub tally: Tally,
 }
 
 impl Partial {
-    /// The answer of no peers.
+    /// An empty result, which covers no peers.
     pub fn empty(aggregate: &Aggregate) -> Self {
         Self { peers: PeerSet::default(), lost: PeerSet::default(), tally: Tally::empty(aggregate) }
     }
 
-    /// Merges the answer of other peers; the two sets must be disjoint.
+    /// Merges the result of other peers; the two sets must be disjoint.
     pub fn merge(&mut self, other: Partial, aggregate: &Aggregate) {
         self.peers.merge(&other.peers);
         self.lost.merge(&other.lost);
@@ -132,7 +132,7 @@ impl Partial {
         writer.finish()
     }
 
-    /// Decodes an answer to a question with this aggregate.
+    /// Decodes a partial result of a query with this aggregate.
     pub fn decode(body: &Bytes, aggregate: &Aggregate) -> Result<Self, DecodeError> {
         let (form, mut reader) = Reader::new(body)?;
         if form != FORM {
@@ -149,21 +149,21 @@ impl Partial {
 /// A message between peers about a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryMessage {
-    /// From a child to its parent: the merged answer of its subtree.
+    /// From a child to its parent: the merged result of its subtree.
     Partial {
         /// The query.
         id: QueryId,
-        /// The result of [`Partial::encode`]; its layout depends on the question.
+        /// The result of [`Partial::encode`]; its layout depends on the query.
         body: Bytes,
     },
-    /// To the asker, from a peer whose parent has disconnected or has already answered.
+    /// To the initiator, from a peer whose parent has disconnected or has already responded.
     Stray {
         /// The query.
         id: QueryId,
         /// The result of [`Partial::encode`].
         body: Bytes,
     },
-    /// To a neighbour that believes it is the parent: the sender has another one.
+    /// To a neighbour that believes it is the parent: the sender has a different parent.
     Elsewhere {
         /// The query.
         id: QueryId,

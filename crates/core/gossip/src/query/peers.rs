@@ -1,11 +1,11 @@
-//! The set of peers that a partial answer counts.
+//! The set of peers that a partial result counts.
 
 use crate::wire::{DecodeError, Reader, Writer};
 use skein_model::HostId;
 
-/// The maximum number of peers in one partial answer: as many as fit into a message together with
-/// the aggregate. A peer whose subtree is larger forwards the answers of further children to the
-/// asker.
+/// The maximum number of peers in one partial result: as many as fit into a message together with
+/// the aggregate. A peer whose subtree is larger forwards the results of further children to the
+/// initiator.
 pub const PEERS_MAX: usize = 20_000;
 
 /// Distinct hosts in ascending order of IDs: 8 bytes each in memory, 1 to 9 on the wire.
@@ -35,7 +35,7 @@ impl PeerSet {
         self.hosts.binary_search(&host).is_ok()
     }
 
-    /// In ascending order of IDs.
+    /// Iterates over the hosts in ascending order of IDs.
     pub fn iter(&self) -> impl Iterator<Item = HostId> {
         self.hosts.iter().copied()
     }

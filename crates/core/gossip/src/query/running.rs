@@ -1,4 +1,4 @@
-//! A query in progress: its children, and where the partial answer goes.
+//! A query in progress: its children, and where the partial result goes.
 
 use super::config::QueryCounters;
 use super::message::{Asked, Partial, QueryId, QueryMessage};
@@ -12,13 +12,14 @@ use std::sync::Arc;
 /// The state of a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChildState {
-    /// Its answer is awaited.
+    /// The child has not responded yet.
     Waiting,
-    /// It had the question from another peer. If it answers nevertheless, the answer counts.
+    /// The child had already received the query from another peer. If it responds nevertheless, its
+    /// result is counted.
     Declined,
-    /// It has answered.
+    /// The child has responded.
     Answered,
-    /// Its link went down before it answered.
+    /// The child's link went down before it responded.
     Gone,
 }
 
@@ -29,18 +30,18 @@ pub(super) struct Child {
     pub(super) standing: ChildState,
 }
 
-/// The receiver of this peer's partial answer.
+/// The receiver of this peer's partial result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Up {
-    /// This peer is the asker.
+    /// This peer is the initiator.
     Asker,
-    /// The neighbour that forwarded the question.
+    /// The neighbour that forwarded the query.
     Parent(Peer),
-    /// The parent has disconnected, so the answer goes directly to the asker.
+    /// The parent has disconnected, so the result goes directly to the initiator.
     Orphan,
 }
 
-/// A query that is being answered, or that was answered and is kept until it ends.
+/// A query in progress. After this peer has responded, the entry is kept until the query ends.
 #[derive(Debug)]
 pub(super) struct Running {
     pub(super) id: QueryId,
@@ -48,9 +49,9 @@ pub(super) struct Running {
     pub(super) up: Up,
     pub(super) children: Vec<Child>,
     pub(super) partial: Partial,
-    /// Whether the partial answer was sent. It is kept in case the parent disconnects.
+    /// Whether the partial result was sent. It is kept in case the parent disconnects.
     pub(super) answered: bool,
-    /// When to answer with what has arrived.
+    /// When to respond with the results received so far.
     pub(super) due: Time,
     /// When the query ends and can be removed.
     pub(super) forget: Time,

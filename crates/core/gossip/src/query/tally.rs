@@ -14,12 +14,13 @@ use std::cmp::Reverse;
 pub type Held = (Number, HostId);
 
 /// The aggregate over some peers. Merging is associative and commutative (for labels: within their
-/// error bound). The size is bounded by the question, not by the number of peers.
+/// error bound). The size is bounded by the query, not by the number of peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tally {
     /// The number of peers that match the filter.
     pub matched: u64,
-    /// The number of these that have a value of the required type; 0 if the aggregate reads none.
+    /// The number of matching peers that have a value of the required type; 0 if the aggregate
+    /// reads none.
     pub valued: u64,
     /// The result.
     pub found: Found,
@@ -133,7 +134,7 @@ impl Tally {
             }
             (Found::TopLabels(totals), Found::TopLabels(more), _) => totals.merge(more, kept(aggregate)),
             // Nothing is left to do for a count or an empty range. Different kinds cannot meet,
-            // because messages are decoded according to the question's aggregate.
+            // because messages are decoded according to the query's aggregate.
             _ => {}
         }
     }
@@ -200,7 +201,7 @@ impl Tally {
         }
     }
 
-    /// `| matched: varint | valued: varint | result |`; the question determines the layout of the
+    /// `| matched: varint | valued: varint | result |`; the query determines the layout of the
     /// result.
     pub(crate) fn encode(&self, writer: &mut Writer) {
         writer.varint(self.matched);
@@ -276,7 +277,7 @@ fn kept(aggregate: &Aggregate) -> usize {
     }
 }
 
-/// The larger number; of equals, the one with the lower ID.
+/// Returns the larger number; the lower ID wins a tie.
 fn by_largest(one: Held, other: Held) -> Held {
     if (Reverse(one.0), one.1) <= (Reverse(other.0), other.1) { one } else { other }
 }

@@ -96,7 +96,7 @@ fn what_comes_after_the_deadline_is_neither_waited_for_nor_silently_left_out() {
 #[test]
 fn the_children_of_a_parent_that_died_after_their_answers_are_counted_once() {
     // A chain of five peers. The middle one dies at each possible millisecond: before, during and
-    // after its own answer.
+    // after its own response.
     for at in 0..500 {
         let mut world = World::new(5, 2, 9);
         world.notice = ms(50);
@@ -111,7 +111,7 @@ fn the_children_of_a_parent_that_died_after_their_answers_are_counted_once() {
         world.run();
         let (counted, answer) = world.sum_of_bits();
         assert!(counted.is_superset(&BTreeSet::from([0, 1])));
-        // If the question had passed the middle, the peers beyond it are counted in any case.
+        // If the query had passed the middle, the peers beyond it are counted in any case.
         let asked = |id: u64| world.peers[&id].queries.counters().questions == 1;
         for id in [3, 4] {
             assert_eq!(counted.contains(&id), asked(id), "killed after {at} ms: {}", answer.coverage);
@@ -220,8 +220,8 @@ fn survivors_are_counted_once(
 
 #[test]
 fn an_unexpected_answer_from_a_neighbour_of_the_asker_is_kept_until_the_tree_has_answered() {
-    // Peer 2 dies after it has forwarded its children's answers. One of the children is also a
-    // neighbour of the asker, which had sent it the question in vain.
+    // Peer 2 dies after it has forwarded its children's results. One of the children is also a
+    // neighbour of the initiator, which had sent it a redundant copy of the query.
     survivors_are_counted_once(8037967675093521293, 40, 4, false, &[(253, 15), (7, 2)], &[(28, 2)], 517)
         .unwrap();
 }
@@ -240,7 +240,7 @@ proptest! {
         survivors_are_counted_once(seed, n, degree, settled, &kills, &cuts, notice)?;
     }
 
-    /// However short the time limit is, the answer arrives in time, counts no peer twice and names
+    /// However short the time limit is, the result arrives in time, counts no peer twice and names
     /// the missing ones.
     #[test]
     fn a_short_deadline_is_kept_and_costs_peers_but_not_the_truth(

@@ -1,4 +1,4 @@
-//! The typed values of facts that queries understand.
+//! The typed values of node attributes that queries understand.
 
 use crate::wire::{DecodeError, Reader, Writer};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ const INT: u8 = 0xF8;
 const FLOAT: u8 = 0xF9;
 const COUNTERS: u8 = 0xFA;
 
-/// A number in a fact or a question. Ordered by exact numeric value across both kinds.
+/// A number in a node attribute or a query. Ordered by exact numeric value across both kinds.
 #[derive(Clone, Copy, Debug)]
 pub enum Number {
     /// An integer.
@@ -120,7 +120,7 @@ impl fmt::Display for Number {
     }
 }
 
-/// The value of a fact as queries see it.
+/// The value of a node attribute as queries see it.
 ///
 /// | bytes of the fact | value |
 /// | --- | --- |
@@ -164,7 +164,7 @@ impl Value {
         fits.then_some(Self::Counters(sorted))
     }
 
-    /// The bytes to publish as the fact's value.
+    /// The bytes to publish as the node attribute's value.
     pub fn to_bytes(&self) -> Bytes {
         match self {
             Self::Number(Number::Int(value)) => {
@@ -191,7 +191,7 @@ impl Value {
         }
     }
 
-    /// Decodes the value of any fact; unknown formats become text or opaque bytes.
+    /// Decodes the value of any node attribute; unknown formats become text or opaque bytes.
     pub fn from_fact(fact: &[u8]) -> Self {
         Self::from_bytes(&Bytes::copy_from_slice(fact))
     }

@@ -10,9 +10,9 @@ use std::sync::Arc;
 /// payloads and long lists.
 pub const HEAD_BYTES_MAX: usize = 31;
 
-/// A message as bytes in two sections, head and body. The head lies in the frame itself; the body
-/// is reference-counted. So a payload that is forwarded many times is never copied, and a short
-/// message needs no allocation.
+/// A message as bytes in two sections, head and body. The head is stored in the frame itself; the
+/// body is reference-counted. As a result, a payload that is forwarded many times is never copied,
+/// and a short message needs no allocation.
 #[derive(Clone)]
 pub struct Frame {
     /// The length of the head plus one. A non-zero type lets `Option<Frame>` use zero for `None`.
@@ -49,7 +49,7 @@ impl Frame {
         usize::from(self.length.get() - 1)
     }
 
-    /// Whether there is not even a tag.
+    /// Whether the frame is empty, without even a tag.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -310,7 +310,8 @@ fn a_neighbour_that_floods_takes_nothing_from_what_others_brought() {
     for origin in 100..1000 {
         world.inject(liar, 0, BroadcastMessage::Gossip(gossip(origin, 1)).encode()).unwrap();
     }
-    // A neighbour that missed the payload can still get it, and the following ones of its origin.
+    // A neighbour that missed the payload can still get it, and subsequent broadcasts from its
+    // origin.
     assert!(!world.nodes[0].broadcast.eager(peer(3).id).is_empty());
     world.keep_events = true;
     let graft = BroadcastMessage::Graft(vec![kept.id.short()]).encode();

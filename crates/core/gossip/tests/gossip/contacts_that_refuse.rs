@@ -1,6 +1,6 @@
 //! A peer whose contacts are mostly dead. A naive implementation of the papers can leave it
-//! isolated for ever: refused dials end the search for neighbours, unanswered requests occupy
-//! places in the active view, and an empty view stops the shuffles.
+//! isolated forever: refused dials end the search for neighbours, unanswered requests occupy slots
+//! in the active view, and an empty view stops the shuffles.
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -82,7 +82,7 @@ impl World {
         let mut out = Outbox::default();
         let (me, node) = &mut self.peers[to];
         let me = *me;
-        // Refusals do not matter here, because all peers are honest.
+        // Rejected inputs do not matter here, because all peers are honest.
         let _ = node.handle(input, self.now, &mut self.rng, &mut out);
         let mut dialled = BTreeSet::new();
         for effect in out.effects {

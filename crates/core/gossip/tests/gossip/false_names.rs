@@ -20,7 +20,7 @@ fn nobody_takes_itself_or_a_neighbour_for_a_newcomer_by_another_name_or_address(
     let mut node = GossipNode::new(Arc::new(GossipConfig::default()), me, Remembered::default());
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(3);
     let mut handle = |node: &mut GossipNode, input| {
-        // It does not matter whether the message is refused or ignored.
+        // It does not matter whether the message is rejected or ignored.
         let _ = node.handle(input, Time(1_000_000), &mut rng, &mut Outbox::default());
     };
     handle(&mut node, Input::Start);

@@ -202,7 +202,7 @@ fn called_after_deaths(last: u32) -> BTreeSet<Addr> {
 #[test]
 fn after_three_deaths_at_once_everybody_known_is_called() {
     let called = called_after_deaths(4);
-    // All except those that were dialled already and have not answered.
+    // All contacts except those that were already dialled and have not responded.
     assert!(called.len() >= ADDRS_MAX / 2, "{}", called.len());
     assert_eq!(called_after_deaths(3).len(), 0, "two deaths may be chance");
 }
@@ -261,7 +261,7 @@ fn who_leaves_introduces_its_neighbours_and_falls_silent() {
     assert_eq!(introduced, ACTIVE / 2);
     assert_eq!((one.node.links().len(), one.node.next_deadline()), (0, None));
     assert!(one.hears(9, &MembershipMessage::Join).1.is_empty(), "nothing is answered any more");
-    // The other side: a peer that left is removed from the contacts.
+    // On the receiving side, a peer that left is removed from the contacts.
     let mut other = One::settled();
     other.hears(3, &MembershipMessage::Leave { instead: Some(peer(77)) }).0.unwrap();
     assert!(!other.contacts().contains(&peer(3).addr) && other.neighbours().contains(&77));
@@ -303,7 +303,7 @@ fn a_restarted_neighbour_gets_a_new_link() {
     one.hears(3, &MembershipMessage::Join).0.unwrap();
     assert_eq!(one.node.membership().counters().links_down, before + 1);
     assert!(one.neighbours().contains(&3) && one.neighbours().len() == ACTIVE);
-    // With the same ID at another address, too.
+    // The same applies to the same ID at a different address.
     let moved = Peer { addr: peer(300).addr, ..peer(3) };
     one.handle(Input::Received {
         from: moved,

@@ -1,4 +1,5 @@
-//! The answer to a query lists neighbours as known, even before they have published any fact.
+//! The result of a query lists neighbours as known, even before they have published any node
+//! attribute.
 
 use crate::peers::peer;
 use rand::SeedableRng;

@@ -1,6 +1,6 @@
 //! The wire format of each kind of message, byte by byte. Peers of different releases meet while a
-//! cell is upgraded. So a change here requires a higher `wire::VERSION`, and a higher version of
-//! the transport, so that such peers refuse each other with a clear error.
+//! cell is upgraded. As a result, a change here requires a higher `wire::VERSION`, and a higher
+//! version of the transport, so that such peers reject each other with a clear error.
 
 use crate::peers::peer;
 use bytes::Bytes;

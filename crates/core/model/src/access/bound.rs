@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub struct UserNumber(pub u32);
 
 impl UserNumber {
-    /// Stands for the local key, whose user is in no access list.
+    /// Stands for the local key, whose user is not in any access list.
     pub const LOCAL_KEY: UserNumber = UserNumber(u32::MAX);
 }
 
@@ -27,7 +27,7 @@ impl fmt::Display for UserNumber {
     }
 }
 
-/// What has rows, for rights.
+/// A set of rows to which permissions can apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TableRef {
     /// The keys under `/catalog`.
@@ -38,17 +38,19 @@ pub enum TableRef {
 
 static EVERY_KEY: [KeyRange; 1] = [KeyRange::ALL];
 
-/// The bound rights of a role, or those of a user besides its roles. Users share those of roles.
+/// The resolved permissions of a role, or those granted directly to a user. A role's permissions
+/// are shared between its users.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Grants {
     cell: BTreeSet<CellRight>,
-    /// The groups that the user may copy.
+    /// The replication groups that the user may replicate.
     pub(super) copies: BTreeSet<String>,
     /// The apps that the user may call.
     pub(super) calls: BTreeSet<String>,
-    /// The rights to all tables.
+    /// The permissions that apply to all tables.
     everywhere: BTreeSet<RowRight>,
-    /// Ranges by ascending start. None overlaps another one of its table and right.
+    /// Ranges in ascending order of start key. Ranges of the same table and permission never
+    /// overlap.
     ranges: BTreeMap<(TableRef, RowRight), Vec<KeyRange>>,
 }
 
@@ -95,7 +97,7 @@ impl Grants {
             RowScope::Table { name, prefix } if name == CATALOG => (TableRef::Catalog, prefix),
             RowScope::Table { name, prefix } => match tables.get(name) {
                 Some(id) => (TableRef::Table(*id), prefix),
-                // The parser has refused lists with such tables.
+                // The parser has rejected lists with such tables.
                 None => return,
             },
         };
@@ -106,7 +108,7 @@ impl Grants {
         self.cell.contains(&right)
     }
 
-    /// Whether there is a right to write anything.
+    /// Whether any write permission is granted.
     pub(super) fn writes(&self) -> bool {
         let writes_some = self.ranges.keys().any(|(_, right)| *right == RowRight::Write);
         writes_some || self.everywhere.contains(&RowRight::Write)
@@ -135,7 +137,7 @@ pub(super) struct BoundUser {
     /// `None` if the user is not in the list: the server itself, or a client of an open cell.
     pub(super) number: Option<UserNumber>,
     pub(super) limit: Option<NonZeroU32>,
-    /// The user's own rights, and those of its roles.
+    /// The user's own permissions, and those of its roles.
     pub(super) grants: Vec<Arc<Grants>>,
 }
 
@@ -183,7 +185,7 @@ impl BoundList {
         Ok(BoundList { text: text.to_owned(), tables, users, roles, certificates, issuers })
     }
 
-    /// The rights of these roles. Roles that the list lacks have none.
+    /// The permissions of these roles. A role that is not in the list has none.
     pub(super) fn grants_of<'a>(&self, roles: impl Iterator<Item = &'a str>) -> Vec<Arc<Grants>> {
         roles.filter_map(|role| self.roles.get(role).cloned()).collect()
     }

@@ -3,7 +3,7 @@
 use crate::language::{LanguageFault, TextError, TextProblem};
 use crate::limits::{ACCESS_BYTES_MAX, ACCESS_NAME_BYTES_MAX, USERS_MAX};
 
-/// Why an access list was refused. The previous list stays in force.
+/// The reason why an access list was rejected. The previous list remains in effect.
 pub type AccessError = TextError<AccessFault>;
 
 /// One problem of an access list and its position.
@@ -24,7 +24,7 @@ pub enum AccessFault {
     /// The name is too long.
     #[error("This name has more than {ACCESS_NAME_BYTES_MAX} characters")]
     NameTooLong,
-    /// The name of a role is a word of the language, or will be one.
+    /// The name of a role is a keyword, or is reserved for future use.
     #[error("Reserved name {0}, which this language needs for itself,")]
     Reserved(String),
     /// Two roles have this name.
@@ -39,12 +39,12 @@ pub enum AccessFault {
     /// A closing brace lacks its semicolon.
     #[error("Expected ; after }}")]
     Semicolon,
-    /// A field is neither a right nor, in a user, a role or a limit.
+    /// A field is neither a permission nor, in a user, a role or a limit.
     #[error(
         "Unknown right, expected\nget <table>; read <table>; write <table>; copy <group>; call <app>;\nobserve; operate; schema; backup; access; all;\nor for a user also\n<role>; limit: <number>/s; cert: <name>;\nbut found"
     )]
     Field,
-    /// A field goes on where its semicolon should be.
+    /// A field continues where a semicolon is expected.
     #[error("Expected ; after the right, but found")]
     FieldEnd,
     /// `get`, `read` or `write` is not followed by a table.
@@ -55,16 +55,16 @@ pub enum AccessFault {
     /// The schema has no table of this name.
     #[error("Unknown table {0}, which the schema has to define first,")]
     UnknownTable(String),
-    /// A slash is not followed by a quoted text.
+    /// A slash is not followed by a quoted string.
     #[error("Expected a key prefix in quotes, such as orders/\"eu:\", but found")]
     Prefix,
     /// An empty prefix, which may come from an empty variable of a script.
     #[error("Empty key prefix (leave it out to mean the whole table)")]
     PrefixEmpty,
-    /// A backslash is followed by something else than a quote, a backslash or a byte.
+    /// A backslash is followed by something other than a quote, a backslash or a byte.
     #[error("Expected \\\", \\\\ or two hexadecimal digits as in \\x0a after each \\ of the text starting")]
     Escape,
-    /// The limit is not a number of requests in a second.
+    /// The limit is not a number of requests per second.
     #[error("Limit improper, expected\nlimit: <number>/s;\nwith a number from 1 to {}, but found", u32::MAX)]
     Limit,
     /// A role has a limit.
@@ -89,7 +89,7 @@ pub enum AccessFault {
     /// A user has two limits.
     #[error("Duplicate field limit")]
     DuplicateLimit,
-    /// A quoted text is not closed on its line.
+    /// A quoted string is not closed on its line.
     #[error("Expected a closing quote for the text starting")]
     Unclosed,
     /// The whole text is one line, and a comment in it hides a definition.

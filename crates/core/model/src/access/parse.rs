@@ -10,14 +10,14 @@ use crate::limits::{ACCESS_NAME_BYTES_MAX, USERS_MAX};
 use std::collections::HashSet;
 use std::num::NonZeroU32;
 
-/// The name under which rights cover the keys below `/catalog`. The schema cannot use it.
+/// The name under which permissions cover the keys below `/catalog`. The schema cannot use it.
 pub(super) const CATALOG: &str = "catalog";
 
-/// Words that cannot name a role, besides the rights. Later releases will give most of them a
-/// meaning, which must not change that of an old list.
+/// Words that cannot be role names, in addition to the permission names. Later releases will give
+/// most of them a meaning, which must not change the meaning of an existing list.
 const RESERVED: [&str; 9] = ["role", "user", "issuer", "limit", "cert", "apps", "call", "copy", "table"];
 
-/// Parses a text. `is_table` is asked about every table that the list names.
+/// Parses an access list. `is_table` is called for every table that the list names.
 pub(super) fn parse(text: &str, is_table: &mut dyn FnMut(&str) -> bool) -> Result<AccessList, AccessError> {
     let cursor = Cursor::new(text)?;
     let (list, names, granted) = (AccessList::default(), [HashSet::new(), HashSet::new()], Vec::new());
@@ -49,7 +49,7 @@ struct AccessParser<'a, 'l> {
     cursor: Cursor<'a, AccessFault>,
     is_table: &'l mut dyn FnMut(&str) -> bool,
     list: AccessList,
-    /// The names of all roles and of all users, also of those with faults.
+    /// The names of all roles and users, including those with errors.
     names: [HashSet<&'a str>; 2],
     /// The roles that users name, which can be defined later in the text.
     granted: Vec<(usize, &'a str)>,
@@ -58,7 +58,7 @@ struct AccessParser<'a, 'l> {
 }
 
 impl<'a> AccessParser<'a, '_> {
-    /// One role or user. `None` if it is not closed.
+    /// Parses one role or user. Returns `None` if the clause is not closed.
     fn clause(&mut self, is_user: bool) -> Option<()> {
         let clause = self.cursor.open_clause()?;
         if let Some(fault) = self.name_fault(clause.name, is_user) {
@@ -85,7 +85,7 @@ impl<'a> AccessParser<'a, '_> {
         Some(())
     }
 
-    /// One issuer. `None` if it is not closed.
+    /// Parses one issuer. Returns `None` if the clause is not closed.
     fn issuer(&mut self) -> Option<()> {
         let clause = self.cursor.open_clause()?;
         let (mut rules, mut is_sound) = (IssuerRules::default(), true);
@@ -170,7 +170,7 @@ impl<'a> AccessParser<'a, '_> {
         }
     }
 
-    /// One field up to its semicolon.
+    /// Parses one field, up to its semicolon.
     fn field(&mut self, is_user: bool, rules: &mut UserRules) -> Result<(), (usize, AccessFault)> {
         let start = self.cursor.here();
         if self.cursor.token != Token::Word {

@@ -1,4 +1,4 @@
-//! Principals and authorization checks: who makes a request, and what that principal may do.
+//! Principals and authorisation checks: who makes a request, and what that principal may do.
 
 use super::IssuerRules;
 use super::bound::{BoundUser, Grants, TableRef, UserNumber};
@@ -16,7 +16,7 @@ pub enum Action<'a> {
     Get(TableRef, &'a [u8]),
     /// Create, put or delete the row with this key.
     Write(TableRef, &'a [u8]),
-    /// Demand in a transaction that the row with this key does not change. Needs the right to get
+    /// Require in a transaction that the row with this key does not change. Needs permission to get
     /// or to write it.
     Hold(TableRef, &'a [u8]),
     /// Scan or watch a range, or read the history of its rows. A scan of some slices still covers
@@ -37,7 +37,7 @@ pub enum Action<'a> {
     Schema,
     /// Take a backup.
     Backup,
-    /// Read the rows of the group with this name, as another cell of the group does.
+    /// Read the rows of the replication group with this name, as another cell of the group does.
     Copy(&'a str),
     /// Call a handler of the app with this name, or send it an event.
     Call(&'a str),
@@ -45,13 +45,13 @@ pub enum Action<'a> {
     Access,
 }
 
-/// The name that logs and answers use for the local key.
+/// The name that logs and responses use for the local key.
 pub(super) const LOCAL_KEY: &str = "local key";
 /// The name of the first administrator.
 pub const FIRST_ADMIN: &str = "admin";
 
-/// A request's user and rights. Every request has one, also those of the server itself. A clone is
-/// cheap.
+/// The user and permissions of a request. Every request has a principal, including the server's
+/// internal requests. Cloning is cheap.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Principal {
     user: Arc<BoundUser>,
@@ -60,10 +60,10 @@ pub struct Principal {
     ends: Option<TxClock>,
 }
 
-/// What identified a user.
+/// The credential with which a user authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Credential {
-    /// Nothing: the server itself, a client of an open cell, or a stranger.
+    /// No credential: the server itself, a client of an open cell, or an unauthenticated client.
     Nothing,
     /// A token of the cell.
     Token(TokenId),
@@ -76,7 +76,7 @@ pub(super) enum Credential {
 /// A user as an issuer's token describes it. The signature was checked.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// The token, to check it again when the issuer's keys or rules have changed.
+    /// The token, kept so that it can be verified again when the issuer's keys or rules change.
     pub token: Box<[u8]>,
     /// The issuer's name in the access list.
     pub issuer: String,
@@ -107,8 +107,8 @@ impl fmt::Debug for Login {
 }
 
 impl Principal {
-    /// The server itself, with all rights. `name` tells logs what it is doing. No access list is
-    /// newer than this principal.
+    /// The server itself, with all permissions. `name` identifies the activity in logs. No access
+    /// list is newer than this principal.
     pub fn internal(name: &str) -> Principal {
         Principal::almighty(name, u64::MAX)
     }
@@ -118,7 +118,7 @@ impl Principal {
         Principal::internal(LOCAL_KEY)
     }
 
-    /// A client of an open cell, with all rights. `version` is that of the cell's
+    /// A client of an open cell, with all permissions. `version` is that of the cell's
     /// [`AccessState`](super::AccessState), so a peer notices that the cell was locked meanwhile.
     pub fn open(version: u64) -> Principal {
         Principal::almighty("open", version)
@@ -130,7 +130,7 @@ impl Principal {
         Principal { credential: Credential::Token(token), ..Principal::almighty(FIRST_ADMIN, 0) }
     }
 
-    /// A request without a valid token, which has no rights.
+    /// A request without a valid token, which has no permissions.
     pub fn without_rights() -> Principal {
         let user = BoundUser { name: "nobody".into(), number: None, limit: None, grants: Vec::new() };
         Principal { user: Arc::new(user), version: 0, credential: Credential::Nothing, ends: None }
@@ -162,7 +162,7 @@ impl Principal {
         self.user.number
     }
 
-    /// The author of what the user writes.
+    /// The user number that is recorded as the author of this user's writes.
     pub fn author(&self) -> Option<UserNumber> {
         self.number().or_else(|| self.is_internal().then_some(UserNumber::LOCAL_KEY))
     }
@@ -172,12 +172,12 @@ impl Principal {
         self.version == u64::MAX
     }
 
-    /// The most requests in a second on one peer.
+    /// The rate limit, in requests per second on each peer.
     pub fn limit(&self) -> Option<NonZeroU32> {
         self.user.limit
     }
 
-    /// The version of the [`AccessState`](super::AccessState) from which the rights come.
+    /// The version of the [`AccessState`](super::AccessState) from which the permissions come.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -198,17 +198,18 @@ impl Principal {
         }
     }
 
-    /// Whether nothing has identified the user.
+    /// Whether the request has no credential.
     pub fn is_anonymous(&self) -> bool {
         self.credential == Credential::Nothing
     }
 
-    /// When the token expires. Then [`AccessState::renew`](super::AccessState::renew) refuses it.
+    /// The token's expiry time, after which [`AccessState::renew`](super::AccessState::renew)
+    /// rejects it.
     pub fn ends(&self) -> Option<TxClock> {
         self.ends
     }
 
-    /// Whether the user has the right to do this.
+    /// Whether the user has permission to perform the action.
     pub fn allows(&self, action: &Action<'_>) -> bool {
         let row = |right, table, key| self.has(CellRight::Access) || self.row(right, table, key).is_some();
         match *action {
@@ -232,7 +233,7 @@ impl Principal {
         }
     }
 
-    /// Like [`Principal::allows`], with an error that tells which right is missing.
+    /// Like [`Principal::allows`], but returns an error that names the missing permission.
     pub fn check(&self, action: &Action<'_>) -> Result<(), Forbidden> {
         if self.allows(action) {
             return Ok(());
@@ -253,8 +254,8 @@ impl Principal {
         Err(Forbidden { user: self.user.name.clone(), needs, allowed })
     }
 
-    /// Whether the user may learn that the table exists: it has a right to some of its rows, or may
-    /// see all tables.
+    /// Whether the user may learn that the table exists: it has a permission on some of its rows,
+    /// or may see all tables.
     pub fn knows(&self, table: TableRef) -> bool {
         let has_rows =
             |right: &RowRight| self.user.grants.iter().any(|it| !it.ranges(*right, table).is_empty());
@@ -286,8 +287,8 @@ impl Principal {
         ranges.max_by_key(|range| (range.end.is_none(), &range.end))
     }
 
-    /// Whether every key of the range is granted. The range contains its start even if its end says
-    /// otherwise, so an empty range reveals no table.
+    /// Whether every key of the range is granted. The start key is checked even if the range is
+    /// empty, so that an empty range does not reveal whether a table exists.
     fn covers(&self, right: RowRight, table: TableRef, start: &[u8], end: Option<&[u8]>) -> bool {
         let mut at = start;
         // Neighbouring prefixes cover a range together.
@@ -315,14 +316,14 @@ impl fmt::Debug for Principal {
     }
 }
 
-/// The user lacks a right. The request changed nothing.
+/// The user lacks a permission. The request changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forbidden {
     /// The user's name.
     pub user: Arc<str>,
-    /// The right that would be enough, as the access list writes it, without the table.
+    /// The required permission, in access list syntax, without the table.
     pub needs: &'static str,
-    /// A range of the same table for which the user has this right.
+    /// A range of the same table for which the user has this permission.
     pub allowed: Option<KeyRange>,
 }
 

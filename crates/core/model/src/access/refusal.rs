@@ -5,16 +5,16 @@ use crate::TxClock;
 use crate::limits::{TOKENS_PER_USER_MAX, USER_NUMBERS_MAX};
 use serde::{Deserialize, Serialize};
 
-/// Why a command changed nothing.
+/// The reason why a command was rejected. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AccessRefusal {
-    /// The expected version of the list is not the present one.
+    /// The expected version of the list is not the current one.
     #[error(
         "the access list is at version {current}, not {expected}; look at it again, then repeat the change"
     )]
     Stale {
-        /// The present version.
+        /// The current version.
         current: u64,
         /// The version that was expected.
         expected: u64,
@@ -25,7 +25,7 @@ pub enum AccessRefusal {
         /// The errors.
         detail: String,
     },
-    /// A name leads to another table than when the list was accepted.
+    /// A name now refers to a different table than when the list was accepted.
     #[error(
         "the schema now uses the name {table} for another table, and the list gives rights to the old one; remove these rights from the list first, then add them again"
     )]
@@ -33,7 +33,7 @@ pub enum AccessRefusal {
         /// The name.
         table: String,
     },
-    /// The cell has numbered too many users.
+    /// The cell has run out of user numbers.
     #[error(
         "the cell has had {USER_NUMBERS_MAX} users, and that is the most it can tell apart; give new users the names of former ones"
     )]
@@ -67,9 +67,9 @@ pub enum AccessRefusal {
     /// The token would expire before it is valid.
     #[error("the token would end at {ends}, and it is {now} already")]
     EndsInThePast {
-        /// The requested end.
+        /// The requested expiry time.
         ends: TxClock,
-        /// The present time.
+        /// The current time.
         now: TxClock,
     },
 }
@@ -80,10 +80,10 @@ impl From<AccessError> for AccessRefusal {
     }
 }
 
-/// Why a token identifies no user.
+/// The reason why authentication with a token failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
-    /// The ID or the secret is wrong, or the token was revoked. The error does not tell which.
+    /// The ID or the secret is wrong, or the token was revoked. The error does not reveal which.
     #[error("the cell does not know this token; it may have been revoked")]
     Unknown,
     /// The token has expired.

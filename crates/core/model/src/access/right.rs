@@ -3,51 +3,53 @@
 use std::fmt::{self, Write};
 
 named! {
-    /// What a right allows with rows.
+    /// A permission on rows.
     #[derive(PartialOrd, Ord)]
     RowRight {
-        /// To read a row by its key.
+        /// Allows reading a row by its key.
         Get = "get",
-        /// The same, and to read ranges of rows, their history and their changes.
+        /// Allows reading a row by its key, and reading ranges of rows, their history and their
+        /// changes.
         Read = "read",
-        /// To change rows.
+        /// Allows changing rows.
         Write = "write",
     }
 }
 
 named! {
-    /// A right that is not about rows.
+    /// A cell-wide permission.
     #[derive(PartialOrd, Ord)]
     CellRight {
-        /// To see status, metrics and the names of all tables.
+        /// Allows viewing status, metrics and the names of all tables.
         Observe = "observe",
-        /// To change the atlas, and to drain, rejoin and forget peers.
+        /// Allows changing the atlas, and draining, rejoining and forgetting peers.
         Operate = "operate",
-        /// To change the schema, and to run commands on tables.
+        /// Allows changing the schema and running commands on tables.
         Schema = "schema",
-        /// To take backups. A backup contains all rows, but the right does not include `read *`.
+        /// Allows taking backups. A backup contains all rows, but the permission does not include
+        /// `read *`.
         Backup = "backup",
-        /// To change the access list, and with it everything.
+        /// Allows changing the access list, and therefore everything else.
         Access = "access",
-        /// Everything.
+        /// Allows everything.
         All = "all",
     }
 }
 
-/// One right of a role or a user.
+/// One permission of a role or a user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
-    /// A right to rows.
+    /// A permission on rows.
     Rows(RowRight, RowScope),
-    /// A right that is not about rows.
+    /// A cell-wide permission.
     Cell(CellRight),
-    /// To read the rows of the group with this name, as another cell of the group does.
+    /// Allows reading the rows of the named replication group, as another cell of the group does.
     Copy(String),
-    /// To call the handlers of the app with this name, and to send it events.
+    /// Allows calling the handlers of the named app and sending it events.
     Call(String),
 }
 
-/// The rows that a right is about.
+/// The rows to which a permission applies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RowScope {
     /// All rows of all tables, and the catalog's keys.
@@ -80,7 +82,7 @@ impl fmt::Display for Right {
     }
 }
 
-/// Writes bytes in quotes, such that [`unquote`] reads the same ones.
+/// Writes bytes as a quoted string that [`unquote`] decodes to the same bytes.
 pub(super) fn write_quoted(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     f.write_char('"')?;
     for chunk in bytes.utf8_chunks() {
@@ -90,7 +92,7 @@ pub(super) fn write_quoted(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Res
             } else if c == '\'' || c.escape_debug().eq([c]) {
                 f.write_char(c)?;
             } else {
-                // Characters that cannot be seen are written as bytes.
+                // Invisible characters are written as byte escapes.
                 write_bytes(f, c.encode_utf8(&mut [0; 4]).as_bytes())?;
             }
         }
@@ -103,7 +105,7 @@ fn write_bytes(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "\\x{byte:02x}"))
 }
 
-/// The bytes of a quoted text. `None` if a backslash is not followed by `"`, `\` or `x` and two
+/// The bytes of a quoted string. `None` if a backslash is not followed by `"`, `\` or `x` and two
 /// hexadecimal digits.
 pub(super) fn unquote(quoted: &str) -> Option<Vec<u8>> {
     let mut rest = quoted.strip_prefix('"')?.strip_suffix('"')?.as_bytes();

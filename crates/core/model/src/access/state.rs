@@ -1,7 +1,7 @@
 //! The stored state of users and tokens, and the commands that change it.
 //!
-//! Every command returns a new state, or is refused and changes nothing. The catalog replicates
-//! these states, so the commands take times as arguments and depend on nothing else.
+//! Every command returns a new state, or is rejected and changes nothing. The catalog replicates
+//! these states, so the commands take timestamps as arguments and depend on nothing else.
 
 mod callers;
 mod stored;
@@ -22,14 +22,15 @@ use std::sync::Arc;
 pub use callers::Caller;
 pub use stored::AccessStateFault;
 
-/// The access list in force, the numbers of all users, and the tokens. The default has no users.
+/// The access list in effect, the numbers of all users, and the tokens. The default has no users.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "stored::StoredAccess", into = "stored::StoredAccess")]
 pub struct AccessState {
     version: u64,
     list_version: u64,
     list: Arc<BoundList>,
-    /// The name of every user that ever was in the list. Its position plus one is its number.
+    /// The name of every user that has ever been in the list. A user's number is its index plus
+    /// one.
     names: Arc<Vec<Arc<str>>>,
     /// The numbers of these names.
     numbers: Arc<HashMap<Arc<str>, UserNumber>>,
@@ -37,7 +38,7 @@ pub struct AccessState {
     revocations: Arc<callers::Revocations>,
 }
 
-/// What the cell knows of a token.
+/// The stored record of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
     /// The user that it identifies.
@@ -46,7 +47,7 @@ pub struct TokenRecord {
     pub hash: SecretHash,
     /// When it was added.
     pub created: TxClock,
-    /// From this time on it is not valid. `None`: it does not expire.
+    /// The time from which the token is invalid; `None` if it does not expire.
     pub ends: Option<TxClock>,
     /// The token that it replaces.
     pub replaces: Option<TokenId>,
@@ -78,12 +79,12 @@ pub struct NewToken {
 pub struct Replaced {
     /// Its ID.
     pub id: TokenId,
-    /// When it expires at the latest. Until then both tokens are valid.
+    /// The latest time at which the old token expires. Until then both tokens are valid.
     pub ends: TxClock,
 }
 
 impl AccessState {
-    /// Rises with every change of the list or the tokens.
+    /// The version, which increases with every change to the list or the tokens.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -93,7 +94,7 @@ impl AccessState {
         self.list_version
     }
 
-    /// Whether there was ever a list. From then on every request needs a user.
+    /// Whether an access list has ever been set. From then on, every request must be authenticated.
     pub fn has_users(&self) -> bool {
         self.list_version != 0
     }
@@ -108,8 +109,8 @@ impl AccessState {
         self.list.users.iter().map(|(number, user)| (*number, &*user.name))
     }
 
-    /// The name of a user, also if the list no longer has it. A number that this state does not
-    /// know yet stands for itself, as in `#17`.
+    /// The name of a user, even if the user is no longer in the list. A number that this state does
+    /// not know yet is formatted as in `#17`.
     pub fn user_name(&self, number: UserNumber) -> Cow<'_, str> {
         if number == UserNumber::LOCAL_KEY {
             return LOCAL_KEY.into();
@@ -119,7 +120,7 @@ impl AccessState {
         name.map_or_else(|| format!("#{number}").into(), |name| (&**name).into())
     }
 
-    /// The names of all users that there ever were, in the order of their numbers.
+    /// The names of all past and current users, in the order of their numbers.
     pub fn authors(&self) -> Vec<String> {
         self.names.iter().map(|name| name.to_string()).collect()
     }
@@ -135,7 +136,7 @@ impl AccessState {
         self.tokens.iter().map(|(id, token)| (*id, token))
     }
 
-    /// The user of a token. `now` is the cell's clock.
+    /// Authenticates a token and returns its user. `now` is the cell's clock.
     pub fn authenticate(
         &self,
         id: TokenId,
@@ -146,9 +147,9 @@ impl AccessState {
         self.identify(id, token, now)
     }
 
-    /// The same user with its present rights, for requests that take long and connections that
-    /// remember their user. Needed when [`AccessState::version`] has changed or the token's time
-    /// has come. Principals without a token stay as they are.
+    /// Returns the same user with its current permissions, for long-running requests and
+    /// connections that cache their user. This is needed when [`AccessState::version`] has changed
+    /// or the token has reached its expiry time. Principals without a token are returned unchanged.
     pub fn renew(&self, principal: &Principal, now: TxClock) -> Result<Principal, LoginError> {
         let id = match &principal.credential {
             Credential::Nothing => return Ok(principal.clone()),
@@ -191,7 +192,7 @@ impl AccessState {
         found.map(|(name, issuer)| (name.as_str(), issuer))
     }
 
-    /// Whether a token was checked by the present rules of its issuer.
+    /// Whether a token was checked by the current rules of its issuer.
     pub fn has_rules_of(&self, login: &Login) -> bool {
         self.list.issuers.get(&login.issuer) == Some(&login.rules)
     }
@@ -201,7 +202,7 @@ impl AccessState {
         self.list.issuers.values()
     }
 
-    /// The user of an issuer's token, with the rights of its roles.
+    /// The user of an issuer's token, with the permissions of its roles.
     pub fn log_in(&self, login: Arc<Login>, now: TxClock) -> Result<Principal, LoginError> {
         if !self.has_rules_of(&login) {
             return Err(LoginError::Unknown);
@@ -216,7 +217,8 @@ impl AccessState {
         Ok(Principal::of(Arc::new(user), self.version, Credential::Login(login), Some(ends)))
     }
 
-    /// Gives a number to a user of an issuer, which it needs to write. `None` if it has one.
+    /// Assigns a number to an issuer's user, who needs a number in order to write. Returns `None`
+    /// if the user already has one.
     pub fn number_user(&self, name: &str) -> Result<Option<AccessState>, AccessRefusal> {
         if self.numbers.contains_key(name) {
             return Ok(None);
@@ -231,12 +233,12 @@ impl AccessState {
         Ok(Some(AccessState { names: Arc::new(names), numbers, ..self.next() }))
     }
 
-    /// Replaces the list. With `expected`, only while the list has that version. `table` finds the
-    /// ID of a table by name. Rights stay with that ID for as long as the list names the table: who
-    /// may change names in the schema must not move rights.
+    /// Replaces the list. If `expected` is given, the list must have that version. `table` looks up
+    /// the ID of a table by name. Permissions stay bound to that ID for as long as the list names
+    /// the table, so that a user who may rename tables cannot transfer permissions.
     ///
-    /// Users that the new list lacks lose their tokens for good, so a later user of that name does
-    /// not inherit them. The name keeps its number.
+    /// Users that the new list lacks lose their tokens permanently, so a later user of that name
+    /// does not inherit them. The name keeps its number.
     pub fn put_list(
         &self,
         text: &str,
@@ -276,7 +278,7 @@ impl AccessState {
         Ok(AccessState { list_version: next.version, list, names, numbers, ..next })
     }
 
-    /// Adds a token to a user, and limits the time of the one that it replaces.
+    /// Adds a token to a user, and limits the validity of the token that it replaces.
     pub fn add_token(&self, new: &NewToken, now: TxClock) -> Result<AccessState, AccessRefusal> {
         let NewToken { id, user, hash, ends, replaces } = new;
         let number = self.number(user)?;
@@ -302,7 +304,8 @@ impl AccessState {
         Ok(next)
     }
 
-    /// Ends all tokens and queued calls of a user. It stays in the list, and can get new tokens.
+    /// Revokes all tokens and queued calls of a user. The user stays in the list, and can get new
+    /// tokens.
     pub fn revoke_user(&self, user: &str) -> Result<AccessState, AccessRefusal> {
         let (number, mut next) = (self.number(user)?, self.next());
         next.tokens.retain(|_, token| token.user != number);
@@ -310,7 +313,7 @@ impl AccessState {
         Ok(next)
     }
 
-    /// Ends one token.
+    /// Revokes one token.
     pub fn revoke_token(&self, id: TokenId) -> Result<AccessState, AccessRefusal> {
         let mut next = self.next();
         next.tokens.remove(&id).ok_or(AccessRefusal::UnknownToken { id })?;
@@ -319,7 +322,7 @@ impl AccessState {
     }
 
     /// Removes the tokens that have expired. A token that is gone stays invalid even if the clock
-    /// is set back. `None` if there is none.
+    /// is set back. Returns `None` if no token has expired.
     pub fn expire(&self, now: TxClock) -> Option<AccessState> {
         let mut next = self.next();
         next.tokens.retain(|_, token| !token.is_over(now));

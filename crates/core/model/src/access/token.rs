@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The digits are Crockford's base32 in lower case: five bits each, without `i`, `l`, `o` and `u`.
-//! Secret scanners know leaked tokens by the prefix, and the checksum finds typing errors.
+//! Secret scanners recognise leaked tokens by the prefix, and the checksum detects typing errors.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -16,7 +16,7 @@ const PREFIX: &str = "skein_";
 const DIGITS: &[u8; 32] = b"0123456789abcdefghjkmnpqrstvwxyz";
 const ID_BYTES: usize = 5;
 const SECRET_BYTES: usize = 20;
-/// Digits for five bytes.
+/// The number of digits that encode five bytes.
 const CHUNK_DIGITS: usize = 8;
 const CHECKSUM_DIGITS: usize = 7;
 const BODY_DIGITS: usize = (ID_BYTES + SECRET_BYTES) / 5 * CHUNK_DIGITS;
@@ -35,7 +35,7 @@ impl Secret {
     }
 }
 
-/// The SHA-256 of a [`Secret`]. Comparisons take the same time for all hashes.
+/// The SHA-256 of a [`Secret`]. Comparisons run in constant time.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct SecretHash(pub [u8; 32]);
 
@@ -45,7 +45,7 @@ impl SecretHash {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Reads what [`SecretHash::to_hex`] wrote.
+    /// Parses the output of [`SecretHash::to_hex`].
     pub fn from_hex(text: &str) -> Option<SecretHash> {
         let mut hash = [0; 32];
         if text.len() != 2 * hash.len() || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
@@ -80,10 +80,10 @@ pub struct AccessToken {
     pub secret: Secret,
 }
 
-/// Why a text is not a token. The messages do not repeat the text, which may be a secret.
+/// An error in parsing a token. The messages do not repeat the text, which may be a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// The text is something else.
+    /// The text does not start with the token prefix.
     #[error("this is not a token of Skein, which begins with {PREFIX}")]
     Prefix,
     /// Characters are missing, or there are too many.
@@ -92,7 +92,7 @@ pub enum TokenError {
         /// The length of the text in bytes.
         length: usize,
     },
-    /// A character does not occur in tokens.
+    /// The text contains a character that is not valid in a token.
     #[error(
         "the token contains a character that no token has; it consists of digits and lower-case letters without i, l, o and u"
     )]
@@ -105,10 +105,10 @@ pub enum TokenError {
 impl AccessToken {
     /// The number of random bytes in a token.
     pub const RANDOM_BYTES: usize = ID_BYTES + SECRET_BYTES;
-    /// The length of a token's text.
+    /// The length of a token's text, in bytes.
     pub const LENGTH: usize = PREFIX.len() + BODY_DIGITS + CHECKSUM_DIGITS;
 
-    /// Makes a token from bytes of a secure random generator.
+    /// Creates a token from cryptographically secure random bytes.
     pub fn draw(random: [u8; Self::RANDOM_BYTES]) -> AccessToken {
         let (mut id, mut secret) = ([0; ID_BYTES], [0; SECRET_BYTES]);
         id.copy_from_slice(&random[..ID_BYTES]);
@@ -127,7 +127,7 @@ impl AccessToken {
         text
     }
 
-    /// Reads the text of a token, which may contain any bytes.
+    /// Parses a token. The input may contain arbitrary bytes.
     pub fn parse(text: &[u8]) -> Result<AccessToken, TokenError> {
         let digits = text.strip_prefix(PREFIX.as_bytes()).ok_or(TokenError::Prefix)?;
         if text.len() != Self::LENGTH {

@@ -7,32 +7,32 @@ use crate::{ContentType, RowOp, TableId, TxClock, Value, WriteOp, row_hash};
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-/// Names an event. The order is that in which a queue hands its events out.
+/// Identifies an event. Keys sort in the order in which a queue delivers its events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EventKey {
     /// The queue.
     pub queue: QueueId,
     /// The event does not run before this time.
     pub due: TxClock,
-    /// Tells apart the events of one time.
+    /// Distinguishes events with the same due time.
     pub id: u64,
     /// The [`row_hash`] of the event, which equals that of the row that it is about.
     pub hash: u32,
-    /// The wall clock time from which `due` was computed, or zero if it was given as a time. It
-    /// shows which events were written before the clock was set back.
+    /// The wall clock time from which `due` was computed, or zero if it was given as an absolute
+    /// time. It shows which events were written before the clock was set back.
     #[serde(skip)]
     pub since: TxClock,
 }
 
 impl EventKey {
-    /// The least key of a queue.
+    /// The smallest key of a queue.
     pub fn first_of(queue: QueueId) -> EventKey {
         EventKey { queue, ..EventKey::default() }
     }
 
     /// The key under which a transaction adds an event without a delay to this key's lane. The
     /// cohort stores the event with the transaction's timestamp as its due time, so the events of a
-    /// lane are in commit order whatever the wall clocks say.
+    /// lane are in commit order regardless of the wall clocks.
     pub fn placeholder(&self) -> EventKey {
         EventKey { queue: self.queue, hash: self.hash, ..EventKey::default() }
     }
@@ -72,7 +72,7 @@ impl EventKey {
     }
 }
 
-/// A write that has fired a trigger. Its time is that of the event's first version.
+/// A write that has fired a trigger. Its timestamp is that of the event's first version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowChange {
     /// The row's table.
@@ -83,23 +83,24 @@ pub struct RowChange {
     pub value: ChangedValue,
 }
 
-/// What a write has made of a row.
+/// The state of a row after a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangedValue {
-    /// It was deleted.
+    /// The row was deleted.
     Deleted,
-    /// It was deleted because it had expired.
+    /// The row was deleted because it had expired.
     Expired,
-    /// It has this value.
+    /// The row has this value.
     Copied(Value),
-    /// It has a value that is too large to copy. The history of the row has it.
+    /// The value is too large to copy. It is available in the row's history.
     Large,
 }
 
 impl RowChange {
     /// The longest value that an event copies, in bytes.
     pub const COPIED_BYTES_MAX: usize = 16 << 10;
-    /// The first byte of an event that a cohort has written. Other events have another one.
+    /// The first byte of an event that a cohort has written. Other events start with a different
+    /// byte.
     const TAG: u8 = 0;
 
     /// The key and the value of the event in [`APP_EVENTS`]. `position` is that of the write in its
@@ -112,7 +113,7 @@ impl RowChange {
         (key.in_table(APP_EVENTS), Value { content_type: ContentType::binary(), bytes })
     }
 
-    /// The change in the value of an event, if a cohort has written that.
+    /// Decodes the row change from an event's value, if a cohort wrote the event.
     pub fn of_event(value: &[u8]) -> Option<RowChange> {
         postcard::from_bytes(value.strip_prefix(&[RowChange::TAG])?).ok()
     }

@@ -4,7 +4,7 @@
 //! [{"state":"settled","hosts":["0x0000000000000001"]}]
 //! ```
 //!
-//! The text comes from outside and may be hostile. The parser cuts it level by level into pieces
+//! The text comes from outside and may be hostile. The parser splits it level by level into pieces
 //! that borrow from it. Memory stays within a small multiple of the text's length, and deep nesting
 //! needs no stack.
 
@@ -16,10 +16,10 @@ use serde_json::value::RawValue;
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
-/// How many characters of an invalid piece an error quotes.
+/// The maximum number of characters of invalid input that an error quotes.
 const QUOTE_CHARS_MAX: usize = 40;
 
-/// Why a text is not an atlas that an administrator may submit. Nothing has changed.
+/// The reason why a submitted atlas is invalid. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AtlasError {
@@ -35,7 +35,7 @@ pub enum AtlasError {
     /// The text is JSON, but not an array.
     #[error("The atlas needs to be a JSON array of cohorts.")]
     NotArray,
-    /// The number of cohorts is not a power of two; zero is not one either.
+    /// The number of cohorts is zero or not a power of two.
     #[error("Number of cohorts must be a power of two. There are {cohorts}.")]
     Count {
         /// The number of cohorts in the text.
@@ -67,7 +67,7 @@ impl Atlas {
     /// Parses the cohorts that an administrator submits.
     ///
     /// Hosts are JSON integers or strings in the grammar of [`crate::number`]; lists are sets. The
-    /// state is case-insensitive and defaults to *settled*. Unknown members are ignored, so the
+    /// state is case-insensitive and defaults to *settled*. Unknown fields are ignored, so the
     /// output of a later version of Skein can be submitted again. Every returned cohort is valid,
     /// none is empty, and their number is a power of two.
     pub fn parse_targets(json: &[u8]) -> Result<Vec<Cohort>, AtlasError> {
@@ -127,7 +127,7 @@ fn push_hosts(out: &mut String, name: &str, hosts: &BTreeSet<HostId>) {
 }
 
 fn parse_cohort(piece: &RawValue) -> Result<Cohort, CohortFault> {
-    // serde would also accept an array and take the members by position.
+    // serde would also accept an array and take the fields by position.
     if !piece.get().starts_with('{') {
         return Err(CohortFault::Malformed);
     }

@@ -21,12 +21,12 @@ pub struct Site {
     pub host: HostId,
     /// The peer's capacity, in any unit that all peers use; not zero.
     pub capacity: u64,
-    /// The failure domains that contain the peer, the largest first: zone, rack. A peer without any
-    /// fails alone.
+    /// The failure domains that contain the peer, the largest first: zone, rack. A peer without
+    /// failure domains is assumed to fail independently.
     pub domains: Vec<String>,
 }
 
-/// A cohort as it is today.
+/// The current placement of a cohort.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Share {
     /// The peers that hold the cohort, or will.
@@ -35,7 +35,7 @@ pub struct Share {
     pub bytes: u64,
 }
 
-/// Why there is no proposal.
+/// The reason why no placement can be proposed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpreadError {
@@ -66,8 +66,8 @@ pub enum SpreadError {
 
 /// The peers that should hold each of `count` cohorts, with `replicas` peers each.
 ///
-/// `now` lists today's cohorts in the order of the atlas, and is empty before the first atlas. If
-/// the number of cohorts changes, a cohort starts from the hosts that have most of its rows.
+/// `now` lists the current cohorts in the order of the atlas, and is empty before the first atlas.
+/// If the number of cohorts changes, a cohort starts from the hosts that have most of its rows.
 pub fn spread(
     now: &[Share],
     sites: &[Site],
@@ -98,8 +98,8 @@ pub fn spread(
     Ok(plan.cohorts.iter().map(hosts).collect())
 }
 
-/// Today's cohorts converted to `count` cohorts, each with the hosts that already have most of its
-/// rows.
+/// The current cohorts converted to `count` cohorts, each with the hosts that already have most of
+/// its rows.
 pub fn resized(now: &[Share], count: usize) -> Vec<Share> {
     let Some(pieces) = count.checked_div(now.len()) else {
         return vec![Share { hosts: BTreeSet::new(), bytes: 0 }; count];
@@ -122,7 +122,7 @@ pub fn resized(now: &[Share], count: usize) -> Vec<Share> {
 type Together = Vec<u32>;
 
 struct Cohort {
-    /// Indices of the sites that hold the cohort today.
+    /// Indices of the sites that currently hold the cohort.
     before: BTreeSet<usize>,
     /// Indices of the sites that should hold it.
     on: BTreeSet<usize>,
@@ -198,7 +198,7 @@ impl Plan<'_> {
         self.shift(out, into, self.cohorts[cohort].bytes)
     }
 
-    /// The same for any number of bytes that move from one site to another.
+    /// The change in total deviation when `bytes` move from one site to another.
     fn shift(&self, out: usize, into: usize, bytes: f64) -> f64 {
         let off =
             |site: usize, more: f64| (self.load[site] + more - self.fair[site]).powi(2) / self.fair[site];
@@ -265,7 +265,7 @@ impl Plan<'_> {
         self.together(&with(&without(&self.cohorts[exchange.cohort].on, exchange.out), exchange.into))
     }
 
-    /// Separates replicas that share a domain without need.
+    /// Separates replicas that share a domain unnecessarily.
     fn separate(&mut self) {
         for at in 0..self.cohorts.len() {
             while self.least < self.together(&self.cohorts[at].on) {
@@ -389,8 +389,8 @@ fn share_out(sites: &[&Site], those: &[usize], depth: usize, replicas: f64, fair
     }
 }
 
-/// The fewest and the most replicas of a cohort that each domain gets when as few replicas as
-/// possible share one. `sizes` are the numbers of sites in the domains.
+/// The minimum and maximum number of replicas of a cohort that each domain gets when as few
+/// replicas as possible share a domain. `sizes` are the numbers of sites in the domains.
 fn even(sizes: &[usize], replicas: usize) -> Vec<(usize, usize)> {
     let held = |level: usize| sizes.iter().map(|size| level.min(*size)).sum::<usize>();
     let level = (0..=replicas).rev().find(|level| held(*level) <= replicas).unwrap_or(0);

@@ -1,7 +1,7 @@
 //! The tokenizer, which also collects errors and skips to the next field or clause after one
 //! (panic-mode error recovery).
 //!
-//! It only moves forward and reads nothing twice, so the time is in proportion to the text.
+//! The cursor only moves forward and reads nothing twice, so it runs in linear time.
 
 use super::LanguageFault;
 use super::error::{PROBLEMS_MAX, TextError, locate};
@@ -12,7 +12,7 @@ use std::ops::Range;
 pub(crate) enum Token {
     /// Letters, digits, `_` and `$`: a keyword, name, number or duration.
     Word,
-    /// A quoted text.
+    /// A quoted string.
     Quoted,
     /// One of `{`, `}`, `:`, `;`, `/` and `*`.
     Mark(u8),
@@ -38,7 +38,7 @@ impl Clause<'_> {
     }
 }
 
-/// A position in a text, and the faults found before it.
+/// A position in a text, and the errors found before it.
 pub(crate) struct Cursor<'a, F> {
     text: &'a str,
     /// Whether the text has no line break, perhaps because a tool removed them all.
@@ -52,12 +52,16 @@ pub(crate) struct Cursor<'a, F> {
     /// Whether the previous token is a word on the same line.
     after_word: bool,
     faults: Vec<(usize, F)>,
-    /// The number of faults beyond those kept.
+    /// The number of errors beyond those kept.
     more: usize,
 }
 
 impl<'a, F: LanguageFault> Cursor<'a, F> {
-    /// Reads the first token. Errors: the text is too long.
+    /// Reads the first token.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the text is too long.
     pub(crate) fn new(text: &'a str) -> Result<Self, TextError<F>> {
         if F::BYTES_MAX < text.len() {
             return Err(TextError::TooLong { bytes: text.len() });
@@ -76,7 +80,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Ok(cursor)
     }
 
-    /// The faults, if there are any.
+    /// The errors, if there are any.
     pub(crate) fn finish(self) -> Result<(), TextError<F>> {
         if self.faults.is_empty() {
             return Ok(());
@@ -84,7 +88,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Err(TextError::Invalid { problems: locate(self.text, self.faults), more: self.more })
     }
 
-    /// Records a fault. Of several at one position only the first is kept; the others are
+    /// Records an error. Of several at one position only the first is kept; the others are
     /// consequences of it.
     pub(crate) fn fault(&mut self, offset: usize, fault: F) {
         if self.faults.last().is_some_and(|(last, _)| *last == offset) {
@@ -97,14 +101,14 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         }
     }
 
-    /// Records a fault of the current token.
+    /// Records an error of the current token.
     pub(crate) fn fault_here(&mut self, fault: F) {
         self.fault(self.here(), fault);
     }
 
     /// The position to report when `token` is not the expected one.
     pub(crate) fn here(&self) -> usize {
-        // At the end of the text, point to the last token, not behind the blank lines after it.
+        // At the end of the text, point to the last token, not past the blank lines after it.
         if self.token == Token::End { self.last_end } else { self.span.start }
     }
 
@@ -123,7 +127,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         self.token == Token::Word && self.word() == word
     }
 
-    /// Goes past this mark, if it is the current token.
+    /// Consumes this punctuation mark, if it is the current token.
     pub(crate) fn take_mark(&mut self, mark: u8) -> bool {
         let found = self.token == Token::Mark(mark);
         if found {
@@ -132,7 +136,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         found
     }
 
-    /// Goes past `KEYWORD NAME {`. `None` after a fault, which ends at the next clause.
+    /// Consumes `KEYWORD NAME {`. After an error, skips to the next clause and returns `None`.
     pub(crate) fn open_clause(&mut self) -> Option<Clause<'a>> {
         let start = self.span.start;
         self.advance();
@@ -151,7 +155,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Some(Clause { start, name, name_at })
     }
 
-    /// Whether a field of the clause follows, and not its closing brace. `None` after a fault: the
+    /// Whether a field of the clause follows, and not its closing brace. `None` after an error: the
     /// clause is not closed.
     pub(crate) fn at_field(&mut self, clause: &Clause<'_>) -> Option<bool> {
         if self.token == Token::End || self.begins_clause() {
@@ -161,7 +165,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Some(self.token != Token::Mark(b'}'))
     }
 
-    /// Goes past the brace that closes a clause, and the semicolon after it.
+    /// Consumes the brace that closes a clause, and the semicolon after it.
     pub(crate) fn close_clause(&mut self) {
         self.advance();
         if !self.take_mark(b';') {
@@ -169,7 +173,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         }
     }
 
-    /// Whether a clause seems to begin here. A keyword behind another word on the same line is a
+    /// Whether a clause seems to begin here. A keyword after another word on the same line is a
     /// name.
     fn begins_clause(&self) -> bool {
         self.token == Token::Word && !self.after_word && F::CLAUSES.contains(&self.word())
@@ -243,7 +247,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
             let rest = &bytes[at..];
             if rest.starts_with(b"#") || rest.starts_with(b"//") {
                 let length = rest.iter().position(|b| *b == b'\n').unwrap_or(rest.len());
-                // Without this check the definitions behind the comment would disappear silently.
+                // Without this check the definitions after the comment would disappear silently.
                 if self.one_line && rest[..length].contains(&b'{') {
                     self.fault(at, F::HIDDEN_DEFINITION);
                 }
@@ -261,9 +265,9 @@ fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$'
 }
 
-/// The end of the quoted text that starts at `start`, including the closing quote. A quote after a
-/// backslash does not close it. The error is the position of the line break or end that leaves the
-/// text unclosed.
+/// The end of the quoted string that starts at `start`, including the closing quote. A quote after
+/// a backslash does not close it. The error is the position of the line break or end that leaves
+/// the text unclosed.
 fn quoted_end(bytes: &[u8], start: usize) -> Result<usize, usize> {
     let mut at = start + 1;
     loop {

@@ -6,12 +6,12 @@ use std::fmt;
 /// The maximum number of problems that an error lists.
 pub const PROBLEMS_MAX: usize = 100;
 
-/// How many characters before and after the problem are shown of a long line. Tools that strip line
-/// breaks turn a whole text into one long line; repeating it for each problem would take quadratic
-/// space.
+/// How many characters before and after the problem are shown for a long line. Tools that strip
+/// line breaks turn a whole text into one long line; repeating it for each problem would take
+/// quadratic space.
 const CONTEXT_CHARS: usize = 80;
 
-/// Why a text was refused. The previous text stays in force.
+/// The reason why a text was rejected. The previous text remains in effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TextError<F> {
@@ -25,7 +25,7 @@ pub enum TextError<F> {
         /// The problems by position in the text; at least one and at most
         /// [`PROBLEMS_MAX`].
         problems: Vec<TextProblem<F>>,
-        /// How many further problems there are.
+        /// The number of additional problems that are not listed.
         more: usize,
     },
 }
@@ -53,7 +53,8 @@ pub struct TextProblem<F> {
     pub fault: F,
     /// The line, counted from one.
     pub line: usize,
-    /// The line's text. Of a long line only the part around the problem, with `…` for the rest.
+    /// The line's text. A long line is shortened to the part around the problem, with `…` for the
+    /// rest.
     pub excerpt: String,
     /// How many characters of `excerpt` precede the problem.
     pub caret: usize,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 /// The fields of a valid text, each with its clause, such as `table fruit { id: 0x1; }`. Comments
-/// and white space do not matter. So two texts can be compared.
+/// and white space are ignored, so two texts can be compared.
 pub fn statements<F: LanguageFault>(text: &str) -> BTreeSet<String> {
     let (mut clause, mut field, mut said) = (String::new(), String::new(), BTreeSet::new());
     let Ok(mut cursor) = Cursor::<F>::new(text) else { return said };

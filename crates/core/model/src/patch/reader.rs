@@ -135,14 +135,14 @@ struct Children<'v, 'b, 'a> {
     rest: &'a str,
     visit: Visit<'v, 'a>,
     budget: &'b mut Budget,
-    /// Why the visit stopped.
+    /// The reason why the visit stopped.
     fault: PatchFault,
 }
 
 impl<'a> Children<'_, '_, 'a> {
     /// Returns whether to continue.
     fn child(&mut self, name: Cow<'a, [u8]>, value: &'a RawValue) -> bool {
-        // The value borrows from the text, so its address tells its position.
+        // The value borrows from the text, so its address gives its position.
         let value = value.get();
         let (lead, rest) = self.rest.split_at(value.as_ptr().addr() - self.rest.as_ptr().addr());
         self.rest = &rest[value.len()..];

@@ -22,7 +22,7 @@ fn index_of(setting: &str) -> Option<(&str, &str)> {
     setting.split_once(' ').filter(|(kind, _)| matches!(*kind, "index" | "unique"))
 }
 
-/// Where a text has a table.
+/// The location of a table's definition in the schema text.
 struct Place<'a> {
     table: &'a str,
     clause: Range<usize>,
@@ -63,7 +63,7 @@ fn find<'a>(text: &'a str, table: &str) -> Option<Place<'a>> {
 }
 
 impl Schema {
-    /// The settings of each table, as the text has them.
+    /// The settings of each table, as written in the text.
     pub fn settings(&self) -> BTreeMap<&str, BTreeMap<String, String>> {
         let setting = |(name, range): &(String, Range<usize>)| {
             let value = self.text[range.clone()].strip_prefix(name)?.trim_end_matches(';').trim();
@@ -83,7 +83,9 @@ impl Schema {
 
     /// This schema with one more table, appended to the text.
     ///
-    /// Errors: the ID belongs to another table, the text gets too long, a setting is wrong, or
+    /// # Errors
+    ///
+    /// Fails if the ID belongs to another table, the text gets too long, a setting is invalid, or
     /// `name` is not valid: see [`is_table_name`](super::is_table_name).
     pub fn with_table(
         &self,
@@ -96,7 +98,8 @@ impl Schema {
         Schema::parse(&text)?.with_settings(name, settings)
     }
 
-    /// This schema with other settings of a table. Without such a table, the same schema.
+    /// Returns this schema with a table's settings changed. If there is no such table, the schema
+    /// is returned unchanged.
     pub fn with_settings(&self, table: &str, settings: &TableSettings) -> Result<Schema, SchemaError> {
         let Some(place) = find(&self.text, table) else { return Ok(self.clone()) };
         let end = place.fields.last().map_or(place.clause.end, |(_, range)| range.end);
@@ -120,14 +123,14 @@ impl Schema {
         self.edited(edits)
     }
 
-    /// This schema with another name for a table.
+    /// Returns this schema with a table renamed.
     pub fn with_renamed(&self, table: &str, name: &str) -> Result<Schema, SchemaError> {
         check_words(name, SchemaFault::Name)?;
         let place = find(&self.text, table);
         self.edited(place.map(|place| (place.name, name.to_owned())).into_iter().collect())
     }
 
-    /// This schema without the name of a table.
+    /// Returns this schema with a table's definition removed.
     pub fn without_table(&self, table: &str) -> Result<Schema, SchemaError> {
         let Some(Place { mut clause, .. }) = find(&self.text, table) else { return Ok(self.clone()) };
         if self.text[clause.end..].starts_with('\n') {
@@ -137,7 +140,7 @@ impl Schema {
     }
 
     fn edited(&self, mut edits: Vec<(Range<usize>, String)>) -> Result<Schema, SchemaError> {
-        // From the end on, so that the other positions stay right.
+        // Apply the edits from the end, so that the remaining positions stay valid.
         edits.sort_by_key(|(range, _)| (range.start, range.end));
         let mut text = self.text.clone();
         for (range, new) in edits.into_iter().rev() {
@@ -156,7 +159,7 @@ fn field_text(field: &str, value: &str) -> Result<String, SchemaError> {
     }
 }
 
-/// Refuses everything but words, because it could add fields or tables.
+/// Rejects anything other than words, because other text could inject fields or tables.
 fn check_words(text: &str, fault: SchemaFault) -> Result<(), SchemaError> {
     let mut cursor = Cursor::<SchemaFault>::new(text)?;
     if !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_$ ".contains(&byte)) {

@@ -4,7 +4,7 @@ use crate::TableId;
 use crate::language::{LanguageFault, TextError, TextProblem};
 use crate::limits::SCHEMA_BYTES_MAX;
 
-/// Why a schema text was refused. The previous schema stays in force.
+/// The reason why a schema text was rejected. The previous schema remains in effect.
 pub type SchemaError = TextError<SchemaFault>;
 
 /// One problem of a schema text and its position.
@@ -20,7 +20,7 @@ pub enum SchemaFault {
     /// The word after `table` is not a name.
     #[error("Bad table name, expected ASCII letters, digits, _ and $, and no digit first, but found")]
     Name,
-    /// `resource` is not followed by a quoted text and a semicolon.
+    /// `resource` is not followed by a quoted string and a semicolon.
     #[error("Resource improper, expected\nresource \"<regex>\" ;\nbut found")]
     Resource,
     /// A closing brace lacks its semicolon.
@@ -33,7 +33,7 @@ pub enum SchemaFault {
          index : <name> ;\nor\nunique : <name> ;\nor\ncompress : zstd ;\nbut found"
     )]
     Field,
-    /// `keep` or `size` is wrong, or one is there without the other.
+    /// `keep` or `size` is invalid, or only one of them is present.
     #[error(
         "A table in memory needs both\nkeep : memory ; size : <bytes> ;\nwith a size such as 256MiB, but found"
     )]
@@ -41,16 +41,16 @@ pub enum SchemaFault {
     /// The field `writes` or `backup` is neither `yes` nor `no`.
     #[error("Expected yes or no, but found")]
     YesOrNo,
-    /// An index lacks its name, or has a wrong pointer.
+    /// An index lacks its name, or has an invalid pointer.
     #[error(
         "Index field improper, expected\nindex : <name> ;\nor, with a JSON Pointer of up to 256 bytes,\n\
          index : <name> \"/customer/id\" ;\nbut found"
     )]
     Index,
-    /// Two indexes have the same name, the same member, or by chance the same hidden table.
+    /// Two indexes have the same name, the same field, or by chance the same hidden table.
     #[error("Index {0} repeats the name or the member of another index")]
     DuplicateIndex(String),
-    /// A table has more indexes than it may.
+    /// A table has too many indexes.
     #[error(
         "A table on disk has at most {} indexes, and a table in memory has none",
         crate::index::INDEXES_MAX
@@ -59,7 +59,7 @@ pub enum SchemaFault {
     /// The compression is unknown.
     #[error("Compress field improper, expected\ncompress : zstd ;\nbut found")]
     Compress,
-    /// The ID belongs to the server.
+    /// The ID is reserved for the server.
     #[error("The IDs from 0xFFFFFFFF00000000 on are reserved for the server, but found")]
     ReservedId,
     /// A table has the same field twice.
@@ -82,12 +82,12 @@ pub enum SchemaFault {
     /// The retention is missing or lacks its semicolon.
     #[error("Retain field improper, expected\nretain : <duration> ;\nbut found")]
     Retain,
-    /// The lifetime is missing, too long or not a duration.
+    /// The TTL is missing, too long or not a duration.
     #[error(
         "Expire field improper, expected\nexpire : <duration> ;\nsuch as 30m, 30m idle or never, but found"
     )]
     Expire,
-    /// The field about the audit log has another value than `reads`.
+    /// The `audit` field has a value other than `reads`.
     #[error("Audit field improper, expected\naudit : reads ;\nbut found")]
     Audit,
     /// The retention is not a duration.
@@ -108,7 +108,7 @@ pub enum SchemaFault {
     /// The server reserves the name for a path of its own.
     #[error("Reserved table name {0}, which the server needs for itself,")]
     Reserved(String),
-    /// A quoted text is not closed on its line.
+    /// A quoted string is not closed on its line.
     #[error("Expected a closing quote for the text starting")]
     Unclosed,
     /// The whole text is one line, and a comment in it hides a definition.

@@ -1,6 +1,6 @@
 //! A recursive-descent parser for the schema, with one function for each rule of the grammar.
 //!
-//! After a fault the parser continues at the next field or clause, so one run finds all faults.
+//! After an error the parser continues at the next field or clause, so one run finds all errors.
 
 use super::{RESERVED_NAMES, Retain, SchemaError, SchemaFault, TableSchema};
 use crate::duration::{self, DurationError};
@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 /// The longest pointer of an index, in bytes.
 const POINTER_BYTES_MAX: usize = 256;
 
-/// What a text says.
+/// The result of parsing a schema text.
 #[derive(Default)]
 pub(super) struct Parsed {
     pub(super) tables: HashMap<String, TableSchema>,
@@ -51,7 +51,7 @@ struct SchemaParser<'a> {
     cursor: Cursor<'a, SchemaFault>,
     parsed: Parsed,
     names: HashSet<&'a str>,
-    /// Also those of hidden tables.
+    /// The table IDs in use, including those of hidden tables.
     ids: HashSet<TableId>,
 }
 
@@ -81,7 +81,7 @@ impl SchemaParser<'_> {
         }
     }
 
-    /// One table. `None` if it is not closed.
+    /// Parses one table. Returns `None` if the clause is not closed.
     fn table(&mut self) -> Option<()> {
         let clause = self.cursor.open_clause()?;
         let name = clause.name;
@@ -158,7 +158,7 @@ impl SchemaParser<'_> {
         Some(())
     }
 
-    /// Checks and keeps what the cohorts have to know about a table.
+    /// Validates and stores the table configuration that the cohorts need.
     fn configure(&mut self, id: TableId, fields: Vec<IndexField>, compresses: bool, is_in_memory: bool) {
         let mut indexes = BTreeMap::new();
         for IndexField { offset, name, pointer, is_unique } in fields {
@@ -262,12 +262,12 @@ impl SchemaParser<'_> {
             text.push_str(" idle");
             self.cursor.advance();
         }
-        // Seconds without a unit are for machines.
+        // A bare number of seconds is meant for programs; the schema requires a unit.
         let has_unit = !text.ends_with(|c: char| c.is_ascii_digit());
         Ttl::parse(&text).filter(|_| has_unit).ok_or((here, SchemaFault::Expire))
     }
 
-    /// `: WORD`, where `meaning` knows the word.
+    /// `: WORD`, where `meaning` interprets the word.
     fn one_word<T>(
         &mut self,
         field: &str,
@@ -304,7 +304,7 @@ fn either(word: &str, first: &str, second: &str) -> Option<bool> {
     (word == first || word == second).then_some(word == first)
 }
 
-/// The fault of a field that has more or less than its value.
+/// The error for a malformed field.
 pub(super) fn improper(field: &str) -> SchemaFault {
     match field {
         "id" => SchemaFault::Id,

@@ -150,7 +150,7 @@ fn a_retention_is_a_number_with_a_unit_or_a_word() {
     assert_eq!(retain("retain 18446744073709s;"), Ok(Retain::Micros(18_446_744_073_709 * SECOND)));
 }
 
-// Refused texts.
+// Rejected texts.
 
 #[test]
 fn what_is_not_a_duration_is_refused() {

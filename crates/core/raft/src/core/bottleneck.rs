@@ -8,9 +8,10 @@ use tokio::time::Instant;
 /// What the uncommitted entries of a leader wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitWait {
-    /// All of them are committed, or this replica does not lead.
+    /// All entries are committed, or this replica is not the leader.
     Nothing,
-    /// A quorum of the other replicas has all of them durably; only this replica's disk is missing.
+    /// A quorum of the other replicas has persisted all entries; only this replica's disk write is
+    /// outstanding.
     OwnDisk,
     /// The other replicas, or all replicas.
     Others,
@@ -19,8 +20,8 @@ pub enum CommitWait {
 impl Core {
     /// What this leader's uncommitted entries wait for.
     ///
-    /// The newest entry decides. Disks of equal speed sync out of phase, so with several entries in
-    /// flight, the others may be ahead by an older entry nearly all the time.
+    /// Only the newest entry is considered. Disks of equal speed sync out of phase, so with several
+    /// entries in flight, the others may be ahead by an older entry nearly all the time.
     pub(crate) fn commit_wait(&self) -> CommitWait {
         match self.durable_on_others() {
             Some(end) if self.committed < self.ids.end() => {
@@ -40,7 +41,8 @@ impl Core {
         self.durable < self.durable_on_others().unwrap_or(self.leader_committed)
     }
 
-    /// The end of the entries that a quorum has without this replica. `None` unless it leads.
+    /// The end of the entries that a quorum has without this replica. `None` unless this replica is
+    /// the leader.
     fn durable_on_others(&self) -> Option<u64> {
         let Role::Leader(leading) = &self.role else { return None };
         // This replica has no progress record of its own, so it counts as having nothing.
@@ -48,8 +50,8 @@ impl Core {
         Some(self.membership().reached(matched))
     }
 
-    /// Whether this replica leads and a quorum of the others has answered within a lease. They can
-    /// then elect another leader and commit without this replica.
+    /// Whether this replica is the leader and a quorum of the others has responded within one lease
+    /// period. They can then elect another leader and commit without this replica.
     pub(crate) fn others_suffice(&self, now: Instant) -> bool {
         let Role::Leader(leading) = &self.role else { return false };
         let answers = |node: u64| {

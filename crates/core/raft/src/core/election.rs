@@ -1,10 +1,10 @@
 //! Raft leader election with pre-vote: when a replica starts an election, and for which candidate
 //! it votes.
 //!
-//! A follower that has received a message from its leader votes for no other replica for one lease,
-//! whatever the term (thesis, 4.2.3). Leases of leaders rest on this promise. So a follower
-//! requests no votes before that time is over either. It then starts with a pre-vote (9.6), which
-//! does not disturb the group.
+//! A follower that has received a message from its leader does not vote for another replica for one
+//! lease period, regardless of the term (thesis, 4.2.3). Leader leases rely on this promise, so a
+//! follower also does not request votes during that period. It then starts with a pre-vote (9.6),
+//! which does not disturb the group.
 
 use super::heartbeats::{LOOKS, heartbeat_after};
 use super::{Core, Effect, Message, Role};
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 pub(super) struct Campaign {
     /// A pre-vote: the replica only asks whether it would get the votes.
     pre: bool,
-    /// The leader has handed its leadership to this replica.
+    /// The leader has transferred leadership to this replica.
     transfer: bool,
     votes: BTreeSet<u64>,
 }
@@ -31,7 +31,7 @@ impl Core {
         self.become_follower(None);
     }
 
-    /// Follows this leader of the current term, or none yet.
+    /// Becomes a follower in the current term, with the given leader if one is known.
     pub(super) fn become_follower(&mut self, leader: Option<Member>) {
         self.role = Role::Follower { leader };
         (self.matched, self.heard_stamp) = (self.committed, 0);
@@ -49,7 +49,7 @@ impl Core {
         }
     }
 
-    /// The vote is on stable storage.
+    /// Reports that the vote is on stable storage.
     pub(crate) fn vote_saved(&mut self, vote: Vote, now: Instant) {
         self.saved = self.saved.max(vote);
         // Another election may be due.
@@ -72,8 +72,8 @@ impl Core {
         self.send(to, Message::VoteResponse { pre, term: self.vote.term, asked, granted });
     }
 
-    /// Whether this replica has promised a leader to vote for no other replica, or may have. A
-    /// leader counts as promised to itself while it has a lease.
+    /// Whether this replica has promised a leader not to vote for another replica, or may have done
+    /// so. A leader counts as promised to itself while it has a lease.
     fn is_promised(&self, now: Instant) -> bool {
         self.bound_until.is_some_and(|until| now < until)
             || self.heard_leader.is_some_and(|heard| now < heard + self.timing.lease)
@@ -95,7 +95,8 @@ impl Core {
             // The response informs the candidate of the current term.
             return self.respond_vote(from, pre, term, false);
         }
-        // A transferee need not wait for the promise made to the leader that hands over to it.
+        // The target of a leadership transfer need not wait for promises to the old leader to
+        // expire.
         if !transfer && self.is_promised(now) {
             return;
         }
@@ -184,7 +185,7 @@ impl Core {
         }
     }
 
-    /// The leader hands over to this replica.
+    /// Handles a leadership transfer to this replica.
     pub(super) fn handle_timeout_now(&mut self, from: Member, last: Option<LogId>, now: Instant) {
         let follows = matches!(self.role, Role::Follower { leader } if leader == Some(from));
         if follows && self.ids.last() == last && self.membership().is_voter(self.me.replica_id) {
@@ -192,8 +193,8 @@ impl Core {
         }
     }
 
-    /// Ends this replica's term by a new election without a waiting time. Only the leader of the
-    /// term may call this, after it has given up its lease.
+    /// Ends this replica's term by starting an election immediately. Only the leader of the term
+    /// may call this, after it has given up its lease.
     pub(crate) fn end_term(&mut self, term: u64, now: Instant) {
         if self.is_leader(term) {
             self.campaign(false, true, now);
@@ -213,15 +214,15 @@ impl Core {
         // An election that has just begun gets some time to finish.
         let due = due.max(self.campaigned.map_or(due, |at| at + self.timing.campaign_spread / 8));
         // The leader's next message nearly always arrives before `free`. All groups check this at
-        // shared moments, so no group needs a wake-up of its own.
+        // aligned instants, so no group needs a wake-up of its own.
         if now < free { Some(due.min(heartbeat_after(self.heartbeats_from, LOOKS, free))) } else { Some(due) }
     }
 
     /// Whether this replica can be elected. It starts no new term before the last vote is saved: on
     /// a disk slower than the election timeout, that would never succeed.
     pub(super) fn may_campaign(&self) -> bool {
-        // This includes a replica that is the only one to know that it has lost its vote. Others
-        // may lack that entry and need this replica's vote (thesis, 4.2.2).
+        // This includes a replica that alone knows it is no longer a voter. Other replicas may lack
+        // that entry and need this replica's vote (thesis, 4.2.2).
         let may_vote = |stored: &StoredMembership| stored.membership.is_voter(self.me.replica_id);
         self.saved == self.vote && self.members.iter().any(may_vote)
     }
@@ -233,8 +234,8 @@ impl Core {
         led_itself && self.membership().is_alone(self.me.replica_id)
     }
 
-    /// The earliest moment for an election, and the moment at which it starts if nothing happens
-    /// before.
+    /// The earliest time at which an election may start, and the time at which it will start if
+    /// nothing intervenes.
     fn campaign_due(&self, now: Instant) -> (Instant, Instant) {
         let again = self.campaigned.map(|at| at + self.timing.campaign_spread);
         if self.is_free() {
@@ -243,13 +244,13 @@ impl Core {
             return (due.min(now), due);
         }
         let leader = self.heard_leader.map(|at| at + self.timing.lease);
-        // The candidate that got the vote has a moment to win its election.
+        // The candidate that got the vote is given a short time to win its election.
         let candidate = self.heard_candidate.map(|at| at + self.timing.campaign_spread / 2);
         let free = leader.max(candidate).max(self.bound_until).max(again).unwrap_or(self.origin);
         (free, free + self.election_timeout)
     }
 
-    /// Does what is due.
+    /// Handles any expired timers.
     pub(crate) fn tick(&mut self, now: Instant) {
         match &self.role {
             Role::Leader(_) => self.heartbeat_if_due(now),
@@ -260,8 +261,8 @@ impl Core {
         }
     }
 
-    /// Makes `membership` the first members of the group and starts an election at once. Does
-    /// nothing if this replica has entries or has voted for another replica.
+    /// Makes `membership` the initial membership of the group and starts an election immediately.
+    /// Does nothing if this replica has entries or has voted for another replica.
     pub(crate) fn bootstrap(&mut self, membership: Membership, now: Instant) {
         // The replica may have voted for itself in an earlier attempt that found no space in the
         // log.

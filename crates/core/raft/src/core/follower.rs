@@ -20,7 +20,7 @@ impl Core {
     pub(super) fn acknowledge(&mut self) {
         if let Role::Follower { leader: Some(leader) } = self.role {
             // Until a vote is saved, a restart could not know that this replica may have made a
-            // promise. So it makes none and returns stamp 0.
+            // promise, so it makes no promise and returns stamp 0.
             let stamp = if self.saved == Vote::default() { 0 } else { self.heard_stamp };
             let term = self.vote.term;
             let synced = if planted::is(Bug::AckUnsynced) { self.matched } else { self.durable };
@@ -29,8 +29,8 @@ impl Core {
         }
     }
 
-    /// Commits what the leader has reported as committed, as far as this log has it durably and
-    /// equal to the leader's.
+    /// Advances the commit index to the leader's, limited to the part of this log that is durable
+    /// and matches the leader's log.
     pub(super) fn commit_known(&mut self) {
         self.commit_to(self.leader_committed.min(self.matched).min(self.durable));
     }

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After this many leases without a message from a leader, another replica has been elected, unless
-/// a majority is gone.
+/// After this many lease periods without a message from a leader, another replica has been elected,
+/// unless a majority is gone.
 const LEASES_OF_AN_ELECTION: u32 = 3;
 
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -23,7 +23,7 @@ pub(super) struct LeaderState {
     /// Index of the first entry of the term.
     pub(super) first: u64,
     pub(super) next_heartbeat: Instant,
-    /// The moment of the election.
+    /// When this replica was elected.
     since: Instant,
     /// The replica that is to take over, and whether it has been sent `TimeoutNow`.
     transferee: Option<(u64, bool)>,
@@ -35,7 +35,8 @@ impl LeaderState {
     }
 }
 
-/// What the leader sends to a follower next. The owner reads it from the log or from the machine.
+/// What the leader sends to a follower next. The owner reads it from the log or from the state
+/// machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Replicate {
     /// Entries from `from` on and before `until`, as many as fit into a message. The owner then
@@ -45,22 +46,22 @@ pub(crate) enum Replicate {
     Snapshot { to: Member },
 }
 
-/// Why a leader refused a request. Nothing was changed.
+/// Why a leader rejected a request. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NotTaken {
-    /// The replica does not lead that term, or is handing over.
+    /// The replica is not the leader of that term, or is transferring leadership.
     NotLeader,
-    /// A change of the members is under way, or the requested change is not valid.
+    /// A membership change is in progress, or the requested change is not valid.
     Changing,
 }
 
 /// What a leader knows of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberProgress {
-    /// The number of entries that the member has durably.
+    /// The number of entries that the member has persisted.
     pub(crate) end: u64,
-    /// The time since the leader sent the last message that the member has answered; `None` if it
-    /// never answered.
+    /// The time since the leader sent the last message that the member has acknowledged; `None` if
+    /// it has never responded.
     pub(crate) silent: Option<Duration>,
 }
 
@@ -90,7 +91,7 @@ impl Core {
         self.write(Payload::Blank);
     }
 
-    /// Keeps the progress of each other member.
+    /// Tracks the progress of each other member.
     pub(super) fn track_members(&mut self) {
         let (me, end) = (self.me.replica_id, self.ids.end());
         let membership = &self.members[self.members.len() - 1].membership;
@@ -122,7 +123,7 @@ impl Core {
     }
 
     /// Appends a blank entry if this replica leads, all its entries are committed, and a voter is
-    /// silent.
+    /// unresponsive.
     ///
     /// That voter and a restored snapshot of this replica could later form a majority. A follower
     /// notices this only if it knows of a committed entry that the snapshot lacks, and it never
@@ -139,8 +140,8 @@ impl Core {
         }
     }
 
-    /// Proposes one step towards new members in a term that this replica leads, provided that the
-    /// current membership still is the one of entry `at`.
+    /// Proposes one step of a membership change in a term that this replica leads, provided that
+    /// the current membership is still that of entry `at`.
     pub(crate) fn change(&mut self, term: u64, at: Option<LogId>, change: &Change) -> Result<(), NotTaken> {
         match &self.role {
             // Before an entry of its own term is committed, a leader does not know the members for
@@ -165,8 +166,8 @@ impl Core {
             true => durable,
             false => leading.followers.get(&node).map_or(0, Progress::matched),
         };
-        // A replica counts with what is durable in its log, not with what its store has: a restart
-        // relies on the log.
+        // Only what is durable in a replica's log counts, not what is in its store, because a
+        // restart relies on the log.
         let end = self.membership().reached(has).min(durable);
         // Entries of earlier terms are committed only together with one of this term (thesis,
         // 3.6.2).
@@ -178,7 +179,7 @@ impl Core {
         self.settle_members();
     }
 
-    /// Whether a majority without this node has all committed entries durably.
+    /// Whether a majority without this node has persisted all committed entries.
     pub(crate) fn needs_not(&self, node: u64) -> bool {
         let Role::Leader(leading) = &self.role else { return false };
         let has_all = |voter: u64| match voter == self.me.replica_id {
@@ -225,8 +226,8 @@ impl Core {
             && 0 < at
             && let Some(promised) = progress.misses(at, end)
         {
-            // Only the follower can decide whether it has lost entries: its message may be older
-            // than the moment at which it had them.
+            // Only the follower can decide whether it has lost entries: its message may have been
+            // sent before it received them.
             self.send(from, Message::AppendRejected { term: self.vote.term, at: promised, end });
         }
     }
@@ -258,7 +259,8 @@ impl Core {
         self.send(to, Message::Append { term, stamp, committed, previous, entries });
     }
 
-    /// A follower has installed a snapshot that ends at `end`, or the transfer failed (`None`).
+    /// Reports that a follower has installed a snapshot that ends at `end`, or the transfer failed
+    /// (`None`).
     pub(crate) fn snapshot_ended(&mut self, to: u64, end: Option<u64>) {
         if let Role::Leader(leading) = &mut self.role
             && let Some(progress) = leading.followers.get_mut(&to)
@@ -267,7 +269,7 @@ impl Core {
         }
     }
 
-    /// The host can be reached again. Earlier messages to it may be lost.
+    /// Reports that the host is reachable again. Earlier messages to it may have been lost.
     pub(crate) fn reconnected(&mut self, host: HostId, now: Instant) {
         match &self.role {
             Role::Leader(_) => {
@@ -292,8 +294,8 @@ impl Core {
         self.stamp
     }
 
-    /// The moment since when no majority has answered. `None` unless that is two leases ago, when
-    /// another replica may be better placed to lead.
+    /// The time since which no majority has responded. `None` until two lease periods have passed,
+    /// after which another replica may be better placed to lead.
     fn without_majority_since(&self, now: Instant) -> Option<Instant> {
         let Role::Leader(leading) = &self.role else { return None };
         let heard = match self.acked() {
@@ -353,9 +355,9 @@ impl Core {
         stamp
     }
 
-    /// Asks all members whether this replica still leads. Returns a stamp and an end. The replica
-    /// still leads if [`Core::is_confirmed`] accepts the stamp. Everything that was acknowledged
-    /// before this call is then committed below the end.
+    /// Asks all members whether this replica still leads. Returns a stamp and a log position. The
+    /// replica still leads if [`Core::is_confirmed`] accepts the stamp. Everything that was
+    /// acknowledged before this call is then committed below that position.
     pub(crate) fn confirm(&mut self, now: Instant) -> Result<(u64, u64), NotTaken> {
         let Role::Leader(leading) = &self.role else { return Err(NotTaken::NotLeader) };
         let end = self.committed.max(leading.first + 1);
@@ -363,7 +365,7 @@ impl Core {
     }
 
     /// The latest stamp that a quorum of the current voters has returned; `u64::MAX` if this
-    /// replica is the only voter. The value may fall when the members change.
+    /// replica is the only voter. The value may decrease when the members change.
     fn acked(&self) -> u64 {
         let Role::Leader(leading) = &self.role else { return 0 };
         let me = self.me.replica_id;
@@ -373,19 +375,19 @@ impl Core {
         })
     }
 
-    /// Whether a quorum has answered a message with this stamp or a later one, in a term that this
-    /// replica leads.
+    /// Whether a quorum has acknowledged a message with this stamp or a later one, in a term that
+    /// this replica leads.
     pub(crate) fn is_confirmed(&self, stamp: u64) -> bool {
         matches!(self.role, Role::Leader(_)) && stamp <= self.acked()
     }
 
-    /// Whether this member has answered a message with this stamp or a later one.
+    /// Whether this member has acknowledged a message with this stamp or a later one.
     pub(crate) fn has_answered(&self, node: u64, stamp: u64) -> bool {
         matches!(&self.role, Role::Leader(leading)
             if leading.followers.get(&node).is_some_and(|progress| stamp <= progress.acked()))
     }
 
-    /// Whether this replica leads and a quorum answers it.
+    /// Whether this replica is the leader and a quorum responds to it.
     pub(crate) fn has_quorum(&self, now: Instant) -> bool {
         self.leads_since(now).is_some()
     }
@@ -402,9 +404,9 @@ impl Core {
         (now < acked + lease).then_some(Some(acked))
     }
 
-    /// Whether the group has, or had a moment ago, a leader that a majority follows, as far as this
-    /// replica knows. This is for reports: unlike a lease, the answer survives a lost heartbeat or
-    /// an election.
+    /// Whether the group has, or recently had, a leader that a majority follows, as far as this
+    /// replica knows. This is for status reporting: unlike a lease, the result survives a lost
+    /// heartbeat or an election.
     pub(crate) fn is_led(&self, now: Instant) -> bool {
         let heard = match self.acked() {
             u64::MAX => return true,
@@ -414,14 +416,15 @@ impl Core {
         heard.is_some_and(|heard| now < heard + self.timing.lease * LEASES_OF_AN_ELECTION)
     }
 
-    /// Like [`Core::leads_since`], but only if this replica leads the term and is not handing over.
-    /// A handover ends the lease for the rest of the term, because its message may arrive late.
+    /// Like [`Core::leads_since`], but only if this replica leads the term and is not transferring
+    /// leadership. A transfer ends the lease for the rest of the term, because its message may
+    /// arrive late.
     pub(crate) fn lease(&self, term: u64, now: Instant) -> Option<Option<Instant>> {
         if self.is_leader(term) && !self.is_handing_over() { self.leads_since(now) } else { None }
     }
 
-    /// Hands the leadership to a member as soon as it has all entries. From now on this term takes
-    /// no proposals and has no lease.
+    /// Transfers leadership to a member as soon as it has all entries. From now on this term
+    /// accepts no proposals and has no lease.
     pub(crate) fn hand_over(&mut self, term: u64, to: u64) -> Result<(), NotTaken> {
         let is_leader = self.is_leader(term);
         match &mut self.role {

@@ -77,7 +77,7 @@ impl LogIds {
         Lineage::new(self.past.spans().iter().chain(&self.spans).copied(), end)
     }
 
-    /// The lineage up to `last`. If the log has no such entry, only `last` is known of it.
+    /// The lineage up to `last`. If the log has no such entry, only `last` is known.
     pub(crate) fn lineage_of(&self, last: LogId) -> Lineage {
         match self.recall(last.index) == Some(last) {
             true => self.lineage(last.index + 1),
@@ -101,8 +101,8 @@ impl LogIds {
         self.before(self.end)
     }
 
-    /// The index of the first entry by the same leader as the entry at `index`, as far as the log
-    /// has them.
+    /// The index of the first entry by the same leader as the entry at `index`, among the entries
+    /// still in the log.
     pub(crate) fn first_of_leader(&self, index: u64) -> u64 {
         let after = self.spans.partition_point(|(first, _)| *first <= index);
         after.checked_sub(1).and_then(|at| self.spans.get(at)).map_or(self.start(), |(first, _)| *first)

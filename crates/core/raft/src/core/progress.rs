@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The limit for the bytes of entries in flight to one follower. A single larger message may exceed
+/// The maximum number of entry bytes in flight to one follower. A single larger message may exceed
 /// it.
 const IN_FLIGHT_BYTES: usize = 8 << 20;
-/// The limit for messages with entries in flight to one follower.
+/// The maximum number of append messages in flight to one follower.
 const IN_FLIGHT: usize = 64;
 
 /// How the leader replicates to a follower.
@@ -18,10 +18,10 @@ const IN_FLIGHT: usize = 64;
 #[cfg_attr(test, derive(Hash))]
 enum ProgressState {
     /// The leader does not know yet where the follower's log ends or differs, and sends one message
-    /// at a time. Holds the moment of the last one.
+    /// at a time. Holds the time at which the last message was sent.
     Probe(Option<Instant>),
-    /// The leader sends messages without waiting for responses, each after the entries of the one
-    /// before.
+    /// The leader sends messages without waiting for responses, each continuing where the previous
+    /// message ended.
     Stream,
     /// The follower needs entries that the log no longer has.
     Snapshot,
@@ -35,9 +35,10 @@ pub(super) struct Progress {
     state: ProgressState,
     /// The index at which the next message begins.
     next: u64,
-    /// The entries that the follower has reported as durable since its host was last reconnected.
+    /// The number of entries that the follower has reported as durable since its host was last
+    /// reconnected.
     matched: u64,
-    /// The most entries that it has ever reported as durable.
+    /// The highest number of entries that the follower has ever reported as durable.
     promised: u64,
     /// Reports with earlier stamps do not count, because the follower may have restarted since.
     counts_from: u64,
@@ -45,7 +46,7 @@ pub(super) struct Progress {
     sent_commit: u64,
     /// The highest stamp that the follower has returned; 0 before its first response.
     acked: u64,
-    /// The ends and sizes of the messages in flight.
+    /// The end positions and sizes of the messages in flight.
     in_flight: VecDeque<(u64, usize)>,
     in_flight_bytes: usize,
     /// When the last message with entries was sent.
@@ -53,7 +54,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Nothing is known of the follower yet. The leader's log ends at `end`.
+    /// Creates the record for a follower whose state is unknown. The leader's log ends at `end`.
     pub(super) fn new(member: Member, end: u64) -> Progress {
         Progress {
             member,
@@ -74,8 +75,8 @@ impl Progress {
         self.matched
     }
 
-    /// The most entries that the follower has ever reported. They count for reports and for what
-    /// the log keeps for the follower, but not for commits.
+    /// The highest number of entries that the follower has ever reported. Used for status reports
+    /// and log retention, but not for commits.
     pub(super) fn promised(&self) -> u64 {
         self.promised
     }
@@ -103,7 +104,7 @@ impl Progress {
         }
     }
 
-    /// The leader has sent the entries up to `end`, `bytes` bytes in all.
+    /// Records that the leader has sent the entries up to `end`, `bytes` bytes in all.
     pub(super) fn sent(&mut self, end: u64, bytes: usize, committed: u64, now: Instant) {
         self.last_sent = Some(now);
         match &mut self.state {
@@ -122,7 +123,8 @@ impl Progress {
         self.land(u64::MAX);
     }
 
-    /// The follower has installed a snapshot that ends at `end`, or the transfer failed (`None`).
+    /// Records that the follower has installed a snapshot that ends at `end`, or the transfer
+    /// failed (`None`).
     pub(super) fn snapshot_ended(&mut self, end: Option<u64>) {
         if self.state == ProgressState::Snapshot {
             self.state = ProgressState::Probe(None);
@@ -168,7 +170,8 @@ impl Progress {
     }
 
     /// The follower's log lacks, or differs in, an entry before `at`; `end` is where to try next.
-    /// If this means that the follower has lost durable entries, returns the end of what it had.
+    /// If this means that the follower has lost durable entries, returns its previous durable
+    /// position.
     pub(super) fn misses(&mut self, at: u64, end: u64) -> Option<u64> {
         let answers_probe = matches!(self.state, ProgressState::Probe(_)) && at == self.next;
         if self.matched < at && (answers_probe || self.state == ProgressState::Stream) {
@@ -178,8 +181,8 @@ impl Progress {
         (at <= self.promised).then_some(self.promised)
     }
 
-    /// The follower's host was reconnected and may have restarted with fewer entries. What the
-    /// follower has counts again once it answers this stamp or a later one.
+    /// The follower's host was reconnected and may have restarted with fewer entries. Its entries
+    /// count again once it acknowledges this stamp or a later one.
     pub(super) fn reconnected(&mut self, stamp: u64) {
         self.restart();
         if planted::is(Bug::StaleAck) {
@@ -189,7 +192,7 @@ impl Progress {
         self.counts_from = stamp;
     }
 
-    /// Messages in flight may be lost.
+    /// Resets replication, because messages in flight may have been lost.
     pub(super) fn restart(&mut self) {
         match self.state {
             ProgressState::Snapshot => return,
@@ -200,14 +203,14 @@ impl Progress {
         self.land(u64::MAX);
     }
 
-    /// Messages that end at `end` or before have arrived, or are given up.
+    /// Stops tracking messages that end at or before `end`, which have arrived or been abandoned.
     fn land(&mut self, end: u64) {
         while let Some((_, bytes)) = self.in_flight.pop_front_if(|(to, _)| *to <= end) {
             self.in_flight_bytes -= bytes;
         }
     }
 
-    /// The commit index to send to the follower; `None` if it already has been sent.
+    /// The commit index to send to the follower; `None` if it has already been sent.
     pub(super) fn unsent_commit(&mut self, committed: u64) -> Option<u64> {
         let committed = committed.min(self.matched);
         let unsent_commit = self.sent_commit < committed;

@@ -1,5 +1,5 @@
 //! Tests of the Raft core. Single rules are tested here, and whole groups in the modules.
-//! `docs/TESTING.md` says how to run longer tests.
+//! `docs/TESTING.md` describes how to run longer tests.
 
 mod cluster;
 mod disk;
@@ -16,7 +16,7 @@ use super::*;
 use crate::types::{LeaderId, Payload};
 use cluster::{Cluster, member, replicas};
 
-/// The number of seeds in `SKEIN_SEEDS`, or a few; starts at `SKEIN_SEED`.
+/// The seeds to run: `SKEIN_SEEDS` of them (a few by default), starting at `SKEIN_SEED`.
 fn seeds(few: u64) -> std::ops::Range<u64> {
     let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let first = number("SKEIN_SEED").unwrap_or(0);

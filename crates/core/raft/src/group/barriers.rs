@@ -22,7 +22,7 @@ impl<M: Machine> Group<M> {
     /// does not grow with their number.
     pub async fn shared_read_barrier(&self) -> Result<(), GroupError> {
         if self.has_leases() {
-            // With leases this call is rare. Some callers only learn from it that another replica
+            // With leases this call is rare. Some callers use it only to learn that another replica
             // leads.
             return self.read_barrier().await;
         }

@@ -2,12 +2,12 @@
 //! snapshots of replicas, and rows that move to another cohort. Without writes, copies run at full
 //! speed. During writes, they run only as fast as the writers tolerate.
 //!
-//! The measure is the time from an entry's proposal to its application, which suffers when the
-//! disk, the processor or the network is busy. The throttle learns the usual time while nothing is
-//! copied. During a copy, the rate falls by a factor when entries take much longer than usual, and
-//! otherwise rises step by step. TCP shares a link by the same rule (Chiu and Jain, "Analysis of
-//! the Increase and Decrease Algorithms", 1989). The increase is a factor here, too, because useful
-//! rates differ by a factor of a hundred.
+//! The control signal is the time from an entry's proposal to its application, which suffers when
+//! the disk, the CPU or the network is busy. The throttle learns the baseline latency while nothing
+//! is copied. During a copy, the rate falls by a factor when entries take much longer than usual,
+//! and otherwise rises step by step. TCP shares a link by the same rule (Chiu and Jain, "Analysis
+//! of the Increase and Decrease Algorithms", 1989). The increase is a factor here, too, because
+//! useful rates differ by a factor of a hundred.
 
 use crate::shell::outbound::{Load, Throttle};
 use metrics::{Counter, Gauge};
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// The speed limit for copies.
+/// The rate limit for copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CopyRate {
     /// As fast as the writers tolerate; full speed while there are no writes.
@@ -29,27 +29,27 @@ pub enum CopyRate {
     Bytes(u64),
 }
 
-/// The number of snapshots sent at the same time. They share the rate. A receiver that waits too
-/// long for a chunk treats the stream as broken and starts again, so with too many snapshots none
-/// would finish.
+/// The maximum number of snapshots sent at the same time. They share the rate. A receiver that
+/// waits too long for a chunk treats the stream as broken and starts again, so with too many
+/// snapshots none would finish.
 const COPIES_MAX: usize = 4;
-/// The measuring time between two adjustments of the rate.
+/// The measurement window between two rate adjustments.
 const WINDOW: Duration = Duration::from_millis(100);
-/// The lowest rate during writes, in bytes per second. Every copy has to finish eventually.
+/// The lowest rate during writes, in bytes per second. Every copy must finish eventually.
 const RATE_MIN: f64 = 8e6;
 /// The initial rate of a copy during writes, in bytes per second.
 const RATE_FIRST: f64 = 32e6;
 /// The highest rate in bytes per second. A limit above it would have no effect.
 const RATE_MAX: f64 = 1e9;
-/// The cost of a row that goes through a log and is applied by every replica, in bytes of a sorted
-/// copy with the same effect on writers.
+/// The cost of a row that goes through a log and is applied by every replica, expressed as the
+/// number of bytes of a sorted copy that would affect writers equally.
 const LOGGED_ROW_BYTES: f64 = 800.0;
-/// During writes, a pause follows each chunk that took processor time. The pause is this many times
-/// as long.
+/// During writes, a pause follows each chunk that took CPU time. The pause is this many times the
+/// CPU time.
 const REST: u32 = 2;
-/// A longer time was not caused by the chunk: the machine was suspended or overloaded.
+/// Any longer duration is attributed to a suspended or overloaded machine, not to the chunk.
 const WORKED_MAX: Duration = Duration::from_secs(1);
-/// The rate falls when entries take more than this many times the usual time.
+/// The rate decreases when entry latency exceeds the baseline by more than this factor.
 const BEARABLE: f64 = 1.4;
 /// The factors for the rate when entries take longer than `BEARABLE` allows, and when they do not.
 const FALL: f64 = 0.7;
@@ -59,8 +59,9 @@ const COPYING: Duration = Duration::from_secs(2);
 /// Writers count as active for this long after their last entry, because the copy itself may hold
 /// up the next ones.
 const WRITING: Duration = Duration::from_secs(3);
-/// The weight of a measuring window in the usual time, for windows below and above it. Copies leave
-/// work behind, which must not raise the standard for the next copy.
+/// The weight of a measurement window in the baseline latency, for windows below and above the
+/// baseline. Copies leave background work behind, which must not raise the baseline for the next
+/// copy.
 const LEARN_LESS: f64 = 0.1;
 const LEARN_MORE: f64 = 0.005;
 
@@ -88,10 +89,10 @@ impl std::fmt::Debug for Metrics {
 #[derive(Debug)]
 struct ThrottleState {
     window: Option<Instant>,
-    /// The number of entries in the window, and their total time.
+    /// The number of entries in the window, and their total latency.
     entries: u32,
     took: Duration,
-    /// The usual time of an entry in seconds, measured without copies.
+    /// The baseline latency of an entry in seconds, measured without copies.
     usual: Option<f64>,
     /// The rate during writes, in bytes per second.
     rate: f64,
@@ -143,7 +144,7 @@ impl CopyThrottle {
             state.next = None;
             return Duration::ZERO;
         };
-        // Unused time is lost, so there are no bursts.
+        // Unused capacity does not accumulate, so there are no bursts.
         let at = state.next.unwrap_or(now).max(now);
         let bytes = load.bytes as f64 + load.logged as f64 * LOGGED_ROW_BYTES;
         state.next = Some(at + Duration::from_secs_f64(bytes / rate) + load.worked.min(WORKED_MAX) * REST);
@@ -152,7 +153,7 @@ impl CopyThrottle {
 }
 
 impl ThrottleState {
-    /// If the measuring window is over, adjusts the rate and starts a new window.
+    /// If the measurement window has ended, adjusts the rate and starts a new window.
     fn look(&mut self, now: Instant) {
         let began = *self.window.get_or_insert(now);
         if now < began + WINDOW {
@@ -170,7 +171,8 @@ impl ThrottleState {
                 }
                 Some(usual) if BEARABLE * usual < took => self.rate = RATE_MIN.max(self.rate * FALL),
                 Some(_) => self.rate = RATE_MAX.min(self.rate * RISE),
-                // Without a usual time there is nothing to compare, so the initial rate stays.
+                // Without a baseline latency there is nothing to compare against, so the initial
+                // rate is kept.
                 None => {}
             }
         }

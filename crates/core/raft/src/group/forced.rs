@@ -1,6 +1,6 @@
 //! Forced reconfiguration of a group that has lost its majority, like etcd's `--force-new-cluster`.
 //!
-//! This step can lose committed entries, so only an operator's command may lead here.
+//! This step can lose committed entries, so only an operator's command may trigger it.
 
 use super::Group;
 use crate::codec::decode_place;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::{HostId, ReplicaId};
 use std::collections::BTreeSet;
 
-/// What a replica has, for the comparison with other replicas of its group.
+/// A summary of a replica's state, for comparison with other replicas of its group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSummary {
     /// The ID of the replica.
@@ -43,7 +43,7 @@ impl ReplicaSummary {
 }
 
 impl<M: Machine> Group<M> {
-    /// What this replica has. Also works after it has stopped.
+    /// Summarises this replica's state. Also works after it has stopped.
     pub fn summary(&self) -> ReplicaSummary {
         self.inner.engine.look(|core| {
             let ids = |voters: &BTreeSet<u64>| voters.iter().copied().map(ReplicaId).collect();
@@ -66,7 +66,7 @@ impl<M: Machine> Group<M> {
     ///
     /// # Errors
     ///
-    /// The log cannot be read or written. The call may be repeated.
+    /// The log cannot be read or written. The call may be retried.
     pub async fn force_single_member(&self, term: u64) -> Result<(), Failure> {
         self.close().await;
         let (log, node) = (&self.inner.engine.log, self.inner.replica_id.0);

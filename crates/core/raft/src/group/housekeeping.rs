@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval between checks whether a checkpoint is due.
+/// How often to check whether a checkpoint is due.
 const TICK: Duration = Duration::from_millis(500);
 
 /// The interval between the blank entries of an idle group that lacks a voter.
@@ -22,7 +22,7 @@ const KEEP_FOR_THE_SLOW: u64 = 4;
 /// log that follows it.
 const KEEP_FOR_A_SNAPSHOT: u64 = 16;
 
-/// Checkpoints the machine and purges the log whenever the log has grown enough.
+/// Checkpoints the state machine and purges the log whenever the log has grown enough.
 pub(crate) struct Housekeeper<M: Machine> {
     pub(crate) engine: Arc<Engine>,
     pub(crate) machine: Arc<M>,
@@ -68,8 +68,8 @@ impl<M: Machine> Housekeeper<M> {
             if log.bytes_live() < self.log_bytes_max {
                 continue;
             }
-            // The machine may checkpoint by itself when its buffers fill up. Another checkpoint is
-            // worthwhile only if much of the log is newer than that.
+            // The state machine may checkpoint automatically when its buffers fill up. Another
+            // checkpoint is worthwhile only if much of the log is newer than that.
             if log.bytes_live() / 2 < log.bytes_since_position(self.machine.durable_position()) {
                 match self.machine.checkpoint().await {
                     Ok(()) => troubled = false,
@@ -109,7 +109,7 @@ impl<M: Machine> Housekeeper<M> {
     }
 }
 
-/// Purges the entries that the machine holds durably, but none after `hold`.
+/// Purges the entries that the state machine has persisted, but none after `hold`.
 pub(crate) fn purge<M: Machine>(engine: &Arc<Engine>, machine: &M, hold: Option<u64>) {
     if let Some(durable) = machine.durable_position().checked_sub(1) {
         engine.purge(hold.map_or(durable, |hold| durable.min(hold)));

@@ -1,13 +1,13 @@
 //! Leader leases: a leader may serve reads without contacting a quorum while the quorum has
-//! promised to vote for no other replica.
+//! promised not to vote for another replica.
 //!
-//! A follower that receives a message from its leader votes for no other replica for
-//! [`Timing::lease`](super::Timing::lease). After a restart it votes for none for the same time,
-//! because it may have made a promise before. The leader counts from the moment at which it *sent*
-//! the message that a quorum has answered. It subtracts a margin for clocks that run at different
-//! speeds. So its lease ends before the followers' promises do. A handover allows an immediate
-//! election. It therefore ends the lease for the rest of the term, because its message may arrive
-//! late.
+//! A follower that receives a message from its leader does not vote for another replica for
+//! [`Timing::lease`](super::Timing::lease). After a restart it withholds its vote for the same
+//! period, because it may have made a promise before. The leader counts from the moment at which it
+//! *sent* the message that a quorum has acknowledged. It subtracts a margin for clocks that run at
+//! different speeds, so its lease ends before the followers' promises do. A leadership transfer
+//! allows an immediate election. It therefore ends the lease for the rest of the term, because its
+//! message may arrive late.
 
 use super::{Group, SuspendClock};
 use crate::machine::Machine;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// A shorter suspension is ignored, because two clocks never agree exactly.
 const SUSPENDED_MIN: Duration = Duration::from_millis(20);
 
-/// Notices that the machine was suspended. The clock that measures leases does not count that time.
+/// Detects that the machine was suspended. The clock that measures leases does not count that time.
 pub(super) struct Suspended {
     clock: Option<SuspendClock>,
     /// Whether the machine may have been suspended without a trace.
@@ -51,8 +51,8 @@ impl Suspended {
 }
 
 impl<M: Machine> Group<M> {
-    /// Returns when this replica has had no answer from a quorum for a whole lease. Until other
-    /// replicas come back, no proposal is committed.
+    /// Returns when this replica has had no response from a quorum for a whole lease period. No
+    /// proposal can commit until other replicas return.
     pub async fn without_quorum(&self) {
         let Timing { heartbeat, lease, .. } = self.inner.timing;
         let mut heard = Instant::now();
@@ -77,11 +77,11 @@ impl<M: Machine> Group<M> {
         self.inner.suspended.awake_since(moment)
     }
 
-    /// Whether this replica leads `term` and certainly no other replica leads a later one. Its
-    /// applied state is then current.
+    /// Whether this replica leads `term` and it is certain that no other replica leads a later one.
+    /// Its applied state is then current.
     ///
-    /// The answer holds for the moment of the call. A reader must therefore choose its read time
-    /// first and call this afterwards. The call is cheap.
+    /// The result holds only at the time of the call. A reader must therefore choose its read
+    /// timestamp first and call this afterwards. The call is cheap.
     pub fn lease_valid(&self, term: u64) -> bool {
         let inner = &*self.inner;
         let role = *inner.role.borrow();

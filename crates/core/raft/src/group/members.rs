@@ -1,13 +1,14 @@
 //! Raft membership changes with learners and joint consensus, step by step towards a target set.
-//! Every step can be repeated: each new leader continues, and the target may change at any time.
+//! Every step can be retried: each new leader continues the change, and the target may change at
+//! any time.
 //!
 //! New members start as learners and become voters once they have nearly all entries. The voters
 //! then change together through a joint configuration (Ongaro, "Consensus: Bridging Theory and
 //! Practice", 2014, 4.3), so the group never depends on a replica that is behind. The target names
 //! stores. Each store reports the ID of its current replica ([`super::replica_ids`]), and the
 //! leader replaces a member whose replica no longer exists by the current one. A leader that is not
-//! in the target makes all replicas of the target voters beside itself, hands over, and leaves the
-//! rest to its successor.
+//! in the target makes all replicas of the target voters alongside itself, transfers leadership,
+//! and leaves the rest to its successor.
 
 use super::transfer::LAG_MAX;
 use super::{Group, GroupError, MemberStatus, RaftGroupStatus};
@@ -20,36 +21,39 @@ use skein_model::failpoint::{self, Step};
 use skein_model::probe::{self, Probe};
 use std::collections::BTreeSet;
 
-/// The largest number of voters. More would slow down every write and make the membership record
+/// The maximum number of voters. More would slow down every write and make the membership record
 /// long.
 const VOTERS_MAX: usize = 64;
 
-/// The state of a change of members.
+/// The state of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reconcile {
     /// The members equal the target, and that is committed.
     Done,
     /// These replicas were added as learners.
     Added(Vec<ReplicaAddr>),
-    /// These learners do not have nearly all entries yet.
+    /// These learners have not yet caught up.
     CatchingUp(Vec<MemberStatus>),
-    /// A change of voters is under way or not committed yet.
+    /// A change of voters is in progress or not committed yet.
     Changing {
-        /// Old or new voters that have not answered for a while.
+        /// Old or new voters that have not responded for a while.
         silent: Vec<ReplicaAddr>,
     },
-    /// The leadership went to a member that stays. It continues the change.
+    /// Leadership was transferred to a remaining member, which continues the change.
     HandedOver(ReplicaAddr),
     /// No replica of the target can take over yet, for this reason.
     Waiting(String),
 }
 
 impl<M: Machine> Group<M> {
-    /// Takes one step towards exactly these voters and no other members, and returns the state of
-    /// the change. Repeat the call, about once a second, until it returns [`Reconcile::Done`].
+    /// Performs one step of a membership change towards exactly these voters and no other members,
+    /// and returns the state of the change. Repeat the call, about once a second, until it returns
+    /// [`Reconcile::Done`].
     ///
-    /// Errors: [`GroupError::NotLeader`]; [`GroupError::Membership`] for a set that is empty, too
-    /// large or names a host twice. Dropping the future does not stop a step that has begun.
+    /// # Errors
+    ///
+    /// [`GroupError::NotLeader`]; [`GroupError::Membership`] for a set that is empty, too large or
+    /// names a host twice. Dropping the future does not stop a step that has begun.
     pub async fn reconcile(&self, wanted: &BTreeSet<ReplicaAddr>) -> Result<Reconcile, GroupError> {
         check_wanted(wanted)?;
         let status = self.status();
@@ -57,7 +61,7 @@ impl<M: Machine> Group<M> {
             return Err(GroupError::NotLeader { leader: status.leader });
         }
         if status.changing {
-            // A change that an earlier leader left unfinished also completes by itself.
+            // A change that an earlier leader left unfinished also completes automatically.
             return Ok(self.changing(&status));
         }
         let (at, voters) = self.inner.engine.look(|core| {
@@ -157,7 +161,7 @@ impl<M: Machine> Group<M> {
         Ok(Reconcile::Waiting(why))
     }
 
-    /// Returns a reason to wait if no majority of these replicas answers. With them as the voters,
+    /// Returns a reason to wait if no majority of these replicas responds. With them as the voters,
     /// no entry could be committed, not even one that restores the current voters.
     fn unanswering(&self, ids: &BTreeSet<u64>, status: &RaftGroupStatus) -> Option<Reconcile> {
         let election_timeout = self.inner.timing.lease;
@@ -184,7 +188,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Waits a moment for a change to complete.
+    /// Waits briefly for a change to complete.
     async fn settle(&self, status: &RaftGroupStatus) -> Reconcile {
         let done = self.until(|| !self.status().changing);
         // An unfinished change continues after the timeout.

@@ -32,7 +32,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Answers a request that the replica `from` sent with
+    /// Handles a request that the replica `from` sent with
     /// [`Peers::call`](crate::peers::Peers::call). Otherwise like [`Group::handle_message`].
     ///
     /// Dropping the future loses the response but does not undo the effects of the request.
@@ -58,7 +58,7 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Answers [`Peers::fetch`](crate::peers::Peers::fetch) with a snapshot's chunks, which it
+    /// Responds to [`Peers::fetch`](crate::peers::Peers::fetch) with a snapshot's chunks, which it
     /// reads no faster than the receiver does.
     pub fn handle_fetch(
         &self,
@@ -98,7 +98,7 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// Counts a refusal by its reason.
+/// Counts a rejection by its reason.
 fn refused(reason: &'static str, text: String) -> GroupError {
     metrics::counter!("skein_raft_refused_total", "reason" => reason).increment(1);
     GroupError::Refused(text)

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 pub struct GroupOptions {
     /// The address of this replica.
     pub me: ReplicaAddr,
-    /// The ID of this replica. It is as old as the replica's log and machine, and unique within the
-    /// group.
+    /// The ID of this replica. It is created together with the replica's log and state machine, and
+    /// is unique within the group.
     pub replica_id: ReplicaId,
     /// The ID of the group.
     pub group: RaftGroupId,
@@ -31,17 +31,17 @@ pub struct GroupOptions {
     /// The seed of the replica's random numbers, which decide the order of candidates in an
     /// election. It must differ between replicas, and between the runs of a replica's process.
     pub seed: u64,
-    /// The machine is checkpointed, and the log purged, when the log holds this many bytes since
-    /// the last checkpoint.
+    /// The state machine is checkpointed, and the log purged, when the log holds this many bytes
+    /// since the last checkpoint.
     pub checkpoint_log_bytes: u64,
-    /// Slows down the snapshots that this replica sends; `None` for no limit.
+    /// Throttles the snapshots that this replica sends; `None` for no limit.
     pub throttle: Option<Arc<dyn Throttle>>,
     /// Reports how long the machine has been suspended; `None` where that cannot happen.
     pub suspend_clock: Option<SuspendClock>,
-    /// Whether the machine may have been paused without any clock noticing. Then elapsed time
-    /// proves nothing, and each read asks a quorum.
+    /// Whether the machine may have been paused without any clock noticing. If set, elapsed time is
+    /// not trusted, and each read is confirmed with a quorum.
     pub confirm_reads: bool,
-    /// Called once when the replica stops for good, also when it is closed.
+    /// Called once when the replica stops permanently, including when it is closed.
     pub on_failure: OnFailure,
 }
 

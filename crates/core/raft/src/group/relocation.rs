@@ -1,4 +1,5 @@
-//! Copies a replica to another machine and log of the same process, for a move between drives.
+//! Copies a replica to another state machine and log in the same process, for a move between
+//! drives.
 //!
 //! The copy takes a snapshot and then applies the log while the replica runs. The owner then stops
 //! the replica, and the copy takes the rest of the log and the vote. To the group, opening the copy
@@ -20,7 +21,7 @@ use std::sync::atomic::Ordering;
 /// Why a copy failed. The original replica is unchanged.
 pub type RelocationError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The bytes that are read at a time.
+/// The number of bytes read at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 /// The copy has caught up when it lacks at most this many bytes of the log.
 const CAUGHT_UP_BYTES: u64 = 1 << 20;
@@ -31,18 +32,18 @@ const ROUNDS_MAX: usize = 8;
 pub struct Relocation<M: Machine> {
     group: Group<M>,
     copy: M,
-    /// The place of the copy.
+    /// The applied state of the copy.
     place: Place,
 }
 
 impl<M: Machine> Relocation<M> {
-    /// Prepares a copy of the replica into an empty machine.
+    /// Prepares a copy of the replica into an empty state machine.
     pub fn new(group: Group<M>, copy: M) -> Relocation<M> {
         group.inner.engine.log_holds.fetch_add(1, Ordering::SeqCst);
         Relocation { group, copy, place: Place::default() }
     }
 
-    /// Copies the machine's state durably, while the replica runs. `wanted` is asked before each
+    /// Copies the state machine durably, while the replica runs. `wanted` is called before each
     /// chunk.
     pub async fn copy_state(
         &mut self,

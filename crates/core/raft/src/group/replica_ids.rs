@@ -2,16 +2,16 @@
 //!
 //! Raft's nodes are replica IDs, not stores. A replica that was deleted and created again has lost
 //! its vote and its log, so it returns with a new ID. A leader therefore asks a replica for its ID
-//! before it adds it as a member. It asks silent members again, and replaces an ID that no longer
-//! exists like a host that has moved.
+//! before it adds it as a member. It asks unresponsive members again, and replaces an ID that no
+//! longer exists like a host that has moved.
 //!
-//! A replica is deleted only when the leader confirms that it is no member, and it must not become
-//! one afterwards. So the replica first retires: from then on it answers that it does not stay,
+//! A replica is deleted only when the leader confirms that it is not a member, and it must not
+//! become one afterwards. So the replica first retires: from then on it reports that it is leaving,
 //! which keeps leaders from adding it. Then it asks the leader. The leader agrees only under these
-//! conditions: it has no such request of its own under way, no change of members is under way, a
-//! quorum confirms *after* these checks that it leads, and none of its memberships has the ID. A
-//! later leader asks later, and learns that the replica does not stay. An earlier leader that does
-//! not know of its successor cannot commit anything.
+//! conditions: it has no such request of its own in progress, no membership change is in progress,
+//! a quorum confirms *after* these checks that it leads, and none of its memberships has the ID. A
+//! later leader asks later, and learns that the replica is leaving. An earlier leader that does not
+//! know of its successor cannot commit anything.
 //!
 //! A replica that has lost entries it had acknowledged stops, although it is a member. It is
 //! deleted when the leader confirms that a majority without it has all committed entries. The
@@ -48,11 +48,11 @@ pub(super) struct Chosen<'a> {
     pub(super) replica_ids: BTreeMap<u64, ReplicaAddr>,
     /// The other replicas of the target, and the reason why each has no ID yet.
     pub(super) unknown: Vec<(ReplicaAddr, String)>,
-    /// While this is held, the leader lets no replica be deleted.
+    /// While this guard is held, the leader does not permit any replica to be deleted.
     _asking: Asking<'a>,
 }
 
-/// Counts the requests under way.
+/// Counts the requests in progress.
 struct Asking<'a>(&'a AtomicUsize);
 
 impl<'a> Asking<'a> {
@@ -80,7 +80,7 @@ impl<M: Machine> Group<M> {
         Presence { replica_id: self.inner.replica_id.0, stays: !self.inner.retiring.load(Ordering::SeqCst) }
     }
 
-    /// Finds the replica IDs for the target. A member that answers keeps its ID; every other
+    /// Finds the replica IDs for the target. A member that responds keeps its ID; every other
     /// replica is asked for its current one.
     pub(super) async fn choose(
         &self,
@@ -88,8 +88,8 @@ impl<M: Machine> Group<M> {
         status: &RaftGroupStatus,
     ) -> Chosen<'_> {
         let inner = &*self.inner;
-        // The count rises before the first request: a response is valid only until its sender gets
-        // permission to be deleted.
+        // The count is incremented before the first request: a response is valid only until its
+        // sender gets permission to be deleted.
         let asking = Asking::begin(&inner.asking);
         let election_timeout = inner.timing.lease;
         let known = |replica: &ReplicaAddr| -> Vec<ReplicaId> {
@@ -196,9 +196,9 @@ async fn ask(
 /// Asks these replicas of a group whether a retired replica may be deleted. Only the leader can
 /// agree. The retired replica does not change.
 ///
-/// If it agrees, returns the lineage of the committed entries. A replica whose own lineage
+/// If the leader agrees, returns the lineage of the committed entries. A replica whose own lineage
 /// conflicts with it has writes that the group lacks, and must be kept. Each replica has
-/// `election_timeout` to answer; returns `None` also if no leader was reached.
+/// `election_timeout` to respond. Also returns `None` if no leader was reached.
 pub async fn may_remove(
     peers: &Arc<dyn Peers>,
     group: RaftGroupId,

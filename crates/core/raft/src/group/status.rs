@@ -31,13 +31,13 @@ pub struct RaftGroupStatus {
     pub committed_end: u64,
     /// The number of entries applied on this replica.
     pub applied_end: u64,
-    /// The bytes of this group's entries in the log.
+    /// The size of this group's entries in the log, in bytes.
     pub log_bytes: u64,
     /// The latest proposed members.
     pub members: Vec<MemberStatus>,
     /// The latest committed voters.
     pub committed_voters: Vec<ReplicaAddr>,
-    /// Whether a change of members is under way: there are two sets of voters, or the latest
+    /// Whether a membership change is in progress: there are two sets of voters, or the latest
     /// membership is not committed yet.
     pub changing: bool,
     /// The snapshots that this replica has failed to receive since the last success.
@@ -57,8 +57,8 @@ pub struct MemberStatus {
     pub voter: bool,
     /// The number of entries that the member has; `None` if unknown.
     pub log_end: Option<u64>,
-    /// The time since the leader sent the last message that the member has answered. `None` if it
-    /// never answered, or if this replica does not lead.
+    /// The time since the leader sent the last message that the member has acknowledged. `None` if
+    /// it has never responded, or if this replica is not the leader.
     pub silent: Option<Duration>,
     /// The progress of the snapshot that is being sent to the member.
     pub snapshot: Option<SnapshotProgress>,

@@ -13,14 +13,16 @@ use tokio::time::Instant;
 pub(super) const LAG_MAX: u64 = 256;
 
 impl<M: Machine> Group<M> {
-    /// Transfers the leadership to this replica and waits until it leads. During the transfer,
-    /// which takes a few round trips, the group takes no proposals. This replica's lease ends at
+    /// Transfers leadership to the given replica and waits until it leads. During the transfer,
+    /// which takes a few round trips, the group accepts no proposals. This replica's lease ends at
     /// the start of the transfer and for the rest of the term.
     ///
-    /// Errors: [`GroupError::NotLeader`]; [`GroupError::Membership`] if the replica is not a voter,
-    /// is too far behind or does not answer; [`GroupError::NoQuorum`] if it did not take over in
-    /// time. In the last case another election follows soon. Dropping the future does not stop a
-    /// transfer that has begun.
+    /// # Errors
+    ///
+    /// [`GroupError::NotLeader`]; [`GroupError::Membership`] if the replica is not a voter, is too
+    /// far behind or does not respond; [`GroupError::NoQuorum`] if it did not take over in time. In
+    /// the last case another election follows soon. Dropping the future does not stop a transfer
+    /// that has begun.
     pub async fn transfer(&self, to: StoreId) -> Result<(), GroupError> {
         let group = self.clone();
         let done = tokio::spawn(async move { group.hand_over(to).await });
@@ -47,7 +49,7 @@ impl<M: Machine> Group<M> {
             return Ok(());
         }
         let transferee = self.transferee(to)?;
-        // A process that has just ended still looks alive for the length of a lease. Without this
+        // A process that has just exited still looks alive for the length of a lease. Without this
         // check, writes would wait for an election.
         if !self.answers(transferee, term).await {
             return Err(GroupError::Membership(format!("{to} does not respond")));
@@ -60,7 +62,8 @@ impl<M: Machine> Group<M> {
                 return Err(GroupError::Membership("a transfer of leadership is already in progress".into()));
             }
         }
-        // The transferee's vote requests reveal its new term. A lease is ample time for them.
+        // The transferee's vote requests reveal its new term. One lease period is ample time for
+        // them.
         let election_timeout = inner.timing.lease;
         let changed = {
             let changed = tokio::time::timeout(election_timeout, role.wait_for(|role| role.term != term));
@@ -73,7 +76,7 @@ impl<M: Machine> Group<M> {
             let missed = || GroupError::NoQuorum("another replica may have been elected instead".into());
             return if led { Ok(()) } else { Err(missed()) };
         }
-        // This term takes no more proposals, so it has to end. The next leader starts a new one.
+        // This term accepts no more proposals, so it must end. The next leader starts a new one.
         inner.engine.update(|core, now| core.end_term(term, now));
         Err(GroupError::NoQuorum(format!("{to} did not become the leader within {election_timeout:?}")))
     }
@@ -94,13 +97,14 @@ impl<M: Machine> Group<M> {
         self.inner.engine.look(|core| core.others_suffice(Instant::now()))
     }
 
-    /// Whether this replica leads, and a quorum, itself included, has answered within a lease.
+    /// Whether this replica leads, and a quorum, itself included, has responded within one lease
+    /// period.
     pub fn has_quorum(&self) -> bool {
         self.inner.engine.look(|core| core.has_quorum(Instant::now()))
     }
 
-    /// Asks a member for a response, and waits as long as a lease lasts. A member whose disk hangs
-    /// does not pass: it could not save its vote.
+    /// Probes a member, and waits up to one lease period for its response. A member whose disk
+    /// hangs fails the probe, because it could not save its vote.
     async fn answers(&self, member: ReplicaId, term: u64) -> bool {
         let engine = &self.inner.engine;
         let Ok((stamp, _)) = engine.update(|core, now| core.confirm(now)) else { return false };
@@ -110,7 +114,8 @@ impl<M: Machine> Group<M> {
         tokio::time::timeout(self.inner.timing.lease, heard).await.is_ok() && answered()
     }
 
-    /// The ID of the replica at this store that can take over. The error says why there is none.
+    /// The ID of the replica at this store that can take over. The error explains why there is
+    /// none.
     pub(super) fn transferee(&self, to: StoreId) -> Result<ReplicaId, GroupError> {
         let status = self.status();
         let mut why = GroupError::Membership(format!("{to} is not a member"));
@@ -132,7 +137,7 @@ impl<M: Machine> Group<M> {
         if !member.voter {
             return refused("is not a voter".to_owned());
         }
-        // The entries before the end of a snapshot may be few, but the rows may be many.
+        // A snapshot may cover few entries and still contain many rows.
         let log_start = self.inner.engine.look(|core| core.ids().start());
         if member.snapshot.is_some()
             || status.log_end.saturating_sub(status.lag(member).unwrap_or(u64::MAX)) < log_start

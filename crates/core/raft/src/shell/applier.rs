@@ -1,9 +1,10 @@
-//! Applies committed entries and received snapshots to the machine.
+//! Applies committed entries and received snapshots to the state machine.
 //!
-//! A leader applies each entry at once, because its client waits for that. A follower collects
-//! entries for a moment if its machine [allows it](Machine::may_lag). Several entries cost little
+//! A leader applies each entry immediately, because its client waits for that. A follower batches
+//! entries briefly if its state machine [allows it](Machine::may_lag). Several entries cost little
 //! more to apply than one, and later entries often replace the effect of earlier ones. When a
-//! reader [wants](Engine::want) them, or the follower loses its leader, they are applied at once.
+//! reader [wants](Engine::want) them, or the follower loses its leader, they are applied
+//! immediately.
 
 use super::engine::Engine;
 use super::health::Failure;
@@ -18,11 +19,11 @@ use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-/// The delay before an entry that found no space is tried again.
+/// The delay before retrying an entry that failed for lack of space.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// How long a follower collects entries, and about how many entries and bytes at most. Larger
-/// batches would delay readers and save little.
+/// How long a follower batches entries, and the approximate maximum batch size in entries and
+/// bytes. Larger batches would delay readers and save little.
 const LAG: Duration = Duration::from_millis(100);
 const LAG_ENTRIES_MAX: u64 = 256;
 const LAG_BYTES_MAX: u64 = 16 << 10;
@@ -48,10 +49,10 @@ pub(crate) struct Received<M: Machine> {
 pub(crate) struct Applier<M: Machine> {
     pub(crate) engine: Arc<Engine>,
     pub(crate) machine: Arc<M>,
-    /// The machine's place in the log.
+    /// The state machine's applied position in the log.
     pub(crate) place: Place,
     pub(crate) received: mpsc::Receiver<Received<M>>,
-    /// Why a committed entry waits for space, if one does.
+    /// The reason that a committed entry is waiting for disk space, if any.
     pub(crate) full: Arc<watch::Sender<Option<String>>>,
     /// The number of entries that a follower may collect, estimated from the sizes of the last ones
     /// applied.
@@ -212,7 +213,7 @@ impl<M: Machine> Applier<M> {
     }
 }
 
-/// Converts an entry for the machine and advances `place` to it.
+/// Converts an entry for the state machine and advances `place` to it.
 pub(crate) fn placed(place: &mut Place, entry: &LogEntry) -> CommittedEntry {
     let id = entry.id;
     let command = match &entry.payload {

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
-/// The limit for the bytes of entries in one message. A single larger entry may exceed it.
+/// The maximum number of entry bytes in one message. A single larger entry may exceed it.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Called once with the result of a command. Must not block.
@@ -41,7 +41,7 @@ struct EngineState {
     noted: u64,
     /// The applier sleeps until this many entries are committed.
     awaited: u64,
-    /// Changes for which the log had no space, in order. Until they are written, the log takes no
+    /// Changes for which the log had no space, in order. Until they are written, the log accepts no
     /// entries: a vote must be saved before the entries that follow it.
     owed: VecDeque<Owed>,
 }
@@ -55,8 +55,8 @@ enum Owed {
         end: u64,
         epoch: u64,
     },
-    /// Removes the entries up to this one, because the machine has them from a snapshot. The core
-    /// is informed with `epoch`.
+    /// Removes the entries up to this one, because the state machine has them from a snapshot. The
+    /// core is informed with `epoch`.
     Purge {
         last: LogId,
         epoch: u64,
@@ -79,7 +79,7 @@ struct Later {
 }
 
 impl Later {
-    /// Answers all proposals with an unknown result, because this replica has stopped.
+    /// Completes all proposals with an unknown result, because this replica has stopped.
     fn forget_all(&mut self, proposals: &mut BTreeMap<(u64, LeaderId), Settle>, failure: &Failure) {
         let proposals = std::mem::take(proposals).into_values();
         self.settled
@@ -240,7 +240,7 @@ impl Engine {
         let durable = self.when_durable(move |core, _| core.written(epoch, end));
         match self.pay(state).and_then(|()| self.log.write(entries, durable)) {
             Ok(()) => Ok(()),
-            // The leader sends refused entries again. A leader's own proposals fail.
+            // The leader sends rejected entries again. A leader's own proposals fail.
             Err(error) if error.is_passing() => {
                 tracing::warn!(group = %self.group, %error, "cannot append entries; the leader sends them again");
                 state.core.not_written(first.id.index);
@@ -255,7 +255,7 @@ impl Engine {
         }
     }
 
-    /// Has the log write these changes now, or as soon as it has space.
+    /// Writes these changes to the log now, or as soon as it has space.
     fn owe(self: &Arc<Engine>, state: &mut EngineState, owed: &[Owed]) -> Result<(), Failure> {
         state.owed.extend(owed);
         match self.pay(state) {
@@ -288,7 +288,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Repeats the changes for which the log had no space.
+    /// Retries the changes for which the log had no space.
     pub(crate) fn retry(self: &Arc<Engine>) {
         if !locked(&self.state).owed.is_empty() {
             self.step(|state, _, later| match self.pay(state) {
@@ -401,8 +401,8 @@ impl Engine {
         end <= state.core.committed()
     }
 
-    /// The machine has applied all entries up to `id`. `first` says whether the first entry of
-    /// `id.leader` was among the latest ones.
+    /// Records that the state machine has applied all entries up to `id`. `first` indicates whether
+    /// the first entry of `id.leader` was among the entries just applied.
     pub(crate) fn applied_up_to(self: &Arc<Engine>, id: LogId, first: bool) {
         let mut settled = Vec::new();
         {
@@ -425,7 +425,7 @@ impl Engine {
         self.changed.notify_waiters();
     }
 
-    /// The machine holds a snapshot that ends with this entry.
+    /// Records that the state machine holds a snapshot that ends with this entry.
     pub(crate) fn installed(self: &Arc<Engine>, last: LogId, membership: StoredMembership, past: Lineage) {
         self.step(|state, _, later| {
             self.applied.store(last.index + 1, Ordering::Release);
@@ -443,7 +443,7 @@ impl Engine {
         });
     }
 
-    /// Removes the log's entries up to this one, which the machine holds durably.
+    /// Removes the log's entries up to this one, which the state machine has persisted.
     pub(crate) fn purge(self: &Arc<Engine>, index: u64) {
         self.step(|state, _, later| {
             let Some(last) = state.core.ids().get(index).filter(|last| last.index < self.applied()) else {

@@ -6,18 +6,18 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
-/// Why a replica has stopped for good. A restart finds out which data survived.
+/// Why a replica has stopped permanently. A restart determines which data survived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// Stored data failed a check.
+    /// Stored data failed an integrity check.
     #[error("stored data is damaged: {0}")]
     Damaged(String),
     /// Entries that this replica had acknowledged are gone from its disk. It must not vote any
     /// more, and a new replica takes its place.
     #[error("acknowledged entries are missing on the disk: {0}")]
     Forgot(String),
-    /// The group has committed other entries than this replica, because some replica was restored
-    /// from an older copy. The data is intact, and only an operator may discard it.
+    /// The group has committed entries that differ from this replica's, because some replica was
+    /// restored from an older copy. The data is intact, and only an operator may discard it.
     #[error("the replica has acknowledged entries that its leader lacks: {0}")]
     Diverged(String),
     /// The disk failed, and the result of its last writes is unknown.
@@ -64,7 +64,7 @@ fn with_cause(error: &dyn std::error::Error) -> String {
 /// Called with the first failure, before any other component learns of it. Must not block.
 pub type OnFailure = Arc<dyn Fn(&Failure) + Send + Sync>;
 
-/// A replica's failure, if it has one. Clones share it, and the first reason stays.
+/// A replica's failure, if it has one. Clones share it, and the first reason is kept.
 ///
 /// The owner is informed first. A component that reacts to the failure, such as Raft when it stops
 /// leading, then finds that the owner knows the reason.
@@ -80,7 +80,7 @@ impl Health {
         Health { first: Arc::default(), sender: Arc::new(watch::channel(None).0), on_failure }
     }
 
-    /// Records a failure. Returns after the owner has been informed of the first one, even if
+    /// Records a failure. Returns after the owner has been informed of the first failure, even if
     /// another thread does that.
     pub(crate) fn fail(&self, failure: Failure) {
         let mut first = false;

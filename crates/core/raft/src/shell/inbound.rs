@@ -18,11 +18,11 @@ use tokio::time::Instant;
 
 /// How long a progress request waits for the end of the transfer.
 const NEWS_PATIENCE: Duration = Duration::from_secs(1);
-/// After this time without a piece, the stream counts as broken.
+/// After this time without a chunk, the stream counts as broken.
 pub(crate) const PIECE_PATIENCE: Duration = Duration::from_secs(10);
 /// The delay before the stream is resumed.
 const RETRY: Duration = Duration::from_millis(200);
-/// After this time without a new piece, the replica gives up the snapshot.
+/// After this time without a new chunk, the replica abandons the snapshot.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Consecutive snapshots that could not be received.
@@ -33,9 +33,9 @@ pub struct FailedCopies {
     pub log_end: u64,
     /// The number of failures.
     pub count: u32,
-    /// When the first one failed.
+    /// When the first transfer failed.
     pub since: Instant,
-    /// Why the last one failed.
+    /// Why the last transfer failed.
     pub why: String,
 }
 
@@ -191,7 +191,7 @@ impl<M: Machine> Receiver<M> {
         installed.await.unwrap_or_else(|_| Err("the replica stopped".to_owned()))
     }
 
-    /// Reads pieces until the end of the snapshot or until the stream breaks.
+    /// Reads chunks until the end of the snapshot or until the stream breaks.
     async fn read(
         &self,
         staged: &mut M::Staging,
@@ -211,7 +211,7 @@ impl<M: Machine> Receiver<M> {
                 Ok(None) => return Err(Cut::Perhaps("the stream ended early".into())),
                 Err(_) => return Err(Cut::Perhaps("the stream stalled".into())),
             };
-            // A damaged piece is fetched again from the last valid position.
+            // A corrupt chunk is fetched again from the last valid position.
             match Piece::decode(piece, id, position).map_err(|e| Cut::Perhaps(e.to_string()))? {
                 Piece::End => return Ok(()),
                 Piece::Chunk { bytes, next } => {

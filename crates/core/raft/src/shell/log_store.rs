@@ -20,7 +20,7 @@ pub(crate) enum ReadError {
     Lost(u64),
 }
 
-/// The limit for the bytes of one read when the caller wants all entries.
+/// The maximum size of one read, in bytes, when the caller wants all entries.
 pub(super) const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The log of one group.
@@ -33,7 +33,7 @@ impl LogStore {
         LogStore { log }
     }
 
-    /// Checks that the log contains the entry at `index`, which the machine has applied.
+    /// Checks that the log contains the entry at `index`, which the state machine has applied.
     pub(crate) fn reaches(&self, index: u64) -> Result<(), String> {
         let state = self.log.state();
         let last = state.last.max(state.purged.map(|(index, _)| index));
@@ -57,13 +57,13 @@ impl LogStore {
         Ok((purged, end, state.committed.map(decode_log_id).transpose()?))
     }
 
-    /// The bytes of the log that Raft has not purged.
+    /// The number of log bytes that Raft has not purged.
     pub(crate) fn bytes_live(&self) -> u64 {
         self.log.bytes_live()
     }
 
-    /// The bytes of the log entries that a store lacks if it is durable up to `position` (index +
-    /// 1; 0 for an empty store).
+    /// The size in bytes of the log entries that a store lacks if it is durable up to `position`
+    /// (index + 1; 0 for an empty store).
     pub(crate) fn bytes_since_position(&self, position: u64) -> u64 {
         match position.checked_sub(1) {
             Some(index) => self.log.bytes_since(index),
@@ -98,7 +98,7 @@ impl LogStore {
         self.log.save_committed(encode_log_id(last));
     }
 
-    /// Has the saved commit index written without waiting for another entry.
+    /// Flushes the saved commit index without waiting for another entry.
     pub(crate) fn flush_committed(&self) {
         self.log.flush_committed();
     }

@@ -36,13 +36,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 pub struct Load {
     /// The bytes to send.
     pub bytes: usize,
-    /// The rows in it that will go through a log.
+    /// The number of rows in the chunk that will go through a log.
     pub logged: u64,
     /// The time it took to find the rows, beyond a sequential read.
     pub worked: Duration,
 }
 
-/// Slows copies of rows down. All groups of a process that share a limit share one instance.
+/// Limits the rate at which rows are copied. All groups of a process that share a limit share one
+/// instance.
 pub trait Throttle: Send + Sync + 'static {
     /// Records a chunk that is about to be sent. Returns how long to wait before that.
     fn charge(&self, load: Load) -> Duration;
@@ -64,7 +65,7 @@ pub struct SnapshotProgress {
     pub bytes: u64,
     /// The approximate total size in bytes.
     pub bytes_total: u64,
-    /// The rows that the follower has received; 0 for a machine without rows.
+    /// The rows that the follower has received; 0 for a state machine without rows.
     pub rows: u64,
     /// The approximate total number of rows.
     pub rows_total: u64,
@@ -124,7 +125,7 @@ impl<M: Machine> Outbound<M> {
         locked(&self.sending).values().filter(|out| out.heard).map(|out| out.progress.index).min()
     }
 
-    /// Has a follower fetch and install a snapshot, as long as this replica leads the term. Then
+    /// Makes a follower fetch and install a snapshot, as long as this replica leads the term. Then
     /// informs the core.
     pub(crate) async fn send(self, engine: Arc<Engine>, machine: Arc<M>, to: Member, term: u64) {
         let mut role = engine.role();
@@ -201,7 +202,7 @@ impl<M: Machine> Outbound<M> {
         }
     }
 
-    /// Streams the pieces that a follower requests.
+    /// Streams the chunks that a follower requests.
     pub(crate) fn serve(&self, from: Member, fetch: Fetch) -> BoxStream<'static, Result<Bytes, PeerError>> {
         let id = fetch.snapshot;
         let state = Some((self.clone(), fetch.position));

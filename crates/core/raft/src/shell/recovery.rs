@@ -17,10 +17,12 @@ impl From<ReadError> for Failure {
     }
 }
 
-/// Makes log and store consistent. If the store holds a snapshot that the log does not reflect yet,
-/// the log continues after the snapshot.
+/// Makes the log and the store consistent. If the store holds a snapshot that the log does not
+/// reflect yet, the log continues after the snapshot.
 ///
-/// Errors: data that is contradictory or cannot be read.
+/// # Errors
+///
+/// Fails if the stored data is inconsistent or cannot be read.
 pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failure> {
     let damaged = |error: std::io::Error| Failure::Damaged(error.to_string());
     if let Some(last) = place.rests_on() {
@@ -64,7 +66,8 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
     Ok(Recovered {
         // A replica that starts for the first time has made no promise to any leader.
         bound: vote.is_some() || place.last.is_some(),
-        // A copy of a machine has no log, and must not campaign in a term before its last entry.
+        // A copy of a state machine has no log, and must not campaign in a term before its last
+        // entry.
         vote: vote.unwrap_or(crate::types::Vote { term: place.last.map_or(0, |it| it.leader.term), node: 0 }),
         committed: hint.map_or(0, |hint| hint.index + 1).max(applied),
         ids,

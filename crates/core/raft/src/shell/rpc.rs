@@ -1,5 +1,5 @@
-//! The encoding of messages between the replicas of a group. Integers are little-endian.
-//! `docs/FORMAT.md` has drawings of the records inside.
+//! The encoding of messages between the replicas of a group. Integers are little-endian. See
+//! `docs/format/records.md` for diagrams of the embedded records.
 //!
 //! ```text
 //! all:       | version u8 = 4 | kind u8 | from: replica ID u64
@@ -52,8 +52,8 @@ pub(crate) struct Endpoints {
 pub(crate) enum Request {
     Install(Install),
     Fetch(Fetch),
-    /// Asks for the ID of the replica at that store and whether it stays. The leader asks before it
-    /// adds a member.
+    /// Asks for the ID of the replica at that store and whether it is staying in the group. The
+    /// leader asks before it adds a member.
     Who,
     /// Asks the leader whether the sender may be deleted.
     MayEnd,
@@ -88,7 +88,7 @@ pub(crate) struct Presence {
 pub(crate) struct Install {
     /// The term that the sender leads.
     pub(crate) term: u64,
-    /// The place of the snapshot.
+    /// The applied state of the snapshot.
     pub(crate) place: Place,
     /// The lineage of the entries that the snapshot includes.
     pub(crate) lineage: Lineage,
@@ -116,7 +116,7 @@ pub(crate) enum Installing {
     Failed { why: String },
 }
 
-/// A piece of a snapshot.
+/// A chunk of a snapshot stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Piece {
     Chunk { bytes: Bytes, next: Bytes },
@@ -464,7 +464,7 @@ fn checksum(snapshot: u64, position: &[u8], next: &[u8], bytes: &[u8]) -> u64 {
 }
 
 impl Piece {
-    /// `position` is where the piece begins.
+    /// `position` is where the chunk begins.
     pub(crate) fn encode(&self, snapshot: u64, position: &[u8]) -> Bytes {
         let (last, next, bytes) = match self {
             Piece::Chunk { bytes, next } => (0, &next[..], &bytes[..]),
@@ -478,7 +478,7 @@ impl Piece {
         out.freeze()
     }
 
-    /// Writes the correct checksum into bytes that have the layout of a piece. For tests that
+    /// Writes the correct checksum into bytes that have the layout of a chunk. For tests that
     /// modify the rest.
     pub(crate) fn put_checksum(piece: &mut [u8], snapshot: u64, position: &[u8]) {
         const AT: usize = 2;
@@ -489,7 +489,7 @@ impl Piece {
         head[AT..AT + 8].copy_from_slice(&checksum(snapshot, position, next, bytes).to_le_bytes());
     }
 
-    /// Also returns an error if the piece does not begin at `position` or was damaged during the
+    /// Also returns an error if the chunk does not begin at `position` or was corrupted during the
     /// transfer.
     pub(crate) fn decode(mut piece: Bytes, snapshot: u64, position: &[u8]) -> io::Result<Piece> {
         version(&mut piece)?;

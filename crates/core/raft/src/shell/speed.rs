@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Older readings do not count.
+/// Readings older than this are ignored.
 const WINDOW: Duration = Duration::from_secs(10);
 /// The number of readings kept. The oldest are dropped first.
 const READINGS_MAX: usize = 16;
-/// Readings over a shorter time say more about chance than about speed.
+/// Readings that span less than this are too noisy to give a rate.
 const SPAN_MIN: Duration = Duration::from_millis(200);
 
 /// The last readings of a counter that normally only grows.

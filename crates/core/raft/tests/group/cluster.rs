@@ -1,7 +1,7 @@
 //! Replicas that can be started, killed and waited for, with checks that apply at all times.
 //!
-//! Time is virtual: it stands still while any task or disk has work to do, and then leaps to the
-//! next timer. So the load of the machine does not influence the result.
+//! Time is virtual: it stands still while any task or disk has work to do, and then jumps to the
+//! next timer. System load therefore does not influence the result.
 
 use crate::machine::{ListMachine, Store};
 use crate::net::Net;
@@ -95,7 +95,7 @@ pub fn seeds(few: u64) -> std::ops::Range<u64> {
 }
 
 impl Cluster {
-    /// These hosts, running, without members.
+    /// Starts these hosts without bootstrapping the group.
     pub async fn of(hosts: u64, seed: u64) -> Cluster {
         let mut cluster = Cluster {
             net: Net::new(seed),
@@ -114,7 +114,7 @@ impl Cluster {
         cluster
     }
 
-    /// These hosts, all of them voters, with a leader.
+    /// Starts these hosts as voters, and waits for a leader.
     pub async fn founded(hosts: u64, seed: u64) -> Cluster {
         let mut cluster = Cluster::of(hosts, seed).await;
         let all = cluster.replicas(1..=hosts);
@@ -245,8 +245,7 @@ impl Cluster {
         self.check();
     }
 
-    /// Checks that at most one replica may answer reads by itself, and that each term has one
-    /// leader.
+    /// Checks that at most one replica may serve reads locally, and that each term has one leader.
     fn check(&mut self) {
         let mut holders = Vec::new();
         for host in self.up() {
@@ -341,8 +340,8 @@ impl Cluster {
         self.until("the commands are applied", |_| wanted.is_subset(&fates.lock().unwrap().applied)).await;
     }
 
-    /// Waits until these hosts have applied the same, and checks that it agrees with the clients'
-    /// results.
+    /// Waits until these hosts have applied the same entries, and checks that those agree with the
+    /// clients' results.
     pub async fn converge(&mut self, hosts: &[HostId]) {
         self.leader().await;
         self.write(1).await;

@@ -1,4 +1,4 @@
-//! Elections, leases and transfers of the leadership.
+//! Elections, leases and leadership transfers.
 
 use crate::cluster::{Cluster, seeds, story};
 use skein_model::HostId;

@@ -29,7 +29,7 @@ fn a_follower_applies_what_is_committed_a_moment_later_or_when_it_is_wanted() {
         cluster.write(3).await;
         let after = position(&cluster, leader);
         assert_eq!(after, before + 3);
-        // By now the followers know that it is committed.
+        // By now the followers know that the entry is committed.
         cluster.run(FEW).await;
         assert!(others.iter().all(|host| position(&cluster, *host) == before));
         cluster.group(others[0]).want(after);

@@ -1,4 +1,4 @@
-//! A machine that records every command. Only the durable part of its state survives a crash.
+//! A state machine that records every command. Only the durable part of its state survives a crash.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use skein_raft::{Chunk, CommittedEntry, Machine, MachineError, Staging, View};
@@ -19,9 +19,9 @@ pub struct State {
 #[derive(Clone, Default)]
 pub struct Store {
     durable: Arc<Mutex<State>>,
-    /// The number of snapshots whose installation will find no space.
+    /// The number of snapshots whose installation will run out of space.
     pub no_room: Arc<AtomicUsize>,
-    /// The answer of `may_lag`.
+    /// The return value of `may_lag`.
     pub may_lag: Arc<AtomicBool>,
 }
 
@@ -55,7 +55,7 @@ impl Machine for ListMachine {
 
     async fn apply(&self, entries: &[CommittedEntry]) -> Result<usize, MachineError> {
         let mut now = self.now.lock().unwrap();
-        // Applies two at a time, so that some are left over.
+        // Applies two entries at a time, so that some are left over.
         let some = &entries[..entries.len().min(2)];
         for entry in some {
             assert_eq!(now.position, entry.index, "every entry once, in order");

@@ -1,4 +1,4 @@
-//! Changes of the members.
+//! Membership changes.
 
 use crate::cluster::{Cluster, GROUP, seeds, story};
 use skein_model::HostId;

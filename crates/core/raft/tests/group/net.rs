@@ -22,13 +22,13 @@ struct State {
     /// Lost messages per thousand.
     loss: u64,
     delay_max: Duration,
-    /// The next streams break after these numbers of pieces.
+    /// The next streams break after these numbers of chunks.
     stream_pieces: Vec<usize>,
     pieces_sent: u64,
     rng: Rng,
 }
 
-/// The network. Clones share it.
+/// The network. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Net(Arc<Mutex<State>>);
 
@@ -80,7 +80,7 @@ impl Net {
         self.with(|state| state.loss = of_a_thousand);
     }
 
-    /// Breaks the next streams, each after this many pieces.
+    /// Breaks the next streams, each after this many chunks.
     pub fn break_streams_after(&self, pieces: &[usize]) {
         self.with(|state| state.stream_pieces = pieces.iter().rev().copied().collect());
     }

@@ -1,11 +1,11 @@
-//! Replicas that are behind: slightly, or by more than the log still has.
+//! Replicas that lag, either slightly or by more than the log retains.
 
 use crate::cluster::{Cluster, seeds, story};
 use skein_model::HostId;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Writes enough that a stopped follower needs a snapshot afterwards, and has the log purged.
+/// Writes enough that a stopped follower needs a snapshot afterwards, and purges the log.
 async fn leave_behind(cluster: &mut Cluster, down: HostId) {
     cluster.kill(down).await;
     for _ in 0..6 {
@@ -47,12 +47,12 @@ fn a_follower_far_behind_takes_a_snapshot_and_goes_on_where_it_was_cut() {
             // Writes continue meanwhile.
             cluster.write(20).await;
             cluster.converge(&[HostId(1), HostId(2), HostId(3)]).await;
-            // With seven commands each, 360 commands make 52 pieces. A restart of the transfer
+            // With seven commands each, 360 commands make 52 chunks. A restart of the transfer
             // after each break would have taken many more.
             let pieces = cluster.net.pieces_sent();
             assert!((52..80).contains(&pieces), "seed {seed}: {pieces} pieces");
-            // The new state is as good as any other: the replica starts again from it, even before
-            // any other data was made durable.
+            // The replica can restart from the installed snapshot, even before any other data was
+            // made durable.
             cluster.kill(down).await;
             cluster.start(down).await;
             cluster.converge(&[HostId(1), HostId(2), HostId(3)]).await;

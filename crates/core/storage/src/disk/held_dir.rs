@@ -21,7 +21,7 @@ impl FileId {
         FileId { device: found.dev(), inode: found.ino() }
     }
 
-    /// Whether a path leads to this file. An error leaves the question open.
+    /// Whether a path resolves to this file. After an error, this is unknown.
     pub(super) fn is_at(self, path: &Path) -> io::Result<bool> {
         use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
         match fs::metadata(path) {
@@ -34,9 +34,9 @@ impl FileId {
 
 /// A directory that this process has open.
 ///
-/// [`HeldDir::path`] leads into the directory itself. It still does after the directory was moved,
-/// it leads nowhere after it was removed, and it never leads into another directory that took the
-/// old name.
+/// [`HeldDir::path`] resolves to the open directory, even after the directory is moved. It no
+/// longer resolves once the directory is removed, and it never resolves to another directory that
+/// took the old name.
 #[derive(Debug)]
 pub struct HeldDir {
     name: PathBuf,
@@ -90,7 +90,7 @@ impl HeldDir {
         &self.path
     }
 
-    /// Whether its name still leads to it. An error leaves the question open.
+    /// Whether the directory's name still resolves to it. After an error, this is unknown.
     pub fn is_in_place(&self) -> io::Result<bool> {
         self.id.is_at(&self.name)
     }
@@ -111,7 +111,7 @@ impl HeldDir {
     }
 }
 
-/// A path for messages. One that leads through a held directory is shown with that directory's
+/// Formats a path for messages. A path inside a held directory is shown with that directory's
 /// current location.
 pub fn shown(path: &Path) -> String {
     let through_held = || {

@@ -13,9 +13,9 @@ const SECTOR: usize = 512;
 
 type SyncHook = Arc<dyn Fn(&MemDisk) + Send + Sync>;
 
-/// A directory in memory. Clones share it.
+/// An in-memory directory. Clones share the same state.
 ///
-/// Creating, renaming and removing are durable at once, as [`Disk`] promises; written bytes are
+/// Creating, renaming and removing are durable immediately, as [`Disk`] promises; written bytes are
 /// durable only after a sync. [`MemDisk::crash`] returns the disk as the machine would find it
 /// after losing power now.
 #[derive(Clone, Default)]
@@ -68,14 +68,14 @@ impl MemDisk {
         MemDisk::default()
     }
 
-    /// The disk after a power loss now: `seed` decides for each 512-byte sector written since its
-    /// file's last sync whether it survives. This disk itself is not affected.
+    /// Returns the disk as it would be after a power loss: `seed` decides for each 512-byte sector
+    /// written since its file's last sync whether it survives. This disk itself is not affected.
     pub fn crash(&self, seed: u64) -> MemDisk {
         let mut random = seed;
         self.image(|| splitmix::next(&mut random) & 1 == 0)
     }
 
-    /// The disk after a power loss now that destroys everything unsynced.
+    /// Returns the disk as it would be after a power loss that destroys all unsynced data.
     pub fn crash_losing_all(&self) -> MemDisk {
         self.image(|| false)
     }
@@ -156,7 +156,7 @@ impl MemDisk {
         Ok(())
     }
 
-    /// Cuts the file to `len` bytes, both in what readers see and on the disk.
+    /// Truncates the file to `len` bytes, both in what readers see and on the disk.
     pub fn truncate(&self, name: &str, len: u64) -> io::Result<()> {
         let file = self.file(name)?;
         let mut contents = lock(&file);
@@ -229,7 +229,7 @@ impl Disk for MemDisk {
         Ok(())
     }
 
-    /// In the same steps as on a real disk, so that a crash can come between them.
+    /// Uses the same steps as a real disk, so that a crash can come between them.
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let beside = format!("{name}.new");
         lock(&self.state).files.remove(&beside);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Drives in memory. Clones share them.
+/// In-memory drives. Clones share the same state.
 ///
 /// To inject faults, use the parts: [`MemDrives::log`] and [`MemDrives::files`] for slow and
 /// failing syncs, [`MemDrives::engine`] for the faults of a store.
@@ -20,7 +20,7 @@ pub struct MemDrives {
     log: MemDisk,
     files: MemDisk,
     stores: Arc<Mutex<BTreeMap<RaftGroupId, MemStores>>>,
-    /// The stores refuse all writes.
+    /// The stores reject all writes.
     full: Arc<AtomicBool>,
     /// The additional drives of the same machine, which crash together with these.
     additional: Arc<Mutex<BTreeMap<PathBuf, MemDrives>>>,
@@ -39,12 +39,12 @@ impl MemDrives {
         MemDrives::default()
     }
 
-    /// The disk of the log.
+    /// The disk that holds the log.
     pub fn log(&self) -> &MemDisk {
         &self.log
     }
 
-    /// The disk of small files.
+    /// The disk that holds small files.
     pub fn files(&self) -> &MemDisk {
         &self.files
     }
@@ -59,7 +59,7 @@ impl MemDrives {
         self.lock().get(&group)?.staged.clone()
     }
 
-    /// Sets whether the drives are full. While they are, all stores refuse writes, also stores
+    /// Sets whether the drives are full. While they are, all stores reject writes, including stores
     /// created later, and the log cannot add segments.
     pub fn set_full(&self, full: bool) {
         self.full.store(full, Ordering::Relaxed);
@@ -75,7 +75,7 @@ impl MemDrives {
         Arc::new(engine)
     }
 
-    /// The drives as the machine finds them after losing power now. `seed` decides which unsynced
+    /// Returns the drives as they would be after a power loss. `seed` decides which unsynced
     /// sectors survive, and how many keyspaces a checkpoint in progress had flushed. Staged stores
     /// are gone. These drives themselves are not affected, so tasks that still use them cannot
     /// disturb users of the image.

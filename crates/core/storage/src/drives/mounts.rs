@@ -9,9 +9,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The small file that tells to which peer an additional drive belongs.
+/// The small file that identifies the peer that owns an additional drive.
 pub const LABEL_FILE: &str = "skein.drive";
-/// The small file that tells to which peer a data directory belongs.
+/// The small file that identifies the peer that owns a data directory.
 pub const IDENTITY_FILE: &str = "skein.id";
 const FOLDERS: [&str; 2] = ["cohorts", "log"];
 
@@ -53,7 +53,7 @@ impl Mounts for RealMounts {
 
     fn check_empty(&self, path: &Path) -> io::Result<()> {
         rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK)?;
-        // A server deletes folders in its directories, with all that is below them.
+        // A server recursively deletes subdirectories of its directories.
         let is_used = |dir: &&Path| [LABEL_FILE, IDENTITY_FILE].iter().any(|name| dir.join(name).exists());
         if let Some(dir) = existing(path).canonicalize()?.ancestors().find(is_used) {
             return Err(io::Error::other(format!("it is part of {}, which a server uses", dir.display())));

@@ -12,11 +12,11 @@
 //!
 //! GROUP and ID have 16 hexadecimal digits.
 //!
-//! The group's current store is the newest generation with neither mark; promoting a staged store
-//! removes its mark. Renaming the directory instead would not work, because an open store reaches
-//! its files by their paths. A mark is made durable before its directory is created, and deleted
-//! only after its directory is durably gone. So marks identify everything that a crash leaves
-//! unfinished, and the next start deletes it.
+//! The group's current store is the newest generation with neither marker file; promoting a staged
+//! store removes its marker. Renaming the directory instead would not work, because an open store
+//! reaches its files by their paths. A marker is made durable before its directory is created, and
+//! deleted only after its directory is durably gone. Markers therefore identify everything that a
+//! crash leaves unfinished, and the next start deletes it.
 //!
 //! Removing a replica begins with renaming `life.ID` to `ended.ID`, before any of its data is
 //! deleted. The `ended` file stays, so that the group's next replica here knows that it is not the
@@ -39,8 +39,8 @@ const REMOVED: &str = "removed";
 const EXISTS: &str = "life";
 const ENDED: &str = "ended";
 
-/// A directory of this machine, whose lock the caller holds. All its stores share one pool of
-/// memory and threads.
+/// A local directory, whose lock the caller holds. All its stores share one pool of memory and
+/// threads.
 ///
 /// All files are reached through open directories. So if another server's directory takes this
 /// one's name, it is never touched.
@@ -106,7 +106,7 @@ fn group_dir(cohorts: &Path, group: RaftGroupId) -> PathBuf {
     cohorts.join(format!("{:016x}", group.0))
 }
 
-/// The path of a mark of a generation.
+/// The path of a generation's marker file.
 fn mark(dir: &Path, generation: u64, kind: &str) -> PathBuf {
     dir.join(format!("{generation}.{kind}"))
 }
@@ -117,7 +117,7 @@ fn put_mark(dir: &Path, generation: u64, kind: &str) -> Result<(), DrivesError> 
     sync_dir(dir)
 }
 
-/// Deletes a generation, then its marks. Durable on return.
+/// Deletes a generation, then its marker files. Durable on return.
 fn delete(dir: &Path, generation: u64) -> Result<(), DrivesError> {
     let path = dir.join(generation.to_string());
     match fs::remove_dir_all(&path) {
@@ -278,8 +278,8 @@ impl RealDrives {
         lock(&self.stores).entry(group).or_default().clone()
     }
 
-    /// Opens the store of a generation. If it is discarded later, its directory and marks are
-    /// deleted once it is no longer in use.
+    /// Opens the store of a generation. If it is discarded later, its directory and marker files
+    /// are deleted once it is no longer in use.
     fn open_store(&self, dir: &Path, generation: u64) -> Result<(Arc<dyn Engine>, Store), DrivesError> {
         let group = dir.to_owned();
         // The engine's paths lead through the held directory, so it must stay open as long as the
@@ -386,11 +386,11 @@ impl Drives for RealDrives {
         let mut stores = lock(&stores);
         let stores = &mut *stores;
         let staged = stores.staged.as_ref().ok_or(DrivesError::NotStaged { group })?;
-        // The directory's name must be durable before its mark is removed.
+        // The directory's name must be durable before its marker is removed.
         sync_dir(&dir)?;
         let mark = mark(&dir, staged.generation, INCOMING);
         match fs::remove_file(&mark) {
-            // `NotFound`: an earlier attempt already removed the mark.
+            // `NotFound`: an earlier attempt already removed the marker.
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(io_error("delete", &mark)(error));
             }
@@ -434,8 +434,7 @@ impl Drives for RealDrives {
                     _ => sync_dir(&dir)?,
                 }
             }
-            // The replica is older than the recording of IDs. Only the fact that there was one
-            // matters.
+            // The replica predates the recording of IDs. Only the fact that there was one matters.
             None => {
                 make_dir(&dir)?;
                 put_record(&dir, ENDED, ReplicaId(0))?;

@@ -183,7 +183,7 @@ fn whatever_moment_a_crash_cuts_a_promotion_or_a_removal_the_store_is_the_old_or
     assert_eq!(value(&*drives.open(GROUP).unwrap()).as_deref(), Some("old"));
     assert_eq!(names(dir.path(), GROUP), ["1"]);
     drop(drives);
-    // The mark is removed, and the older store is half deleted.
+    // The marker is removed, and the older store is half deleted.
     copy(&saved, &new);
     std::fs::remove_dir_all(old.join("head")).unwrap();
     let drives = real(dir.path());
@@ -193,7 +193,7 @@ fn whatever_moment_a_crash_cuts_a_promotion_or_a_removal_the_store_is_the_old_or
     // Marked as removed, and half deleted.
     std::fs::write(group.join("2.removed"), b"").unwrap();
     std::fs::remove_dir_all(new.join("head")).unwrap();
-    // One mark's store is already deleted, and another mark's store was never created.
+    // One marker's store is already deleted, and another marker's store was never created.
     std::fs::write(group.join("1.removed"), b"").unwrap();
     std::fs::write(group.join("9.incoming"), b"").unwrap();
     let drives = real(dir.path());

@@ -8,9 +8,9 @@
 //! memtables stay empty.
 //!
 //! Every block of a table (data, index, filter, meta) carries a 128-bit xxh3 of its bytes and a
-//! checksum of its header, which `lsm-tree` tests on each read from disk. It tests neither the
-//! version file that lists the tables nor the footers of table files; [`check`] does that before
-//! the trees are opened.
+//! checksum of its header, which `lsm-tree` verifies on each read from disk. It verifies neither
+//! the version file that lists the tables nor the footers of table files; [`check`] does that
+//! before the trees are opened.
 
 mod background;
 mod ballast;
@@ -62,19 +62,19 @@ const L0_RUNS_MAX: u64 = 24;
 /// Key of the position in [`Keyspace::Meta`]; starts with [`super::ENGINE_KEY`].
 const POSITION_KEY: &[u8] = b"\0position";
 
-/// How the engines of an [`EnginePool`], or a lone [`LsmEngine`], use the machine.
+/// Resource limits for the engines of an [`EnginePool`], or for a standalone [`LsmEngine`].
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
-    /// Bytes of the caches: a quarter for recently written rows, the rest for blocks of all
-    /// keyspaces. [`EnginePool::set_memory`] cannot exceed it.
+    /// The total cache size in bytes: a quarter for recently written rows, the rest for blocks of
+    /// all keyspaces. [`EnginePool::set_memory`] cannot exceed it.
     pub cache_bytes: u64,
-    /// Bytes of all write buffers together. A checkpoint starts when half of it is in use; writes
-    /// wait when all of it is.
+    /// The total size of all write buffers, in bytes. A checkpoint starts when half of it is in
+    /// use; writes wait when all of it is.
     pub write_buffer_bytes: u64,
     /// Threads for compactions. With none, only [`Engine::compact`] compacts. Checkpoints have
     /// their own threads.
     pub compaction_threads: usize,
-    /// Table files kept open at once.
+    /// The maximum number of open table files.
     pub open_files_max: usize,
 }
 
@@ -98,7 +98,7 @@ pub struct LsmEngine {
 
 /// State shared by callers and background threads.
 struct LsmShared {
-    /// Tells the engines of a pool apart.
+    /// Identifies the engine within its pool.
     number: u64,
     core: Arc<Core>,
     /// The number of [`LsmEngine`]s. The pool's threads serve this store while there is one.
@@ -109,7 +109,7 @@ struct LsmShared {
     trees: [Tree; 4],
     /// By [`Keyspace::slot`].
     images: [Image; 4],
-    /// Numbers batches, and also the trees' own changes of version.
+    /// Assigns sequence numbers to batches and to the trees' own version changes.
     sequence: SequenceNumberCounter,
     /// Views see what was written with a lower sequence number.
     ///
@@ -138,7 +138,8 @@ struct LsmShared {
     l0_runs: AtomicU64,
     rule: Arc<RuleSlot>,
     stalled: AtomicBool,
-    /// An async task has waited for room as long as allowed, so the next write does not wait again.
+    /// An async task has waited for space as long as allowed, so the next write does not wait
+    /// again.
     waited: AtomicBool,
     checkpoints: AtomicU64,
     /// Why the last checkpoint failed, and whether the reason was a full drive.
@@ -147,7 +148,7 @@ struct LsmShared {
     unmerged: Mutex<[Option<String>; 4]>,
     /// The sizes within the files that have been examined, by [`Keyspace::slot`] and file ID.
     prefix_sizes: Mutex<[std::collections::BTreeMap<u64, prefix_sizes::PrefixSizes>; 4]>,
-    /// The first damage found by a compaction.
+    /// The first corruption found by a compaction.
     damage: OnceLock<String>,
     /// Consecutive failures of background work: first of checkpoints, then of compactions by
     /// [`Keyspace::slot`].
@@ -200,9 +201,9 @@ impl std::ops::Drop for DirGuard {
 impl LsmEngine {
     /// Opens the store in `dir`, or creates one, with its own memory and threads.
     ///
-    /// Tests the checksums of the lists of tables. The tables themselves are tested whenever they
-    /// are read, and completely by [`Engine::verify`]. The caller makes sure that no other process
-    /// has the store open.
+    /// Verifies the checksums of the table manifests. The tables themselves are verified whenever
+    /// they are read, and completely by [`Engine::verify`]. The caller must ensure that no other
+    /// process has the store open.
     pub fn open(dir: &Path, options: EngineOptions) -> Result<LsmEngine, EngineError> {
         EnginePool::new(options)?.open(dir)
     }
@@ -210,7 +211,9 @@ impl LsmEngine {
     /// Whether `dir` has a store whose creation was completed. Changes nothing. An incomplete store
     /// is empty, and opening it creates it again.
     ///
-    /// Errors: as [`LsmEngine::open`], for damage in the lists of tables.
+    /// # Errors
+    ///
+    /// As [`LsmEngine::open`], for corruption in the table manifests.
     pub fn is_there(dir: &Path) -> Result<bool, EngineError> {
         check::before_open(dir)
     }
@@ -317,7 +320,7 @@ impl std::ops::Drop for LsmShared {
     }
 }
 
-/// Bytes of a block before compression: small blocks for look-ups of single rows, larger ones for
+/// Bytes of a block before compression: small blocks for lookups of single rows, larger ones for
 /// reads of ranges.
 fn block_bytes(keyspace: Keyspace) -> u32 {
     match keyspace {
@@ -326,7 +329,7 @@ fn block_bytes(keyspace: Keyspace) -> u32 {
     }
 }
 
-/// Whether the buffers need an index for look-ups of single keys.
+/// Whether the buffers need an index for lookups of single keys.
 fn is_indexed(keyspace: Keyspace) -> bool {
     match keyspace {
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => true,
@@ -335,8 +338,8 @@ fn is_indexed(keyspace: Keyspace) -> bool {
 }
 
 fn open_tree(config: Config, path: &Path) -> Result<Tree, EngineError> {
-    // The lists of tables were already tested. If damage slipped through, a panic in the parser of
-    // `lsm-tree` is damage too.
+    // The table manifests were already verified. If corruption slipped through, a panic in the
+    // parser of `lsm-tree` counts as corruption too.
     let opened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| config.open()));
     match opened {
         Ok(Ok(AnyTree::Standard(tree))) => Ok(tree),
@@ -384,7 +387,8 @@ impl LsmShared {
         read_locked(&self.compacting)
     }
 
-    /// Shows readers the tables that a compaction has left, and releases the others.
+    /// Publishes the tables that remain after a compaction to readers, and releases the replaced
+    /// tables.
     fn follow_compaction(&self, keyspace: Keyspace) {
         self.images[keyspace.slot()].follow(self.tree(keyspace), &[]);
         self.see_tables(keyspace);
@@ -406,9 +410,11 @@ impl LsmShared {
             || L0_RUNS_MAX <= self.l0_runs.load(Ordering::Relaxed)
     }
 
-    /// Whether a write may proceed. If not, flushes or compactions have to catch up first.
+    /// Whether a write may proceed. If not, flushes or compactions must catch up first.
     ///
-    /// Errors: the reason why waiting would not help.
+    /// # Errors
+    ///
+    /// Fails if waiting would not help.
     fn has_room(&self) -> Result<bool, EngineError> {
         let is_behind = self.is_behind();
         self.stalled.store(is_behind, Ordering::Relaxed);
@@ -436,7 +442,8 @@ impl LsmShared {
         }
     }
 
-    /// Waits until there is room, or for the longest time that a write may wait. Blocks the thread.
+    /// Waits until there is space, or for the longest time that a write may wait. Blocks the
+    /// thread.
     fn wait_for_room(&self) -> Result<(), EngineError> {
         if self.has_room()? || self.waited.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -502,7 +509,7 @@ impl LsmShared {
         }
     }
 
-    /// Like [`LsmShared::read_error`], and remembers damage, because a background task has no
+    /// Like [`LsmShared::read_error`], and remembers corruption, because a background task has no
     /// caller to report it to.
     fn compaction_error(&self, keyspace: Keyspace, error: lsm_tree::Error) -> EngineError {
         let error = self.read_error(keyspace, error);
@@ -512,7 +519,7 @@ impl LsmShared {
         error
     }
 
-    /// Finds the damaged file, if the keyspace is small enough to search it quickly.
+    /// Finds the corrupt file, if the keyspace is small enough to search it quickly.
     fn blame(&self, keyspace: Keyspace, what: String, detail: String) -> EngineError {
         const SEARCH_BYTES_MAX: u64 = 256 << 20;
         let tree = self.tree(keyspace);

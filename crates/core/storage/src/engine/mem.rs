@@ -21,7 +21,7 @@ pub enum Fault {
     Full,
     /// The operating system reports an error.
     Io,
-    /// The store is damaged.
+    /// The store is corrupt.
     Damaged,
 }
 
@@ -68,7 +68,8 @@ impl MemEngine {
         MemEngine::default()
     }
 
-    /// The engine after a crash now: the state of the last checkpoint, without injected faults.
+    /// Returns the engine as it would be after a crash: the state of the last checkpoint, without
+    /// injected faults.
     pub fn crash(&self) -> MemEngine {
         self.crash_in_checkpoint(0)
     }
@@ -95,12 +96,12 @@ impl MemEngine {
         MemEngine { state: Arc::new(Mutex::new(survivor)) }
     }
 
-    /// The next write fails and changes nothing.
+    /// Makes the next write fail without changing anything.
     pub fn fail_next_write(&self, fault: Fault) {
         self.lock().next_write = Some(fault);
     }
 
-    /// The next checkpoint fails and makes nothing durable.
+    /// Makes the next checkpoint fail without persisting anything.
     pub fn fail_next_checkpoint(&self, fault: Fault) {
         self.lock().next_checkpoint = Some(fault);
     }
@@ -187,8 +188,8 @@ impl Engine for MemEngine {
         let mut state = self.lock();
         let Some(rule) = state.rule.clone() else { return Ok(()) };
         let drop: DropFilter = rule(keyspace, state.durable_position);
-        // As on disk, a compaction sees only flushed entries, and what it drops is gone at once,
-        // even after a crash.
+        // As on disk, a compaction sees only flushed entries, and what it drops is gone
+        // immediately, even after a crash.
         let doomed: Vec<(Bytes, Bytes)> = state.durable[keyspace.slot()]
             .iter()
             .filter(|(key, value)| {

@@ -1,16 +1,15 @@
-//! The log's control file: records which segments have to exist, so that a missing file is
-//! detected.
+//! The log's control file: records which segments must exist, so that a missing file is detected.
 //!
-//! Two slots of 4096 bytes, written in turn and in place. So a full disk cannot prevent an update,
-//! and a crash during a write leaves the other slot. A [small file](crate::small_file), which is
-//! replaced whole, would need free space for each update.
+//! Two slots of 4096 bytes, written alternately and in place, so a full disk cannot prevent an
+//! update, and a crash during a write leaves the other slot intact. A [small
+//! file](crate::small_file), which is replaced whole, would need free space for each update.
 //!
 //! ```text
 //! | magic "SKEINCTL": 8 | version: u32 | crc32c: u32 | counter: u64 | first: u64 | last: u64
 //! | first_sequence: u64 | durable: u64 | closed: u32 | salt: u32 | store: u64 | zeros to 4096 |
 //! ```
 //!
-//! The checksum covers the other 68 bytes. The valid slot with the larger counter counts.
+//! The checksum covers the other 68 bytes. The valid slot with the larger counter is current.
 
 use std::io;
 use std::sync::Arc;
@@ -34,11 +33,11 @@ pub(super) struct Control {
     pub first: u64,
     /// The newest prepared generation. All from `first` to here must exist.
     pub last: u64,
-    /// The sequence of the first record in the segment `first`.
+    /// The sequence number of the first record in the segment `first`.
     pub first_sequence: u64,
-    /// Records up to and including this sequence were durable.
+    /// Records up to and including this sequence number were durable.
     pub durable: u64,
-    /// Whether the log was closed in good order, so that no record follows `durable`.
+    /// Whether the log was closed cleanly, so that no record follows `durable`.
     pub closed: bool,
     /// Chosen at random when the log was created; see [`super::record::seed`].
     pub salt: u32,
@@ -61,7 +60,7 @@ pub(super) enum ControlRead {
     Control {
         control: Control,
         counter: u64,
-        /// Damage to the other slot, if any. The valid slot may then be one update old.
+        /// Corruption in the other slot, if any. The valid slot may then be one update old.
         other_damaged: Option<LogError>,
     },
 }
@@ -167,7 +166,7 @@ pub(super) fn read(disk: &dyn Disk) -> Result<ControlRead, LogError> {
             Ok(None) => {}
             Ok(Some(found)) if best.is_none_or(|(counter, _)| counter < found.0) => best = Some(found),
             Ok(Some(_)) => {}
-            // Not damage: the other slot is older than this one anyway.
+            // Not corruption: the other slot is older than this one anyway.
             Err(error @ LogError::NewerFormat { .. }) => return Err(error),
             Err(error) => damaged = Some(error),
         }
@@ -210,9 +209,8 @@ impl ControlFile {
         Ok(read == USED_BYTES && is_last && self.file.is_in_place()?)
     }
 
-    /// Writes the older slot and syncs it.
-    /// After an error ([`LogError::Failed`]) either slot may be the valid one, so the log must do
-    /// nothing that fits only one of them.
+    /// Writes the older slot and syncs it. After an error ([`LogError::Failed`]) either slot may be
+    /// the valid one, so the log must do nothing that is consistent with only one of them.
     pub fn write(&mut self, control: &Control) -> Result<(), LogError> {
         let counter = self.counter + 1;
         let slot = encode(control, counter, CONTROL_VERSION);

@@ -4,36 +4,36 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Why the log could not do something. Cheap to clone, because one failed sync answers many
-/// callers.
+/// The reason that a log operation failed. Cheap to clone, because one failed sync is reported to
+/// many callers.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LogError {
-    /// The disk refused while the log was being opened, read or closed. Nothing was changed by this
-    /// call.
+    /// An I/O error occurred while the log was being opened, read or closed. Nothing was changed by
+    /// this call.
     #[error("cannot {doing} {file}")]
     Io {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         doing: &'static str,
-        /// The file, as the disk describes it.
+        /// The file's display path.
         file: String,
         /// The operating system's error.
         source: Arc<io::Error>,
     },
-    /// Bytes that were once durable differ from what was written. The log refuses to open (or to
-    /// read the entry). This replica has to be repaired from the others or from a backup.
+    /// Bytes that were once durable differ from what was written. The log cannot be opened (or the
+    /// entry cannot be read). This replica must be repaired from the others or from a backup.
     #[error("{file} is damaged at byte {offset}: expected {expected}, found {found}")]
     Corrupt {
-        /// The damaged file.
+        /// The corrupt file.
         file: String,
-        /// Where in it, in bytes.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// What should be there.
+        /// The expected contents.
         expected: String,
-        /// What is there.
+        /// The actual contents.
         found: String,
     },
-    /// A file that the log needs is missing. The log refuses to open.
+    /// A file that the log needs is missing. The log cannot be opened.
     #[error("{file} is missing: {why}")]
     Missing {
         /// The file that should be there.
@@ -41,7 +41,7 @@ pub enum LogError {
         /// Why the file must exist.
         why: String,
     },
-    /// A later version of Skein wrote this file. The log refuses to open and has changed nothing.
+    /// A later version of Skein wrote this file. The log cannot be opened, and nothing was changed.
     #[error("{file} has format version {found}; this release supports versions up to {supported}")]
     NewerFormat {
         /// The file.
@@ -57,11 +57,11 @@ pub enum LogError {
     Full {
         /// Bytes the next segment needs.
         needed: u64,
-        /// Bytes the drive has.
+        /// The free space on the drive, in bytes.
         free: u64,
     },
-    /// The next segment is not ready, because the disk does not answer. Nothing was written. The
-    /// log accepts appends again once the disk answers.
+    /// The next segment is not ready, because the disk is not responding. Nothing was written. The
+    /// log accepts appends again once the disk responds.
     #[error("the log's drive has not responded for {waited:.1?}, so no log segment can be prepared")]
     Stalled {
         /// How long the log has waited, at least.
@@ -70,49 +70,50 @@ pub enum LogError {
     /// One record would not fit in a segment. Nothing was written.
     #[error("a log record has {bytes} bytes; the limit is {max}")]
     TooLarge {
-        /// Bytes asked for.
+        /// The requested size, in bytes.
         bytes: u64,
-        /// Bytes possible, from the segment size.
+        /// The maximum size in bytes, which depends on the segment size.
         max: u64,
     },
-    /// Entries have to follow one another. Nothing was written.
+    /// Entry indexes must be consecutive. Nothing was written.
     #[error("the log of group {group} continues at index {expected}, not at {index}")]
     OutOfOrder {
         /// The Raft group.
         group: u64,
         /// The index given.
         index: u64,
-        /// The index wanted.
+        /// The expected index.
         expected: u64,
     },
-    /// More groups than the state at the start of a segment has room for. Nothing was written.
+    /// There are too many groups for their states to fit at the start of a segment. Nothing was
+    /// written.
     #[error("this log has space for only {max} groups; larger segments allow more")]
     TooManyGroups {
-        /// The most there can be.
+        /// The maximum number of groups.
         max: usize,
     },
     /// A write or a sync failed, so what is on the disk after the last durable record is unknown.
-    /// The log accepts nothing more; a restart finds out what survived.
+    /// The log accepts no more writes; a restart determines what survived.
     #[error("the log has stopped, because it could not {doing} {file}")]
     Failed {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         doing: &'static str,
-        /// The file, as the disk describes it.
+        /// The file's display path.
         file: String,
         /// The operating system's error.
         source: Arc<io::Error>,
     },
     /// The log's directory was removed, moved or given to another process. Writes since then may be
-    /// lost, so none of them is acknowledged. The log accepts nothing more.
+    /// lost, so none of them is acknowledged. The log accepts no more writes.
     #[error("the log has stopped, because its directory is no longer this server's: {why}")]
     Displaced {
-        /// The evidence.
+        /// How the displacement was detected.
         why: String,
     },
     /// The log was closed. Nothing was written.
     #[error("the log is closed")]
     Closed,
-    /// An option makes no sense. Nothing was opened.
+    /// An option is invalid. Nothing was opened.
     #[error("{option} {problem}")]
     Options {
         /// The option.
@@ -127,7 +128,7 @@ impl LogError {
         move |error| LogError::Io { doing, file, source: Arc::new(error) }
     }
 
-    /// Whether what is on the disk is not what was written.
+    /// Whether the error indicates on-disk corruption.
     pub fn is_damage(&self) -> bool {
         matches!(self, LogError::Corrupt { .. } | LogError::Missing { .. })
     }

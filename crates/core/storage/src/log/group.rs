@@ -32,8 +32,8 @@ impl Group {
 pub(super) struct GroupMemory {
     pub summary: Summary,
     /// Number of entries at the start of `summary.span` that have no slot. While a stopped log is
-    /// being read, these are the entries of deleted segments. Only counted, because the span is an
-    /// unverified claim of some bytes on the disk.
+    /// being read, these are the entries of deleted segments. They are only counted, because the
+    /// span was read from disk and has not been verified.
     missing: u64,
     /// The other entries of `summary.span`, in order.
     slots: VecDeque<Slot>,
@@ -42,7 +42,7 @@ pub(super) struct GroupMemory {
     bytes_ever: u64,
     /// `summary.committed` has changed since it was last queued.
     pub hint_unwritten: bool,
-    /// The log has reserved room for this group's state.
+    /// The log has reserved space for this group's state.
     pub counted: bool,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct Slot {
 }
 
 impl GroupMemory {
-    /// For a group found on disk, which already has room for its state.
+    /// For a group found on disk, which already has space for its state.
     pub fn counted(mut self) -> GroupMemory {
         self.counted = true;
         self
@@ -90,8 +90,8 @@ impl GroupMemory {
         self.append(index, slot);
     }
 
-    /// Takes over the state at the start of the oldest segment. Its entries were in deleted
-    /// segments, so a later record must have purged them.
+    /// Adopts the state at the start of the oldest segment. Its entries were in deleted segments,
+    /// so a later record must have purged them.
     pub fn install(&mut self, summary: &Summary) {
         self.summary = summary.clone();
         self.slots.clear();
@@ -180,7 +180,7 @@ pub(super) struct Cache {
     bytes: usize,
 }
 
-/// What an entry costs beside its payload.
+/// The memory overhead of a cached entry in addition to its payload, in bytes.
 pub(super) const CACHED_OVERHEAD: usize = 96;
 
 impl Cache {

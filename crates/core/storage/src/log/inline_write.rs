@@ -1,6 +1,6 @@
 //! A fast path that runs one round of the writer (a write and a sync) in the caller's thread.
 //!
-//! A caller that is alone with the log, and has nothing else to do until its entry is durable,
+//! A caller that is the log's only user, and has nothing else to do until its entry is durable,
 //! saves two thread switches this way: to the writer and back.
 
 use std::sync::MutexGuard;

@@ -1,9 +1,9 @@
 //! The log without threads: its owner runs the writer and the segment recycler.
 //!
 //! Writer and recycler are the same as in a log with threads. Instead of waiting in a thread, they
-//! announce work through [`ManualDriver::on_work`]. A caller that needs a segment at once prepares
-//! it itself. So no call waits for another thread, and the order of all events is the order of
-//! calls.
+//! announce work through [`ManualDriver::on_work`]. A caller that needs a segment immediately
+//! prepares it itself. So no call waits for another thread, and the order of all events is the
+//! order of calls.
 
 use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 
@@ -45,7 +45,7 @@ pub struct ManualDriver {
 /// The state of the writer and the segment recycler.
 pub(super) struct Turns {
     writer: Writer,
-    /// Operations of the present round, written and not yet synced.
+    /// Operations of the current round, written and not yet synced.
     ops: Vec<Op>,
     is_written: bool,
     found: Option<Found>,
@@ -169,7 +169,7 @@ pub(super) fn close(shared: &Shared, turns: &Mutex<Turns>) {
         Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
         Err(TryLockError::WouldBlock) => return,
     };
-    // Nothing is accepted any more, so this takes one round or two.
+    // No more operations are accepted, so this takes one or two rounds.
     while !turns.has_ended {
         turns.sync(shared);
         turns.write(shared);

@@ -83,7 +83,7 @@ fn begin(disk: &dyn Disk, salt: u32, store: u64) -> Result<Scan, LogError> {
     })
 }
 
-/// Refuses the log of another directory: its entries belong to other replicas.
+/// Rejects the log of another directory: its entries belong to other replicas.
 fn check_store(disk: &dyn Disk, found: u64, expected: u64) -> Result<(), LogError> {
     if found == expected || found == 0 || expected == 0 {
         return Ok(());
@@ -96,7 +96,7 @@ fn check_store(disk: &dyn Disk, found: u64, expected: u64) -> Result<(), LogErro
     })
 }
 
-/// Makes sure that recovered records stay, and that cut ones never come back.
+/// Ensures that recovered records persist, and that truncated records never reappear.
 ///
 /// Records that no mark covers may be in the machine's memory only. A sync that failed before a
 /// restart may have left them looking clean, so they are written again. Valid records after the cut
@@ -146,7 +146,8 @@ fn write_again(segment: &Segment, bytes: Range<u64>, buffer: &mut Vec<u8>) -> io
     Ok(())
 }
 
-/// Larger segments, if the log was written with larger ones and has more groups than these allow.
+/// Increases the segment size if the log was written with larger segments and has more groups than
+/// the configured size allows.
 fn with_room_for(groups: usize, mut options: LogOptions) -> LogOptions {
     let wanted = options.segment_bytes;
     while options.groups_max() < groups && options.segment_bytes < SEGMENT_BYTES_MAX {

@@ -1,15 +1,16 @@
 //! Space reservation in the log: plans where queued records will go, before they are accepted. So
-//! an append that does not fit is refused while nothing has been written.
+//! an append that does not fit is rejected while nothing has been written.
 //!
 //! The plan uses the writer's own rule (next fit), but assumes the largest possible state at the
-//! start of each segment. So the writer is never further than the plan: what fits here fits there.
+//! start of each segment. The writer is therefore never ahead of the plan, so any record that fits
+//! in the plan also fits on disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::segment::{SEGMENT_HEADER, Segment};
 
-/// The plan.
+/// The planned placement of queued records.
 pub(super) struct Placement {
     /// Where the next record goes in the segment that the plan has reached.
     at: u64,
@@ -19,7 +20,7 @@ pub(super) struct Placement {
     taken: VecDeque<Arc<Segment>>,
     /// Prepared and empty segments after those.
     ready: VecDeque<Arc<Segment>>,
-    /// The most that the state of all groups takes at the start of a segment.
+    /// The maximum size of all groups' states at the start of a segment, in bytes.
     pub state_bytes_max: u64,
 }
 
@@ -100,7 +101,7 @@ impl Placement {
         self.taken.pop_front()
     }
 
-    /// Nothing is queued and the writer is at `at` in `current`, so the plan returns to that place.
+    /// Resets the plan to the writer's position, `at` in `current`. Nothing may be queued.
     pub fn settle(&mut self, current: &Segment, at: u64) {
         while let Some(segment) = self.taken.pop_back() {
             self.ready.push_front(segment);

@@ -8,7 +8,7 @@
 //! multiple of 8. The checksum covers everything after itself up to `length` and starts from the
 //! segment's seed, so a record left over from an earlier use of the segment file is never valid.
 //! `sequence` counts all records of the log without gaps from 1; `mark` is the highest sequence
-//! that was known to be durable when this record was written.
+//! number that was known to be durable when this record was written.
 
 use bytes::Bytes;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use std::ops::Range;
 pub(super) const RECORD_HEADER: usize = 40;
 /// Records start at multiples of this.
 pub(super) const ALIGN: u64 = 8;
-/// A vote, a log ID or a committed hint may have this many bytes.
+/// The maximum size of a vote, a log ID or a commit hint, in bytes.
 pub(super) const BLOB_BYTES_MAX: usize = 512;
 
 const _: () = assert!(BLOB_BYTES_MAX <= u16::MAX as usize, "their lengths are written as u16");
@@ -37,13 +37,13 @@ pub(super) fn record_bytes(body: u64) -> u64 {
     padded(RECORD_HEADER as u64 + body)
 }
 
-/// What an entry adds to its payload: its index.
+/// The size of the index that precedes an entry's payload, in bytes.
 pub(super) const ENTRY_PREFIX: usize = 8;
 
-/// The start value of the checksums of a segment's records. It differs for any two of 2^32
-/// successive generations, because a CRC of 32 bits distinguishes all messages that differ only
-/// within 32 adjacent bits. The log's salt keeps clients from guessing it and hiding a record of
-/// their own in a value.
+/// The seed for the checksums of a segment's records. It differs for any two of 2^32 successive
+/// generations, because a CRC of 32 bits distinguishes all messages that differ only within 32
+/// adjacent bits. The log's salt keeps clients from guessing it and hiding a record of their own in
+/// a value.
 pub(super) fn seed(salt: u32, generation: u64) -> u32 {
     crc32c::crc32c_append(salt, &generation.to_le_bytes())
 }
@@ -129,7 +129,7 @@ impl Summary {
             self.span.filter(|(_, last)| index < *last).map(|(first, last)| (first.max(index + 1), last));
     }
 
-    /// The most bytes the state records of `groups` groups can take in a segment.
+    /// The maximum number of bytes that the state records of `groups` groups can take in a segment.
     pub fn bytes_max(groups: usize) -> u64 {
         groups as u64 * record_bytes(1 + 3 * (2 + BLOB_BYTES_MAX as u64) + 8 + 16)
     }
@@ -143,7 +143,7 @@ impl Summary {
                 | flag(self.span.is_some(), HAS_SPAN),
         );
         let blob = |out: &mut Vec<u8>, blob: &[u8]| {
-            // The public functions refuse longer ones.
+            // The public functions reject longer values.
             assert!(blob.len() <= BLOB_BYTES_MAX, "a blob of {} bytes reached the encoder", blob.len());
             out.extend_from_slice(&(blob.len() as u16).to_le_bytes());
             out.extend_from_slice(blob);
@@ -194,7 +194,8 @@ fn take_u64(rest: &mut &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.try_into().ok()?))
 }
 
-/// The index of an entry: all but the largest number, so that there is always a next one.
+/// Reads an entry's index. Any value but the maximum is valid, so that there is always a next
+/// index.
 fn take_index(rest: &mut &[u8]) -> Option<u64> {
     take_u64(rest).filter(|index| *index < u64::MAX)
 }
@@ -235,8 +236,8 @@ impl Body<'_> {
     }
 }
 
-/// Appends one record, padding included, to `out`, whose length has to be aligned. Returns its
-/// length without the padding.
+/// Appends one record, padding included, to `out`, whose length must be aligned. Returns its length
+/// without the padding.
 pub(super) fn encode(
     out: &mut Vec<u8>,
     seed: u32,
@@ -274,7 +275,7 @@ pub(super) fn encode(
     length
 }
 
-/// The sequence in the header of a record, unchecked.
+/// The sequence number in the header of a record, unchecked.
 pub(super) fn peek_sequence(header: &[u8; RECORD_HEADER]) -> u64 {
     let mut sequence = [0; 8];
     sequence.copy_from_slice(&header[8..16]);
@@ -289,7 +290,8 @@ pub(super) fn peek_length(bytes: &[u8]) -> u32 {
 }
 
 /// Whether `bytes`, a record's header or anything else, may belong to a record with one of these
-/// sequences. Only the checksum tells for certain, but that takes all bytes that the header claims.
+/// sequence numbers. Only the checksum is conclusive, but verifying it requires all bytes that the
+/// header claims.
 pub(super) fn may_begin(bytes: &[u8], sequences: &Range<u64>) -> bool {
     let mut sequence = [0; 8];
     sequence.copy_from_slice(&bytes[8..16]);

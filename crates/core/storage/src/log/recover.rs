@@ -3,9 +3,9 @@
 //!
 //! The records are walked in sequence, from segment to segment. The place where the walk stops is
 //! the end of the log, or a torn tail (the last writes before a crash, of which the disk kept any
-//! part), or damage. Marks decide which. If any valid record after that place, or the control file,
-//! says that the missing record was durable, it is damage, and the log refuses to open. Otherwise
-//! the missing records were never acknowledged.
+//! part), or corruption. Durability marks distinguish these cases. If any valid record after that
+//! place, or the control file, states that the missing record was durable, it is corruption, and
+//! the log cannot be opened. Otherwise the missing records were never acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(super) struct Scan {
     pub control: Control,
     /// The counter of the control file's newest slot.
     pub counter: u64,
-    /// RecordDamage to one slot of the control file; the other one was sufficient.
+    /// Corruption in one slot of the control file; the other slot was sufficient.
     pub control_damage: Option<LogError>,
     /// The segments in use, generations without gaps, oldest first.
     pub segments: Vec<Walked>,
@@ -50,7 +50,7 @@ pub(super) struct Scan {
 /// One segment, and what the walk found in it.
 pub(super) struct Walked {
     pub segment: Arc<Segment>,
-    /// The sequence of its first record; `None` when it has none.
+    /// The sequence number of its first record; `None` when it has none.
     pub first_sequence: Option<u64>,
     pub records: u64,
     /// Where its records end, in bytes.
@@ -124,7 +124,7 @@ fn generations(disk: &dyn Disk) -> Result<BTreeSet<u64>, LogError> {
     Ok(generations.filter(|generation| *generation <= COUNT_MAX).collect())
 }
 
-/// The segments that have to exist, and those prepared since the control file was last written.
+/// The segments that must exist, and those prepared since the control file was last written.
 fn open_segments(
     disk: &dyn Disk,
     control: &Control,
@@ -134,7 +134,7 @@ fn open_segments(
     let mut first = control.first;
     if control_is_old {
         // Some of the segments dropped since are deleted, and some wait for reuse. The segments in
-        // use are the unbroken row up to `last`. Their contents show whether an earlier one is
+        // use are the contiguous range up to `last`. Their contents show whether an earlier one is
         // missing.
         let row = (first..control.last).rev().take_while(|generation| generations.contains(generation));
         first = row.last().unwrap_or(control.last.max(first));
@@ -174,11 +174,11 @@ struct LogWalk<'a> {
     control: Control,
     trust_closed: bool,
     cache_bytes: usize,
-    /// The sequence of the next record.
+    /// The sequence number of the next record.
     expected: u64,
-    /// The first record may have any sequence.
+    /// The first record may have any sequence number.
     any_first: bool,
-    /// The highest sequence that the control file, or a record so far, declares durable.
+    /// The highest sequence number that the control file, or a record so far, declares durable.
     covered: u64,
     segments: Vec<Walked>,
     groups: BTreeMap<u64, GroupMemory>,
@@ -213,7 +213,7 @@ impl LogWalk<'_> {
                 (Some(tail), stale)
             }
             None if self.segments.is_empty() && self.covered == 0 => (None, Vec::new()),
-            // The last segment, or the control file, says that there is another one.
+            // The last segment, or the control file, indicates that another segment follows.
             None => {
                 let last = self.segments.last().map_or(self.control.last, |last| last.segment.generation);
                 return Err(LogError::Missing {
@@ -280,8 +280,8 @@ impl LogWalk<'_> {
             break Stop::Hole { at, found };
         };
         // A crash in the very first write to a segment can leave part of its opening states.
-        // Continuing after them would lose the others once the older segments are dropped. So the
-        // segment is begun again.
+        // Continuing after them would lose the others once the older segments are dropped. The
+        // segment is therefore restarted.
         let torn_opening = number > 0 && only_states && states.len() < known.len();
         if let Stop::Hole { at, .. } = stop
             && torn_opening
@@ -297,8 +297,8 @@ impl LogWalk<'_> {
                     found: "part of a segment's opening state".to_owned(),
                 });
             }
-            // The segment is durable in part, so the log can neither begin it again nor continue in
-            // it. If the next record is known to be missing, `judge` reports that.
+            // The segment is partly durable, so the log can neither restart it nor continue in it.
+            // If the next record is known to be missing, `judge` reports that.
             if self.covered < self.expected {
                 return Err(self.opening_incomplete(number, at, self.expected));
             }
@@ -383,10 +383,10 @@ impl LogWalk<'_> {
         Ok(())
     }
 
-    /// Decides whether the place where the walk stopped is the end, a torn tail or damage.
+    /// Decides whether the place where the walk stopped is the end, a torn tail or corruption.
     fn judge(&mut self, number: usize, at: u64, found: String) -> Result<(Tail, Vec<Stale>), LogError> {
         let mut stale = Vec::new();
-        // After a close in good order, no records can follow.
+        // After a clean close, no records can follow.
         if !(self.trust_closed && self.control.durable + 1 == self.expected) {
             for later in number..self.segments.len() {
                 let from = if later == number { at } else { SEGMENT_HEADER };
@@ -415,7 +415,7 @@ impl LogWalk<'_> {
     fn search(&self, number: usize, from: u64, stale: &mut Vec<Stale>) -> Result<(), LogError> {
         let segment = &self.segments[number].segment;
         let mut window = Window::new(segment, self.path(number));
-        // The segments have no room for later sequences.
+        // The segments have no space for later sequence numbers.
         let bytes: u64 = self.segments.iter().map(|walked| walked.segment.bytes).sum();
         let sequences = self.expected..self.expected + 1 + bytes / RECORD_HEADER as u64;
         let mut at = from;
@@ -461,7 +461,7 @@ struct Place<'a> {
     at: u64,
 }
 
-/// A moving view of a segment file.
+/// A sliding window over a segment file.
 struct Window<'a> {
     segment: &'a Segment,
     path: String,

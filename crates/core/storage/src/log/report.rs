@@ -21,32 +21,32 @@ pub struct LogReport {
     pub store: u64,
     /// Records in all segments.
     pub records: u64,
-    /// The sequence of the last record; 0 when there is none.
+    /// The sequence number of the last record; 0 when there is none.
     pub last_sequence: u64,
-    /// Whether the log was closed in good order.
+    /// Whether the log was closed cleanly.
     pub closed: bool,
-    /// What opening the log would cut off. None of it was acknowledged.
+    /// The tail that opening the log would truncate. None of it was acknowledged.
     pub cut: Option<LogCut>,
     /// Files that opening the log would reuse or delete.
     pub unused: Vec<String>,
-    /// Harmless damage, for instance to one of two copies.
+    /// Harmless corruption, for instance in one of two copies.
     pub warnings: Vec<String>,
 }
 
 /// One segment of a stopped log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogSegmentReport {
-    /// The file, as the disk describes it.
+    /// The file's display path.
     pub file: String,
     /// Its generation. Each use of a segment file has a new one, counted from 1.
     pub generation: u64,
-    /// Size of the file.
+    /// The size of the file, in bytes.
     pub bytes: u64,
     /// Bytes up to the end of the last record.
     pub used: u64,
     /// Records in it.
     pub records: u64,
-    /// The sequence of its first record.
+    /// The sequence number of its first record.
     pub first_sequence: Option<u64>,
 }
 
@@ -63,7 +63,7 @@ pub struct LogGroupReport {
     pub purged: Option<u64>,
     /// Whether it has voted.
     pub has_vote: bool,
-    /// Record bytes of its entries.
+    /// The size of the group's entry records, in bytes.
     pub bytes: u64,
     /// The payload of the requested entry, or the log ID with which it was purged. `None` if the
     /// log has neither.
@@ -73,11 +73,11 @@ pub struct LogGroupReport {
 /// A torn tail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogCut {
-    /// The file, as the disk describes it.
+    /// The file's display path.
     pub file: String,
-    /// Where the log ends in it.
+    /// The byte offset in the file at which the log ends.
     pub offset: u64,
-    /// Whole records behind that place, none of which was ever acknowledged.
+    /// The number of complete records after that offset, none of which was ever acknowledged.
     pub records: usize,
 }
 

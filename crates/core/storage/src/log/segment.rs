@@ -16,7 +16,7 @@ use crate::log::record::{RECORD_HEADER, seed};
 pub(super) const SEGMENT_HEADER: u64 = 4096;
 /// The version of the segments that this release writes, and the newest that it reads.
 pub(super) const SEGMENT_VERSION: u32 = 2;
-/// Room after the records for the record that ends a segment and the closing mark.
+/// Space after the records for the record that ends a segment and the closing mark.
 pub(super) const SEGMENT_TRAILER: u64 = 2 * RECORD_HEADER as u64;
 
 const MAGIC: [u8; 8] = *b"SKEINLOG";
@@ -27,18 +27,18 @@ pub(super) fn segment_name(generation: u64) -> String {
     format!("log-{generation:016}.segment")
 }
 
-/// The generation in a file name, if it is one of a segment.
+/// The generation in a file name, if the file is a segment.
 pub(super) fn parse_segment_name(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("log-")?.strip_suffix(".segment")?;
     let generation = digits.parse().ok()?;
     (segment_name(generation) == name).then_some(generation)
 }
 
-/// A segment file in its present use.
+/// A segment file in its current use.
 pub(super) struct Segment {
     pub generation: u64,
     pub bytes: u64,
-    /// The start value of its records' checksums.
+    /// The seed for its records' checksums.
     pub seed: u32,
     pub file: Box<dyn DiskFile>,
     /// Whether some blocks may be allocated but never written.
@@ -50,7 +50,7 @@ impl Segment {
         segment_name(self.generation)
     }
 
-    /// The end of the room for records, except for the last ones.
+    /// The end of the space for records, except for the last ones.
     pub fn records_end(&self) -> u64 {
         self.bytes - SEGMENT_TRAILER
     }
@@ -126,7 +126,7 @@ fn encode_header(salt: u32, generation: u64, bytes: u64) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// Over everything but the checksum itself.
+/// Computes the checksum over all header bytes except the checksum itself.
 fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&header[..12]), &header[16..])
 }

@@ -19,7 +19,7 @@ pub(super) const SPARES_MAX: usize = 2;
 pub(super) struct Found {
     /// The oldest generation that is still needed.
     oldest: u64,
-    /// All work before this one has to be durable.
+    /// All operations before this ID must be durable.
     op: u64,
 }
 
@@ -134,7 +134,7 @@ pub(super) fn check_files(shared: &Shared) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Records that the log was closed in good order, if it was.
+/// Records that the log was closed cleanly, if it was.
 pub(super) fn note_close(shared: &Shared) {
     let queue = lock(&shared.queue);
     if queue.fault.is_none() {
@@ -179,7 +179,7 @@ fn pick_task(queue: &mut Queue, found: &mut Option<Found>) -> Option<RecyclerTas
     None
 }
 
-/// The present contents for the control file.
+/// The current contents for the control file.
 fn control(shared: &Shared, queue: &Queue, closed: bool) -> Control {
     let first = queue.kept.first_key_value();
     Control {

@@ -1,4 +1,4 @@
-//! State shared by callers, the writer and the segment recycler, above all the queue between them.
+//! State shared by callers, the writer and the segment recycler, mainly the queue between them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,7 +57,7 @@ impl Work {
 /// A queued operation.
 pub(super) struct Op {
     pub group: Arc<Group>,
-    /// Numbers all operations ever queued.
+    /// A sequential ID, unique among all operations ever queued.
     pub id: u64,
     pub work: Work,
     pub done: Option<Done>,
@@ -89,7 +89,7 @@ pub(super) struct Shared {
 /// A segment in use or prepared.
 pub(super) struct Kept {
     pub segment: Arc<Segment>,
-    /// The sequence of its first record, once it has one.
+    /// The sequence number of its first record, once it has one.
     pub first_sequence: Option<u64>,
 }
 
@@ -120,7 +120,7 @@ pub(super) struct Queue {
     /// Unused segment files of the right size.
     pub spares: Vec<String>,
     pub groups: usize,
-    /// Why the log accepts nothing any more.
+    /// The error that stopped the log from accepting operations.
     pub fault: Option<LogError>,
     pub closing: bool,
     /// The writer has ended; the segment recycler may too.
@@ -132,7 +132,7 @@ pub(super) struct Queue {
     pub unmarked: bool,
     /// The number of prepared segments that callers wait for.
     pub demand: usize,
-    /// How often the segment recycler has tried to prepare a segment.
+    /// How many times the segment recycler has tried to prepare a segment.
     pub attempts: u64,
     /// The error of its last attempt, and when that was; `None` after a success.
     pub refusal: Option<(LogError, Instant)>,
@@ -168,7 +168,7 @@ impl Shared {
         lock(&self.queue).check()
     }
 
-    /// Queues an operation of a group. The group's memory shows its effect at once.
+    /// Queues an operation of a group. The group's in-memory state reflects it immediately.
     pub fn submit(&self, group: &Arc<Group>, work: Work, mut done: Option<Done>) -> Result<(), LogError> {
         loop {
             let mut memory = group.lock();
@@ -218,7 +218,7 @@ impl Shared {
         }
     }
 
-    /// Makes sure that each new segment has room for the state of this group.
+    /// Makes sure that each new segment has space for the state of this group.
     fn count_group(&self, memory: &mut GroupMemory, queue: &mut Queue) -> Result<(), LogError> {
         if memory.counted {
             return Ok(());
@@ -233,7 +233,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes sure that there is room for `bytes` more payload bytes beside what reservations hold.
+    /// Makes sure that there is space for `bytes` more payload bytes in addition to existing
+    /// reservations.
     pub fn promise(&self, bytes: u64) -> Result<(), LogError> {
         // Raft's own records have no reservation; they are small.
         let own = (self.options.segment_bytes / 16).min(1 << 20);
@@ -279,7 +280,7 @@ impl Shared {
         }
         queue.times.has_room();
         match &queue.refusal {
-            // The writer too may have made room, by returning planned segments that it did not
+            // The writer too may have made space, by returning planned segments that it did not
             // need.
             _ if segments <= queue.room.ready() => Ok(queue),
             Some((refusal, _)) => Err(refusal.clone()),
@@ -343,8 +344,8 @@ impl Shared {
         self.wake_all();
     }
 
-    /// Queues the group's commit hint if it has changed. Does not wait: without room in the current
-    /// segment, the hint stays for the group's next record.
+    /// Queues the group's commit hint if it has changed. Does not wait: without space in the
+    /// current segment, the hint stays for the group's next record.
     pub fn queue_hint(&self, group: &Arc<Group>) {
         let mut memory = group.lock();
         let Some(hint) = memory.summary.committed.clone().filter(|_| memory.hint_unwritten) else { return };
@@ -365,7 +366,7 @@ impl Shared {
         }
     }
 
-    /// Queues the last hints and refuses all later operations.
+    /// Queues the last hints and rejects all later operations.
     pub fn ask_to_close(&self) {
         let groups: Vec<Arc<Group>> = lock(&self.groups).values().cloned().collect();
         groups.iter().for_each(|group| self.queue_hint(group));
@@ -495,7 +496,8 @@ pub(super) fn queue(
 ) -> Queue {
     Queue {
         ops: Vec::new(),
-        // Entries found on disk have their sequences as operation IDs, so new IDs begin above them.
+        // Entries found on disk have their sequence numbers as operation IDs, so new IDs begin
+        // above them.
         next_op: last_sequence + 1,
         durable_op: last_sequence + 1,
         durable_sequence: last_sequence,

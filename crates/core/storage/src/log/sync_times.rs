@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Rounds that are remembered.
+/// The number of rounds remembered.
 const ROUNDS_MAX: usize = 15;
-/// Rounds that ended longer ago are forgotten.
+/// Rounds that ended longer ago than this are forgotten.
 const KEPT_FOR: Duration = Duration::from_secs(5);
 
 /// The performance of the disk under a log.
@@ -15,7 +15,7 @@ pub struct DiskPace {
     /// How long the oldest write that is not durable has waited; zero if none waits.
     pub waiting: Duration,
     /// How long a write with its sync takes: half of the disk's recent busy time went into writes
-    /// that took at least this long. `None` if there were none in the last seconds.
+    /// that took at least this long. `None` if there were none in the last few seconds.
     pub typical: Option<Duration>,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct SyncTimes {
     /// When the oldest operation that is not durable was queued, or the last round ended if that
     /// was later.
     queued: Option<Instant>,
-    /// When the present round began.
+    /// When the current round began.
     began: Option<Instant>,
     /// Since when a caller has waited for a new segment.
     wants_room: Option<Instant>,
@@ -44,7 +44,7 @@ impl SyncTimes {
         self.began = Some(Instant::now());
     }
 
-    /// Call when that is durable. `more` tells whether anything was queued meanwhile.
+    /// Call when the round is durable. `more` indicates whether anything was queued meanwhile.
     pub fn round_ends(&mut self, more: bool, now: Instant) {
         self.queued = more.then_some(now);
         if let Some(began) = self.began.take() {
@@ -60,7 +60,7 @@ impl SyncTimes {
         now.saturating_duration_since(*self.wants_room.get_or_insert(now))
     }
 
-    /// Call when the disk has answered, so that callers know whether there is room.
+    /// Call when the disk has responded, so that callers know whether there is space.
     pub fn has_room(&mut self) {
         self.wants_room = None;
     }
@@ -124,7 +124,7 @@ mod tests {
             times.round_ends(false, Instant::now());
         }
         assert_eq!(times.pace(Instant::now()).typical, Some(3 * MS));
-        // The present one counts before it has ended.
+        // The current round counts before it has ended.
         times.round_begins();
         tokio::time::advance(100 * MS).await;
         assert_eq!(times.pace(Instant::now()).typical, Some(100 * MS));

@@ -90,7 +90,7 @@ fn contents(log: &Log) -> BTreeMap<u64, Contents> {
     groups.collect()
 }
 
-/// SplitMix64, so that a failing seed fails again.
+/// SplitMix64, so that a failing seed is reproducible.
 struct Random(u64);
 
 impl Random {

@@ -33,7 +33,7 @@ pub(super) struct Writer {
     buffer_at: u64,
     /// The offset of the last record.
     last_at: u64,
-    /// Offset and sequence of the last record of this segment that is in its file.
+    /// Offset and sequence number of the last record of this segment that is in its file.
     last_written: Option<(u64, u64)>,
     /// The segment's blocks have been written up to here, with records or zeros.
     written: u64,
@@ -57,14 +57,14 @@ struct Placed {
     offset: u32,
 }
 
-/// Numbers of one round, for the metrics.
+/// Statistics of one round, for the metrics.
 #[derive(Default)]
 struct Round {
     records: u64,
     bytes: u64,
 }
 
-/// The result of looking into the queue.
+/// The result of polling the queue.
 pub(super) enum Next {
     Work,
     Nothing,
@@ -114,7 +114,8 @@ fn wait_for_work(writer: &Mutex<Writer>, shared: &Shared) {
     }
 }
 
-/// Up to where the blocks of a segment were certainly written if its records end at `at`.
+/// The offset up to which the blocks of a segment were certainly written if its records end at
+/// `at`.
 fn written(segment: &Segment, at: u64) -> u64 {
     if segment.fresh { at } else { segment.bytes }
 }
@@ -196,7 +197,8 @@ impl Writer {
     /// Records, without a sync, that everything is durable. Call only between rounds.
     pub fn put_idle_mark(&mut self) -> Result<(), LogError> {
         if !self.ends_in_mark && self.next_sequence != 1 {
-            // If there is no room left, the next segment's first record says the same.
+            // If there is no space left, the next segment's first record carries the same
+            // information.
             let fits = !self.opening
                 && self.at() + record_bytes(0) <= self.segment.records_end()
                 && lock(&self.shared.queue).room.place_here(record_bytes(0));
@@ -423,8 +425,7 @@ impl Writer {
         self.cache.trim(self.shared.options.cache_bytes);
     }
 
-    /// Writes the last record of a log that is closed in good order. It declares all others
-    /// durable.
+    /// Writes the last record of a log that is closed cleanly. It declares all others durable.
     fn write_closing_mark(&mut self) -> Result<(), LogError> {
         if self.next_sequence == 1 {
             return Ok(());

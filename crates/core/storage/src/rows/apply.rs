@@ -18,8 +18,8 @@ use std::ops::Bound;
 use std::sync::atomic::Ordering;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Most bytes of keys and values that share one allocation. A single value in use keeps all of them
-/// in memory.
+/// The maximum number of bytes of keys and values that share one allocation. A single value in use
+/// keeps all of them in memory.
 const SHARED_BYTES_MAX: usize = 16 << 10;
 
 /// One version to write. Without a value it is a tombstone.
@@ -31,7 +31,7 @@ pub struct Write<'a> {
     pub key: &'a [u8],
     /// What to write.
     pub value: Option<&'a Value>,
-    /// What else to store of the version.
+    /// The version's metadata.
     pub info: VersionInfo,
 }
 
@@ -40,11 +40,11 @@ pub struct Write<'a> {
 pub struct Commit<'a> {
     /// Its ID.
     pub id: &'a TxId,
-    /// The time of all its versions.
+    /// The timestamp of all its versions.
     pub time: TxClock,
     /// Stored in its [`TxRecord`].
     pub fingerprint: u64,
-    /// Its versions; no row twice.
+    /// The transaction's versions, at most one per row.
     pub writes: Vec<Write<'a>>,
 }
 
@@ -57,7 +57,8 @@ pub struct TtlExtension {
     pub key: Bytes,
     /// The timestamp of the version.
     pub version: TxClock,
-    /// The time from which the TTL counts now. Of several extensions, the latest one counts.
+    /// The timestamp from which the TTL is now measured. If there are several extensions, the
+    /// latest wins.
     pub time: TxClock,
 }
 
@@ -68,17 +69,17 @@ pub struct Changes<'a> {
     pub position: u64,
     /// The next [`super::MetaState::applied`].
     pub applied: Bytes,
-    /// Committed transactions, by ascending time.
+    /// Committed transactions, by ascending timestamp.
     pub commits: Vec<Commit<'a>>,
-    /// Outcomes of transactions that wrote nothing.
+    /// Transaction outcomes that wrote nothing.
     pub records: Vec<(&'a TxId, TxRecord)>,
     /// New records of undecided transactions; `None` deletes a record.
     pub undecided: BTreeMap<TxId, Option<Bytes>>,
-    /// A new ceiling, at or after every version that is readable. It may be lower than the present
+    /// A new ceiling, at or after every version that is readable. It may be lower than the current
     /// one.
     pub ceiling: Option<TxClock>,
-    /// New oldest readable times: of one table, or with `None` the default, for tables without
-    /// their own and for outcomes of transactions. Ignored if lower than the present ones. After a
+    /// New oldest readable timestamps: of one table, or with `None` the default, for tables without
+    /// their own and for transaction outcomes. Ignored if lower than the current ones. After a
     /// horizon is raised, no version at or before it may be applied, except by a replay.
     pub horizons: Vec<(Option<TableId>, TxClock)>,
     /// Versions of transactions that are recorded separately, if at all. Applied after `commits`.
@@ -117,11 +118,12 @@ struct Row {
     bytes: usize,
     /// When the value that it had before the batch expires.
     end: Option<TxClock>,
-    /// The time of that value, if it had one.
+    /// The timestamp of that value, if it had one.
     live_since: Option<TxClock>,
     head: Option<(TxClock, Bytes)>,
     head_changed: bool,
-    /// Superseded versions to write, by time. If two have the same time, the last one counts.
+    /// Superseded versions to write, by timestamp. If two have the same timestamp, the last one
+    /// wins.
     past: Vec<(TxClock, Bytes)>,
 }
 
@@ -133,8 +135,8 @@ impl Rows {
     /// nothing was applied.
     ///
     /// Raw entries are merged into the store in their order, before the commits. A head that is
-    /// older than the present one is skipped, and so is the record of a transaction that is less
-    /// final than the present one. Superseded versions replace the present ones, whose successor
+    /// older than the current one is skipped, and so is the record of a transaction that is less
+    /// final than the current one. Superseded versions replace the current ones, whose successor
     /// may not be the right one yet. Raw entries and commits of the same changes must concern
     /// different rows.
     pub fn apply(&self, changes: Changes<'_>) -> Result<(), RowsError> {
@@ -183,7 +185,8 @@ impl Rows {
             if let Row { key, head: Some((_, head)), head_changed: true, .. } = &rows[row]
                 && let Ok(Some(end)) = codec::decode_end(head)
             {
-                // This version may have been a head before a crash, and `Tx` may have its end.
+                // This version may have been a head before a crash, and `Tx` may have its expiry
+                // entry.
                 batch.delete(Keyspace::Tx, codec::end_key(end, key));
             }
             rows[row].place(time, version, write, &mut past, &mut out)?;
@@ -339,7 +342,7 @@ impl Rows {
                         }
                         if before < now {
                             // The version's real successor may arrive later. Until then, this entry
-                            // says that the version is not the newest.
+                            // indicates that the version is not the newest.
                             let (table, row) = codec::split_head_key(key).unwrap_or((TableId(0), &[]));
                             codec::past_prefix(table, row, &mut prefix);
                             let superseded = codec::put_past_key(&prefix, before, &mut out);
@@ -415,7 +418,7 @@ impl Rows {
     }
 }
 
-/// Notes when the value of a new head expires, and forgets that of the old one.
+/// Records the expiry time of a new head, and removes that of the old head.
 fn put_end(
     batch: &mut WriteBatch,
     key: &[u8],
@@ -434,8 +437,8 @@ fn put_end(
 }
 
 /// Whether a record of a transaction replaces an existing one. An outcome replaces a record of
-/// given-up attempts, a record of more such attempts replaces one of fewer, and an outcome is never
-/// replaced.
+/// abandoned attempts, a record of more such attempts replaces one of fewer, and an outcome is
+/// never replaced.
 fn says_more(new: &[u8], old: &[u8]) -> bool {
     match (TxRecord::decode(new).map(|it| it.outcome), TxRecord::decode(old).map(|it| it.outcome)) {
         (Ok(TxOutcome::GivenUp { attempt: new }), Ok(TxOutcome::GivenUp { attempt: old })) => old < new,
@@ -506,8 +509,8 @@ impl Row {
         let Some(extended) = codec::extended(&version, extension.time, out).map_err(damaged)? else {
             return Ok(());
         };
-        // After a crash, `Tx` may have any end that the version has had. That of the head is
-        // written again afterwards.
+        // After a crash, `Tx` may contain any expiry time that the version has had. The head's
+        // expiry entry is rewritten afterwards.
         for stored in [&version, &extended] {
             let as_head = codec::restamp(stored, extension.version, out);
             if let Some(end) = codec::decode_end(&as_head).map_err(damaged)? {

@@ -7,9 +7,9 @@ use crate::engine::Keyspace;
 use skein_model::{Order, Pick, Slice, TableId, TxClock, Window};
 
 pub(super) struct Census {
-    /// Insertions less deletions since the store was opened.
+    /// Insertions minus deletions since the store was opened.
     growth: i64,
-    /// The number of rows less `growth`, according to the last count.
+    /// The number of rows minus `growth`, according to the last count.
     base: Option<i64>,
     /// Whether rows have changed in a way that `growth` does not show, since the last count began.
     is_stale: bool,
@@ -22,7 +22,7 @@ struct Count {
     /// The tables that are left. The count continues in the last one, at `position`.
     tables: Vec<TableId>,
     position: ScanPosition,
-    /// The rows so far, less the growth at the beginning.
+    /// The rows so far, minus the growth at the beginning.
     base: i64,
 }
 
@@ -39,8 +39,8 @@ impl Census {
 }
 
 impl Rows {
-    /// The approximate number of rows with a value in the tables of clients. Until the first
-    /// count is complete, it includes deleted rows and those of indexes.
+    /// The approximate number of rows with a value in user tables. Until the first count is
+    /// complete, it includes deleted rows and index rows.
     pub fn row_estimate(&self) -> u64 {
         let counted = {
             let census = lock(&self.inner.census);
@@ -55,7 +55,7 @@ impl Rows {
         census.is_stale || census.counting.is_some()
     }
 
-    /// Continues the count until a table needs a further chunk. Blocks; one caller at a time.
+    /// Continues the count until a table needs another chunk. Blocks; one caller at a time.
     pub fn count_some(&self) -> Result<(), RowsError> {
         let (counting, growth) = {
             let mut census = lock(&self.inner.census);

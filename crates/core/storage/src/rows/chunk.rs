@@ -1,7 +1,7 @@
 //! The format of the chunks in which a store's entries are transferred to another store. Snapshots
-//! and resharding send the same chunks, which are fit for files, too.
+//! and resharding send the same chunks, which are also suitable for files.
 //!
-//! Entries travel as they are stored, in ascending order of keys. A chunk has those of one
+//! Entries are sent as they are stored, in ascending key order. A chunk contains the entries of one
 //! keyspace, in little-endian order:
 //!
 //! ```text
@@ -35,16 +35,16 @@ pub(super) const KEYSPACES: [Keyspace; 4] = [Keyspace::Head, Keyspace::Past, Key
 /// The bytes are not a valid chunk of rows. None of its entries was used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// The chunk is not what was once written; fetch it again.
+    /// The chunk is corrupt; fetch it again.
     #[error("it is damaged at byte {at}: {detail}")]
     Damaged {
-        /// Where, counted from the start of the chunk. If its checksum is wrong, the damage is
-        /// somewhere from there on.
+        /// The byte offset from the start of the chunk. If its checksum is wrong, the corruption is
+        /// at or after this offset.
         at: usize,
         /// What was expected and found.
         detail: String,
     },
-    /// The chunk was made by a newer release; update this one first.
+    /// The chunk was made by a newer release; upgrade this peer first.
     #[error("it has format {found}; this release supports formats up to {supported}")]
     NewerFormat {
         /// Its format.
@@ -60,12 +60,13 @@ impl ChunkError {
     }
 }
 
-/// What a chunk says about itself.
+/// The header of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChunkHeader {
     pub(super) keyspace: Keyspace,
     pub(super) last: bool,
-    /// Which chunks belong together; 0 if their order is known otherwise.
+    /// Identifies the series that the chunk belongs to; 0 if the order of chunks is known
+    /// otherwise.
     pub(super) series: u64,
     pub(super) number: u64,
 }
@@ -77,7 +78,7 @@ pub(super) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    /// An empty chunk with room for this many bytes of entries.
+    /// An empty chunk with space for this many bytes of entries.
     pub(super) fn new(bytes: usize) -> ChunkWriter {
         let mut out = BytesMut::with_capacity(HEADER + bytes);
         out.put_bytes(0, HEADER);
@@ -118,7 +119,7 @@ impl ChunkWriter {
     }
 }
 
-/// Decodes a chunk, and checks that a store may have each entry. The entries share the chunk's
+/// Decodes a chunk, and checks that each entry is valid for a store. The entries share the chunk's
 /// memory. Extra bytes are an error.
 pub(super) fn decode(chunk: &Bytes) -> Result<(ChunkHeader, Vec<(Bytes, Bytes)>), ChunkError> {
     let damaged = |at, detail: String| ChunkError::damaged(at, detail);
@@ -174,7 +175,7 @@ pub(super) fn decode(chunk: &Bytes) -> Result<(ChunkHeader, Vec<(Bytes, Bytes)>)
     Ok((ChunkHeader { keyspace, last: last == 1, series, number }, entries))
 }
 
-/// Whether a store may have the entry in this keyspace.
+/// Whether the entry is valid in this keyspace.
 fn is_entry(keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
     match keyspace {
         Keyspace::Head => codec::split_head_key(key).is_some() && codec::decode_head(value).is_ok(),

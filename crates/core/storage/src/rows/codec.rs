@@ -1,5 +1,5 @@
-//! Encodes rows, versions and outcomes as keys and values of the engine. `docs/FORMAT.md` has the
-//! same diagrams.
+//! Encodes rows, versions and outcomes as keys and values of the engine. `docs/format/store.md` has
+//! the same diagrams.
 
 use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;
@@ -9,7 +9,7 @@ use skein_model::{Origin, PatchFault, TableId, Ttl, TxClock, TxId, Value, Versio
 
 /// Format of all keys and values here, stored in `Meta`.
 ///
-/// Format 2 added undecided transactions to `Meta`, and given-up attempts to `Tx`. Format 3 added
+/// Format 2 added undecided transactions to `Meta`, and abandoned attempts to `Tx`. Format 3 added
 /// the rows that the cohort owns. Format 4 added authors and values that expire. Format 5 added the
 /// states of tables, format 6 origins, format 7 compressed and large values, and format 8 the
 /// deadlines of TTLs. Stores of earlier formats are valid as they are.
@@ -22,10 +22,10 @@ pub(super) const ENDS: u8 = 2;
 /// The bytes are invalid, although their checksums are right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end early.
+    /// The input is truncated.
     #[error("it ends early")]
     Short,
-    /// There are bytes after the end.
+    /// The input has trailing bytes.
     #[error("it has extra bytes at its end")]
     Long,
     /// A flag or kind that this version does not know.
@@ -42,7 +42,8 @@ pub enum DecodeError {
 /// A decoded value of `Head` or `Past`, without the bytes it was decoded from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// In `Head` the version's own time, in `Past` the time of the version that superseded it.
+    /// In `Head` the version's own timestamp, in `Past` the timestamp of the version that
+    /// superseded it.
     pub stamp: TxClock,
     header: VersionHeader,
     /// Where the value starts.
@@ -83,7 +84,7 @@ fn is_compressed(encoded: &[u8]) -> bool {
     encoded.get(STAMP_BYTES).is_some_and(|flags| flags & header::COMPRESSED != 0)
 }
 
-/// A plain version with its value of this size compressed, if that pays.
+/// Compresses the value of an uncompressed version, given its size, if that saves enough space.
 pub(super) fn compressed(encoded: Bytes, value_bytes: usize) -> Bytes {
     let (head, value) = encoded.split_at(encoded.len() - value_bytes);
     let Some(frame) = compression::compress(value) else { return encoded };
@@ -103,12 +104,12 @@ pub(super) fn plain(encoded: Bytes) -> Result<Bytes, DecodeError> {
     Ok(out.into())
 }
 
-/// Decodes a value of `Past`: a superseded version. Its own time is in its key.
+/// Decodes a value of `Past`: a superseded version. Its own timestamp is in its key.
 pub fn decode_past(encoded: &[u8]) -> Result<Entry, DecodeError> {
     decode_head(encoded)
 }
 
-/// Decodes only the stamp and whether there is a value.
+/// Decodes only the timestamp and whether there is a value.
 pub(super) fn decode_stamp(encoded: &[u8]) -> Result<(TxClock, bool), DecodeError> {
     let (stamp, rest) = split_stamp(encoded)?;
     Ok((stamp, header::is_live(*rest.first().ok_or(DecodeError::Short)?)?))
@@ -130,7 +131,7 @@ pub(super) fn decode_extended_at(encoded: &[u8]) -> Result<TxClock, DecodeError>
     Ok(ttl.map_or(TxClock::ZERO, Ttl::extended_at))
 }
 
-/// The same version with its sliding TTL extended at `time`, in memory of `out`. `None` if that
+/// The same version with its sliding TTL extended at `time`, allocated from `out`. `None` if that
 /// changes nothing.
 pub(super) fn extended(
     encoded: &[u8],
@@ -166,8 +167,8 @@ fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)
     Ok(Some((time, VersionHeader::decode_stored(rest)?.0.info)))
 }
 
-/// When an entry of the keyspace `Tx` was made. It is kept until the default horizon passes that
-/// time. `None` for the entries that stay.
+/// When an entry of the keyspace `Tx` was created. It is kept until the default horizon passes that
+/// time. `None` for the entries that are kept indefinitely.
 pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<TxClock> {
     match IndexEntry::of_stored(key) {
         Some(entry) => Some(entry.time),
@@ -175,7 +176,7 @@ pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<TxClock> {
     }
 }
 
-/// The time at the start of a head, or of the value of an [`end_key`].
+/// The timestamp at the start of a head, or of the value of an [`end_key`].
 pub(super) fn decode_time(encoded: &[u8]) -> Option<TxClock> {
     split_stamp(encoded).ok().map(|(time, _)| time)
 }
@@ -185,13 +186,14 @@ fn split_stamp(encoded: &[u8]) -> Result<(TxClock, &[u8]), DecodeError> {
     Ok((TxClock(u64::from_le_bytes(*stamp)), rest))
 }
 
-/// Splits off what was just written to `out`. So the keys and values of a batch share a few
+/// Splits off what was just written to `out`, so that the keys and values of a batch share a few
 /// allocations instead of having one or two each.
 pub(super) fn take(out: &mut BytesMut) -> Bytes {
     out.split().freeze()
 }
 
-/// Encodes a version with its stamp into memory of `out`, which is empty before and afterwards.
+/// Encodes a version with its timestamp, allocating from `out`, which is empty before and
+/// afterwards.
 pub(super) fn encode_version(
     stamp: TxClock,
     value: Option<&Value>,
@@ -207,7 +209,7 @@ pub(super) fn encode_version(
     take(out)
 }
 
-/// The same version with another stamp, in memory of `out`.
+/// The same version with another timestamp, allocated from `out`.
 pub(super) fn restamp(encoded: &[u8], stamp: TxClock, out: &mut BytesMut) -> Bytes {
     out.reserve(encoded.len());
     out.put_u64_le(stamp.0);
@@ -220,7 +222,7 @@ pub(super) fn head_key(table: TableId, key: &[u8]) -> Bytes {
     put_head_key(table, key, &mut BytesMut::new())
 }
 
-/// Like [`head_key`], in memory of `out`.
+/// Like [`head_key`], allocated from `out`.
 pub(super) fn put_head_key(table: TableId, key: &[u8], out: &mut BytesMut) -> Bytes {
     out.reserve(8 + key.len());
     out.put_u64(table.0);
@@ -234,7 +236,7 @@ pub(super) fn split_head_key(encoded: &[u8]) -> Option<(TableId, &[u8])> {
     Some((TableId(u64::from_be_bytes(*table)), key))
 }
 
-/// The part of a past key before the time. All keys of a row share it, and no other row's keys
+/// The part of a past key before the timestamp. All keys of a row share it, and no other row's keys
 /// start with it.
 pub(super) fn past_prefix(table: TableId, key: &[u8], out: &mut Vec<u8>) {
     out.clear();
@@ -260,7 +262,7 @@ pub(super) fn past_key(prefix: &[u8], time: TxClock) -> Bytes {
     put_past_key(prefix, time, &mut BytesMut::new())
 }
 
-/// Like [`past_key`], in memory of `out`.
+/// Like [`past_key`], allocated from `out`.
 pub(super) fn put_past_key(prefix: &[u8], time: TxClock, out: &mut BytesMut) -> Bytes {
     out.reserve(prefix.len() + 8);
     out.put_slice(prefix);
@@ -268,7 +270,7 @@ pub(super) fn put_past_key(prefix: &[u8], time: TxClock, out: &mut BytesMut) -> 
     take(out)
 }
 
-/// The row's prefix and the version's time; `None` if the key is too short.
+/// The row's prefix and the version's timestamp; `None` if the key is too short.
 pub(super) fn split_past_key(encoded: &[u8]) -> Option<(&[u8], TxClock)> {
     let (prefix, time) = encoded.split_last_chunk::<8>()?;
     (8 + 2 <= prefix.len()).then(|| (prefix, TxClock(!u64::from_be_bytes(*time))))
@@ -310,7 +312,7 @@ pub(super) fn tx_key(id: &TxId) -> Bytes {
     put_tx_key(id, &mut BytesMut::new())
 }
 
-/// Like [`tx_key`], in memory of `out`.
+/// Like [`tx_key`], allocated from `out`.
 pub(super) fn put_tx_key(id: &TxId, out: &mut BytesMut) -> Bytes {
     out.reserve(1 + id.as_be_bytes().len());
     out.put_u8(1);
@@ -319,7 +321,7 @@ pub(super) fn put_tx_key(id: &TxId, out: &mut BytesMut) -> Bytes {
 }
 
 /// `| 02 | end: u64 be | table: u64 be | key |`, in the keyspace `Tx`: the row has a value that
-/// expires then. The entry's value is the time of that version.
+/// expires then. The entry's value is the timestamp of that version.
 pub(super) fn end_key(end: TxClock, head_key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(9 + head_key.len());
     out.put_u8(ENDS);
@@ -328,7 +330,7 @@ pub(super) fn end_key(end: TxClock, head_key: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// The time, table and key in an [`end_key`].
+/// The expiry time, table and key in an [`end_key`].
 pub(super) fn split_end_key(encoded: &[u8]) -> Option<(TxClock, TableId, &[u8])> {
     let (end, head_key) = encoded.strip_prefix(&[ENDS])?.split_first_chunk::<8>()?;
     let (table, key) = split_head_key(head_key)?;
@@ -338,7 +340,7 @@ pub(super) fn split_end_key(encoded: &[u8]) -> Option<(TxClock, TableId, &[u8])>
 /// How a transaction ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TxOutcome {
-    /// Committed; all its versions have this time.
+    /// Committed; all its versions have this timestamp.
     Committed(TxClock),
     /// Rejected: a row to be created already had a value.
     Collision {
@@ -349,22 +351,22 @@ pub enum TxOutcome {
     Stale {
         /// Position of the operation in the transaction.
         op: u32,
-        /// The time of the latest version among all rows of the transaction.
+        /// The timestamp of the latest version among all rows of the transaction.
         latest: TxClock,
     },
-    /// Rejected: the value of a row did not allow a change.
+    /// Rejected: a patch could not be applied to a row's value.
     Unchanged {
         /// Position of the operation in the transaction.
         op: u32,
-        /// Why.
+        /// The reason that the patch failed.
         why: PatchFault,
     },
-    /// Aborted for good, before it was decided.
+    /// Aborted permanently, before it was decided.
     Aborted,
-    /// Undecided. This cohort has given up all attempts up to this one; a later one may still
+    /// Undecided. This cohort has abandoned all attempts up to this one; a later one may still
     /// succeed.
     GivenUp {
-        /// The last attempt that was given up.
+        /// The last attempt that was abandoned.
         attempt: u32,
     },
 }
@@ -379,7 +381,8 @@ pub enum TxOutcome {
 pub struct TxRecord {
     /// How it ended.
     pub outcome: TxOutcome,
-    /// A hash of the request. It tells a repeated request from another one that reuses the ID.
+    /// A hash of the request, which distinguishes a retry from a different request that reuses the
+    /// ID.
     pub fingerprint: u64,
     /// When it was decided. The record is kept until the default horizon passes this time.
     pub decided_at: TxClock,
@@ -391,7 +394,7 @@ impl TxRecord {
         self.put(&mut BytesMut::new())
     }
 
-    /// Like [`TxRecord::encode`], in memory of `out`.
+    /// Like [`TxRecord::encode`], allocated from `out`.
     pub(super) fn put(&self, out: &mut BytesMut) -> Bytes {
         out.reserve(29);
         let kind = match self.outcome {

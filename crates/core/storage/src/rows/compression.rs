@@ -4,8 +4,8 @@
 //! | stamp u64 | header, with flag 32 | a zstd frame that states the size of the value |
 //! ```
 //!
-//! Each replica compresses for itself. So the bytes may differ between replicas, and a digest uses
-//! the plain ones.
+//! Each replica compresses independently, so the stored bytes may differ between replicas. Digests
+//! use the uncompressed bytes.
 
 use super::codec::DecodeError;
 use bytes::Bytes;
@@ -13,12 +13,12 @@ use skein_model::limits::VALUE_BYTES_MAX;
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
 
-/// Smaller values stay as they are.
+/// Values smaller than this are not compressed.
 pub(super) const BYTES_MIN: usize = 1 << 10;
 const LEVEL: i32 = 1;
 
 thread_local! {
-    // A new context would cost more than a small value.
+    // Creating a context would cost more than compressing a small value.
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }

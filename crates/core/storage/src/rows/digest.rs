@@ -9,9 +9,9 @@ use std::fmt;
 use std::ops::Bound;
 use xxhash_rust::xxh3::Xxh3;
 
-/// A hash of everything that replicas share after applying the same entries: heads, past, outcomes
-/// of transactions, undecided ones, ceiling and horizons. Entries that the horizons have passed do
-/// not count, because each replica drops them at a different time.
+/// A hash of everything that replicas share after applying the same entries: heads, past,
+/// transaction outcomes, undecided ones, ceiling and horizons. Entries that the horizons have
+/// passed do not count, because each replica drops them at a different time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Digest {
     /// The sum of a hash of each entry.
@@ -35,15 +35,15 @@ impl Rows {
     }
 }
 
-/// A superseded version that names a wrong time for its successor. Retention would drop it too
-/// early or too late.
+/// A superseded version that records the wrong timestamp for its successor. Retention would drop it
+/// too early or too late.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Misdated {
     /// Its row's table and key.
     pub row: (TableId, Bytes),
-    /// Its time.
+    /// Its timestamp.
     pub time: TxClock,
-    /// The recorded time of its successor, and the actual one.
+    /// The recorded timestamp of its successor, and the actual one.
     pub superseded: (TxClock, TxClock),
 }
 
@@ -55,8 +55,8 @@ impl fmt::Display for Misdated {
 }
 
 impl Rows {
-    /// The first superseded version that names a wrong time for its successor, if there is one.
-    /// Reads the whole history and blocks meanwhile.
+    /// The first superseded version that records the wrong timestamp for its successor, if there is
+    /// one. Reads the whole history and blocks meanwhile.
     pub fn misdated(&self) -> Result<Option<Misdated>, RowsError> {
         let view = self.engine().view()?;
         let (meta, _) = meta::load(&*view)?;

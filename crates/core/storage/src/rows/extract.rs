@@ -1,15 +1,16 @@
 //! Extracts the rows of a slice for another cohort, with their history and the records of
 //! transactions.
 //!
-//! Each chunk reads the present state of the store, so unlike an [`Export`](super::Export) a long
+//! Each chunk reads the current state of the store, so unlike an [`Export`](super::Export) a long
 //! copy keeps no view open. A chunk may or may not include concurrent changes. The importing cohort
 //! therefore also receives all changes since the copy began, and applies them afterwards in their
 //! order. Heads are read before superseded versions, so a version that moves to `Past` between two
 //! chunks is in at least one of them. `rows/chunk.rs` has the format of a chunk.
 //!
 //! With [`Extract::since`], an extract has only versions that were written, extended or superseded
-//! after that time, for a cohort that has the rest. It still has all records of transactions. They
-//! are not written in the order of their times, because another cohort may have chosen the time.
+//! after that timestamp, for a cohort that has the rest. It still has all records of transactions.
+//! They are not written in the order of their timestamps, because another cohort may have chosen
+//! the timestamp.
 
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
 use super::codec::{self, DecodeError, TxOutcome, TxRecord};
@@ -23,7 +24,8 @@ use std::ops::Bound;
 
 /// The keyspaces in the order in which they are read.
 const STEPS: [Keyspace; 3] = [Keyspace::Head, Keyspace::Past, Keyspace::Tx];
-/// Most entries that one chunk examines before it returns, however few of them it contains.
+/// The maximum number of entries that one chunk examines before it returns, however few of them it
+/// contains.
 const EXAMINED_MAX: usize = 32 << 10;
 
 /// Which rows of a store to extract.
@@ -32,9 +34,9 @@ pub struct Extract {
     /// The slice to extract.
     pub slice: Slice,
     /// All rows that the store has. If a transaction's anchor is another cohort, its record does
-    /// not tell which rows here it wrote, so the record belongs to every slice.
+    /// not show which rows here it wrote, so the record belongs to every slice.
     pub of: Slice,
-    /// Only versions that were written or superseded after this time.
+    /// Only versions that were written or superseded after this timestamp.
     pub since: TxClock,
 }
 
@@ -61,7 +63,7 @@ impl ExtractPosition {
         self.step != 0 || codec::split_head_key(&self.after).is_some_and(|after| (table, key) <= after)
     }
 
-    /// Decodes a position; no bytes at all are the beginning. `None` if they are malformed.
+    /// Decodes a position; empty input denotes the start. `None` if the input is malformed.
     pub fn decode(encoded: &[u8]) -> Option<ExtractPosition> {
         let Some((step, after)) = encoded.split_first() else { return Some(ExtractPosition::default()) };
         let step = *step;
@@ -104,7 +106,7 @@ impl RawEntry {
     }
 }
 
-/// Decodes a chunk, and checks that a store may have each entry. The entries share the chunk's
+/// Decodes a chunk, and checks that each entry is valid for a store. The entries share the chunk's
 /// memory.
 pub fn raw_entries(chunk: &Bytes) -> Result<Vec<RawEntry>, ChunkError> {
     let (ChunkHeader { keyspace, .. }, entries) = chunk::decode(chunk)?;
@@ -199,7 +201,7 @@ impl SliceFilter<'_> {
             Keyspace::Tx => {
                 let anchor = codec::split_tx_key(key).ok_or_else(|| damaged(DecodeError::Short))?.anchor();
                 let record = TxRecord::decode(value).map_err(damaged)?;
-                // Given-up attempts are recorded to protect rows of this cohort, whichever cohort
+                // Abandoned attempts are recorded to protect rows of this cohort, whichever cohort
                 // is the anchor.
                 let for_rows = !of.has(anchor) || matches!(record.outcome, TxOutcome::GivenUp { .. });
                 for_rows || slice.has(anchor)

@@ -15,14 +15,16 @@ use std::sync::{Mutex, MutexGuard};
 
 /// Length of a span of time. The garbage of a span counts as freed when its last entry is.
 const SPAN_MICROS: u64 = 10_000_000;
-/// Most spans of one table and keyspace. Beyond it, neighbours with little garbage are merged.
+/// The maximum number of spans per table and keyspace. Beyond it, neighbours with little garbage
+/// are merged.
 const SPANS_MAX: usize = 256;
 
-/// Bytes of one table in one keyspace that become garbage when the horizon reaches a certain time.
+/// Bytes of one table in one keyspace that become garbage when the horizon reaches a certain
+/// timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Superseded {
     pub(super) keyspace: Keyspace,
-    /// Zero for outcomes of transactions.
+    /// Zero for transaction outcomes.
     pub(super) table: TableId,
     /// The horizon that frees it.
     pub(super) at: TxClock,
@@ -54,7 +56,7 @@ impl Superseded {
 
     /// The garbage that a new head causes: the bytes by which the value became shorter, and the
     /// entry itself if it deletes the row. The old head stays in the tree until a compaction.
-    /// Compactions start by themselves only in proportion to the bytes written, so the difference
+    /// Compactions start automatically only in proportion to the bytes written, so the difference
     /// waits for a reclaim.
     pub(super) fn head(table: TableId, at: TxClock, key: &[u8], before: usize, now: &[u8]) -> Superseded {
         let deletes = decode_stamp(now).is_ok_and(|(_, live)| !live);
@@ -103,7 +105,7 @@ struct Ledger(Vec<Span>);
 
 #[derive(Debug, Clone, Copy)]
 struct Span {
-    /// The latest time in it.
+    /// The latest timestamp in it.
     until: TxClock,
     bytes: u64,
 }
@@ -179,7 +181,7 @@ pub(super) struct Garbage {
     ledgers: HashMap<(Keyspace, TableId), Ledger>,
     /// By [`Keyspace::slot`].
     counted: [bool; 4],
-    /// The latest time counted so far.
+    /// The latest timestamp counted so far.
     latest: TxClock,
 }
 
@@ -214,8 +216,8 @@ impl Garbage {
             let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
             let kept = ledger.bytes(|_| true) - freed;
             sum.freed += freed;
-            // Only `Past` counts: until the next reclaim, replaced heads have the same values once
-            // more.
+            // Only `Past` counts: until the next reclaim, replaced heads hold duplicates of the
+            // same values.
             if keyspace == Keyspace::Past && kept != 0 {
                 sum.kept = kept;
                 sum.kept_until = ledger.0.last().map_or(TxClock::ZERO, |last| last.until);
@@ -235,12 +237,12 @@ impl Garbage {
     /// Begins to recount a keyspace during a compaction that sees everything applied so far.
     pub(super) fn begin(&mut self, keyspace: Keyspace) -> Recount {
         let before = self.ledgers.extract_if(|(it, _), _| *it == keyspace).collect();
-        // For a newly opened store, the latest time is unknown.
+        // For a newly opened store, the latest timestamp is unknown.
         let until = if self.counted[keyspace.slot()] { self.latest } else { TxClock::MAX };
         Recount { keyspace: Some(keyspace), until, before, kept: HashMap::new() }
     }
 
-    /// Takes over the counts of a successful compaction. After a failed one, restores the earlier
+    /// Adopts the counts of a successful compaction. After a failed one, restores the earlier
     /// counts.
     pub(super) fn end(&mut self, keyspace: Keyspace, recount: Recount, done: bool) {
         self.counted[keyspace.slot()] |= done;
@@ -266,7 +268,8 @@ pub(super) struct Recount {
 }
 
 impl Recount {
-    /// Call when a compaction of a keyspace begins. Returns whether this recount is about it.
+    /// Call when a compaction of a keyspace begins. Returns whether this recount covers that
+    /// keyspace.
     pub(super) fn restart(&mut self, keyspace: Keyspace) -> bool {
         let counts = self.keyspace == Some(keyspace);
         if counts {

@@ -5,10 +5,10 @@
 //! | flag 16: origin's time u64, site u64 | flag 128: the TTL's deadline u64 |
 //! ```
 //!
-//! Flag 32 says that the value is compressed, which only a store does. Flag 64 says that it is the
-//! manifest of a large value.
+//! Flag 32 indicates that the value is compressed, which only a store does. Flag 64 indicates that
+//! it is the manifest of a large value.
 //!
-//! The fields have the order of their flags. A tombstone has neither media type nor TTL.
+//! The fields appear in the order of their flags. A tombstone has neither media type nor TTL.
 
 use super::codec::DecodeError;
 use bytes::{BufMut, BytesMut};
@@ -23,7 +23,7 @@ pub(super) const MEDIA_TYPE: u8 = 2;
 const AUTHOR: u8 = 4;
 /// The value expires; see [`Ttl::to_bits`].
 pub(super) const TTL: u8 = 8;
-/// The row is in a group; see [`Origin`].
+/// The row is in a replication group; see [`Origin`].
 pub(super) const ORIGIN: u8 = 16;
 /// See [`super::compression`].
 pub(super) const COMPRESSED: u8 = 32;
@@ -87,7 +87,7 @@ impl VersionHeader {
     }
 }
 
-/// Whether a version with these flags has a value. Refuses unknown flags.
+/// Whether a version with these flags has a value. Rejects unknown flags.
 pub(super) fn is_live(flags: u8) -> Result<bool, DecodeError> {
     let is_live = flags & LIVE != 0;
     let large = if flags & MEDIA_TYPE != 0 { LARGE } else { 0 };
@@ -117,7 +117,7 @@ pub fn header_bytes(value: Option<&Value>, info: &VersionInfo) -> usize {
 /// far less.
 pub fn put_header(out: &mut BytesMut, value: Option<&Value>, info: &VersionInfo) {
     let media_type = value.and_then(|value| other_type(&value.content_type));
-    // A tombstone lasts.
+    // A tombstone has no TTL.
     let ttl = value.and(info.ttl);
     let deadline = ttl.map(|ttl| ttl.deadline).filter(|deadline| *deadline != TxClock::ZERO);
     let flag = |flag, is_set| if is_set { flag } else { 0 };

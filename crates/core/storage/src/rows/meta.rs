@@ -32,7 +32,7 @@ const OWNERSHIP: &[u8] = b"share";
 const TABLE: &[u8] = b"table/";
 const UNDECIDED: &[u8] = b"undecided/";
 
-/// Reads all state in `Meta`. Also returns whether the next batch has to write the format, because
+/// Reads all state in `Meta`. Also returns whether the next batch must write the format, because
 /// the store is empty or has an earlier one.
 pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     let mut meta =
@@ -42,7 +42,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     for entry in view.range(Keyspace::Meta, Bound::Included(&[ENGINE_KEY + 1]), Bound::Excluded(UNDECIDED)) {
         entries.push(entry?);
     }
-    // The format is checked first, so that a newer one is not reported as damage.
+    // The format is checked first, so that a newer one is not reported as corruption.
     if let Some((_, value)) = entries.iter().find(|(key, _)| key == FORMAT) {
         let found = u32::from_le_bytes(value[..].try_into().map_err(|_| damaged(FORMAT))?);
         if ROWS_FORMAT < found {
@@ -53,7 +53,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
             }
             .into());
         }
-        // With the next batch, an older store gets the present format number.
+        // With the next batch, an older store gets the current format number.
         fresh = found != ROWS_FORMAT;
     }
     for (key, value) in entries {
@@ -76,7 +76,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     Ok((meta, fresh))
 }
 
-/// Marks the store as having the present format.
+/// Marks the store as having the current format.
 pub(super) fn put_format(batch: &mut WriteBatch) {
     let format = Bytes::copy_from_slice(&ROWS_FORMAT.to_le_bytes());
     batch.push(Keyspace::Meta, Bytes::from_static(FORMAT), format);

@@ -20,7 +20,8 @@ pub(super) const INDEX: u8 = 3;
 pub(super) const PRESENT: Bytes = Bytes::from_static(&[0]);
 
 /// The key of a row of [`ORIGINS`](skein_model::system_tables::ORIGINS). The rest of the row is the
-/// version that the entry names. If retention has dropped that version, the row's time is zero.
+/// version that the entry names. If retention has dropped that version, the row's timestamp is
+/// zero.
 ///
 /// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries
 /// after the start of its window may be gone.
@@ -28,7 +29,7 @@ pub(super) const PRESENT: Bytes = Bytes::from_static(&[0]);
 pub struct IndexEntry<'a> {
     /// The version's origin.
     pub origin: Origin,
-    /// Its time in this cell.
+    /// Its timestamp in this cell.
     pub time: TxClock,
     /// Its table.
     pub table: TableId,
@@ -42,7 +43,7 @@ impl Rows {
         let (view, mut out) = (self.engine().view()?, BytesMut::new());
         let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(&mut out);
         let (mut time, end) = (TxClock::ZERO, stored(TxClock::MAX, table, key));
-        // The rows of one origin may have arrived at several times.
+        // The rows of one origin may have arrived at several timestamps.
         loop {
             let wanted = stored(time, table, key);
             let mut entries = view.range(Keyspace::Tx, Bound::Included(&wanted), Bound::Excluded(&end));
@@ -56,7 +57,7 @@ impl Rows {
 }
 
 impl<'a> IndexEntry<'a> {
-    /// The key at which the versions of a site after a time begin.
+    /// The key at which the versions of a site after a timestamp begin.
     pub fn first_after(site: SiteId, time: TxClock) -> Bytes {
         [site.0, time.next().0].map(u64::to_be_bytes).concat().into()
     }
@@ -73,7 +74,7 @@ impl<'a> IndexEntry<'a> {
         IndexEntry::decode(key.strip_prefix(&[INDEX])?)
     }
 
-    /// The key in the keyspace `Tx`, in memory of `out`.
+    /// The key in the keyspace `Tx`, allocated from `out`.
     pub(super) fn put(&self, out: &mut BytesMut) -> Bytes {
         out.reserve(33 + self.key.len());
         out.put_u8(INDEX);

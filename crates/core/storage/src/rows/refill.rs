@@ -1,4 +1,4 @@
-//! Fills an empty engine with restored rows, to replace a store that has none.
+//! Fills an empty engine with restored rows, to replace a store that has no rows.
 
 use super::{DecodeError, Horizons, Rows, RowsError, ScanRow, TxRecord, codec, meta};
 use crate::engine::{ENGINE_KEY, Engine, Keyspace, Load, WriteBatch};
@@ -22,14 +22,14 @@ pub struct Refill {
     keyspace: Keyspace,
     entries: Vec<(Bytes, Bytes)>,
     entries_bytes: usize,
-    /// The entries that say when values expire. They have to be sorted first.
+    /// The expiry index entries, which must be sorted first.
     ends: Vec<(Bytes, Bytes)>,
     ends_max: usize,
 }
 
 impl Refill {
     /// Begins or continues to fill a [prepared](Refill::prepare) engine. Entries may be repeated.
-    /// `stores` is the number of those that are filled side by side, and share the memory.
+    /// `stores` is the number of stores that are filled concurrently and share memory.
     pub fn begin(engine: Arc<dyn Engine>, start: TxClock, stores: usize) -> Result<Refill, RowsError> {
         let (load, ends_max) = (engine.load_more()?, (1 << 20) / stores.max(1));
         Ok(Refill {
@@ -46,7 +46,7 @@ impl Refill {
     }
 
     /// Adds a row of [`OUTCOMES`](skein_model::system_tables::OUTCOMES). It is kept as long as an
-    /// outcome of the start.
+    /// outcome decided at the `start` timestamp.
     pub fn add_outcome(&mut self, row: &ScanRow) -> Result<(), RowsError> {
         self.turn_to(Keyspace::Tx)?;
         let key = codec::put_tx_key(&TxId::from_be_bytes(&row.key), &mut self.out);
@@ -68,7 +68,7 @@ impl Refill {
         self.push(key, version)
     }
 
-    /// Adds a version that another one superseded at the time `successor`.
+    /// Adds a version that another one superseded at the timestamp `successor`.
     pub fn add_past(&mut self, table: TableId, row: &ScanRow, successor: TxClock) -> Result<(), RowsError> {
         self.turn_to(Keyspace::Past)?;
         let mut prefix = Vec::new();
@@ -96,7 +96,8 @@ impl Refill {
         if ENTRIES_BYTES <= self.entries_bytes { self.flush(self.ends_max) } else { Ok(()) }
     }
 
-    /// Hands the entries to the engine, and the ends if there are at least `ends_min`.
+    /// Passes the entries to the engine, along with the expiry entries if there are at least
+    /// `ends_min`.
     fn flush(&mut self, ends_min: usize) -> Result<(), RowsError> {
         if std::mem::take(&mut self.entries_bytes) != 0 {
             self.load.add(self.keyspace, std::mem::take(&mut self.entries))?;

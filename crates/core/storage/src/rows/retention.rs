@@ -8,11 +8,11 @@ use skein_model::{TableId, TableState, TxClock};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The oldest readable times. They only rise.
+/// The oldest readable timestamps. They only increase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Horizons {
-    /// For all tables that are not in `tables`. Outcomes of transactions decided before this time
-    /// are forgotten.
+    /// For all tables that are not in `tables`. Transaction outcomes decided before this time are
+    /// forgotten.
     pub default: TxClock,
     /// For tables with their own horizon.
     pub tables: HashMap<TableId, TxClock>,
@@ -21,13 +21,14 @@ pub struct Horizons {
 }
 
 impl Horizons {
-    /// The oldest readable time of a table.
+    /// The oldest readable timestamp of a table.
     pub fn of(&self, table: TableId) -> TxClock {
         let horizon = self.tables.get(&table).copied().unwrap_or(self.default);
         self.states.get(&table).map_or(horizon, |state| horizon.max(state.purged()))
     }
 
-    /// No readable time sees a version before this time, because the table was emptied then.
+    /// Versions before this timestamp are not visible at any readable timestamp, because the table
+    /// was emptied then.
     pub(super) fn floor(&self, table: TableId) -> TxClock {
         self.states.get(&table).map_or(TxClock::ZERO, |state| state.emptied_by(self.of(table)))
     }
@@ -51,7 +52,7 @@ impl Horizons {
         self.emptied(keyspace, key, value).is_some_and(|(table, emptied)| emptied <= self.of(table))
     }
 
-    /// Whether an entry can be dropped that was superseded, deleted or decided at `at`.
+    /// Whether an entry that was superseded, deleted or decided at `at` can be dropped.
     pub(super) fn frees(&self, keyspace: Keyspace, table: TableId, at: TxClock) -> bool {
         match keyspace {
             Keyspace::Head | Keyspace::Past => at <= self.of(table),
@@ -71,10 +72,11 @@ impl Horizons {
         }
     }
 
-    /// Whether dropping this entry changes no read at a readable time.
+    /// Whether dropping this entry changes no read at a readable timestamp.
     ///
-    /// A superseded version can go when its successor is at or before the horizon, a tombstone when
-    /// it is itself. An undecodable entry stays, so that a reader reports it.
+    /// A superseded version can be dropped when its successor is at or before the horizon, and a
+    /// tombstone when its own timestamp is. An undecodable entry is kept, so that a reader reports
+    /// it.
     pub(super) fn has_passed(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
         if self.is_below_floor(keyspace, key, value) {
             return true;
@@ -106,14 +108,14 @@ pub(super) fn is_forgotten_tombstone(time: TxClock, live: bool, horizon: TxClock
 /// A horizon to raise: of one table, or with `None` the default.
 pub(super) type Raise = (Option<TableId>, TxClock);
 
-/// The horizons that compactions use: only durable ones, which no crash can take back.
+/// The horizons that compactions use: only durable ones, which no crash can undo.
 pub(super) struct Retention {
     state: Mutex<State>,
 }
 
 struct State {
     durable: Arc<Horizons>,
-    /// Raises at positions that may not be durable yet, in order of position.
+    /// Horizon updates at positions that may not be durable yet, in order of position.
     pending: VecDeque<(u64, Raise)>,
     /// The same for new states of tables.
     pending_states: VecDeque<(u64, TableId, Arc<TableState>)>,
@@ -132,7 +134,7 @@ impl Retention {
         Retention { state: Mutex::new(state) }
     }
 
-    /// Records raises that are written at `position`.
+    /// Records horizon updates that are written at `position`.
     pub(super) fn note(&self, position: u64, raises: &[Raise]) {
         self.lock().pending.extend(raises.iter().map(|raise| (position, *raise)));
     }

@@ -1,8 +1,9 @@
 //! Paginated range scans of an MVCC snapshot, one chunk at a time.
 //!
 //! Each chunk opens its own view, so that a slow reader holds back neither flushes nor compactions.
-//! The chunks of a scan still form one snapshot, because they read by time. Once `until` is a
-//! closed time, no version at or before it is added, and none is dropped while retention covers it.
+//! The chunks of a scan still form one snapshot, because they read by timestamp. Once `until` is a
+//! closed timestamp, no version at or before it is added, and none is dropped while retention
+//! covers it.
 
 use super::codec::{self, DecodeError};
 use super::origins::{INDEX, IndexEntry};
@@ -17,7 +18,8 @@ use skein_model::{
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Most entries that one chunk examines before it returns, however few of them it selects.
+/// The maximum number of entries that one chunk examines before it returns, however few of them it
+/// selects.
 const EXAMINED_MAX: usize = 16 << 10;
 /// The same for a chunk that is only counted.
 const EXAMINED_MAX_COUNTED: usize = 256 << 10;
@@ -31,15 +33,15 @@ const LOOK_UP_COUNTS: usize = 8;
 pub struct ScanSpec {
     /// The table.
     pub table: TableId,
-    /// Which versions of each row.
+    /// The versions to select from each row.
     pub window: Window,
-    /// Which rows.
+    /// The slice of rows to scan.
     pub slice: Slice,
     /// The order of keys. [`Order::Descending`] is for [`Pick::Latest`] only.
     pub order: Order,
     /// The scan ends before this key; in descending order, after it.
     pub end: Option<Bytes>,
-    /// Whether only keys and times are wanted. Then all values are empty.
+    /// Whether only keys and timestamps are returned. If set, all values are empty.
     pub keys_only: bool,
 }
 
@@ -75,7 +77,7 @@ impl ScanPosition {
 /// even if both are zero.
 #[derive(Debug, Clone, Copy)]
 pub struct ChunkBudget {
-    /// Rows.
+    /// The maximum number of rows.
     pub rows: usize,
     /// Bytes of keys and values, and [`ScanRow::OVERHEAD_BYTES`] for each row.
     pub bytes: usize,
@@ -86,16 +88,17 @@ pub struct ChunkBudget {
 pub struct ScanRow {
     /// The row's key.
     pub key: Bytes,
-    /// The version's time.
+    /// The version's timestamp.
     pub time: TxClock,
     /// Its value; `None` for a tombstone.
     pub value: Option<Value>,
-    /// What else is stored of it.
+    /// The version's metadata.
     pub info: VersionInfo,
 }
 
 impl ScanRow {
-    /// Bytes that a row counts in a [`ChunkBudget`] beyond its key and value.
+    /// The number of bytes charged to a [`ChunkBudget`] for each row, in addition to its key and
+    /// value.
     pub const OVERHEAD_BYTES: usize = 32;
 
     /// Whether the version has a value that has not expired by this time.
@@ -160,7 +163,7 @@ impl Rows {
     ) -> Result<(u64, Option<ScanPosition>), RowsError> {
         let state = self.usable_table(spec.table, spec.window.until)?;
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
-        // Emptying a table deletes rows that were not written for long.
+        // Emptying a table also deletes rows that have not been written recently.
         let Window { pick, since, .. } = spec.window;
         let only_changes = (matches!(pick, Pick::Between | Pick::Incremental) || spec.table == OUTCOMES)
             && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
@@ -207,7 +210,7 @@ struct ScanChunk<'a> {
     examined: usize,
     examined_max: usize,
     prefix: Vec<u8>,
-    /// Room for copies of keys and small values; see [`BLOCK_BYTES_MAX`].
+    /// A buffer for copies of keys and small values; see [`BLOCK_BYTES_MAX`].
     copies: BytesMut,
 }
 
@@ -228,7 +231,7 @@ impl<'a> ScanChunk<'a> {
 
     fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
-        // The table was emptied of all earlier versions.
+        // All earlier versions were removed when the table was emptied.
         let since = since.max(self.state.as_ref().map_or(TxClock::ZERO, |state| state.emptied_by(until)));
         for head in self.heads(from) {
             let (head_key, head) = head?;
@@ -410,8 +413,8 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// When the table was emptied while the version of this time was the newest of its row, if that
-    /// happened up to `at`.
+    /// The timestamp at which the table was emptied while this version was the newest of its row,
+    /// if that is at or before `at`.
     fn emptied(&self, time: TxClock, superseded: TxClock, at: TxClock) -> Option<TxClock> {
         self.state.as_ref()?.emptied_after(time).filter(|emptied| *emptied < superseded && *emptied <= at)
     }
@@ -481,7 +484,7 @@ impl<'a> ScanChunk<'a> {
                 || self.examined_max <= self.examined)
     }
 
-    /// The time of the position for its own key; no bound for other keys.
+    /// The timestamp of the position for its own key; no bound for other keys.
     fn time_bound(&self, from: &ScanPosition, head_key: &[u8]) -> TxClock {
         if head_key.get(8..) == Some(&from.key[..]) { from.time } else { TxClock::MAX }
     }
@@ -492,7 +495,7 @@ enum Offered {
     More,
     /// The window selects none of the older versions.
     RowDone,
-    /// The version of this time is selected, but belongs to the next chunk.
+    /// The version with this timestamp is selected, but belongs to the next chunk.
     Spent(TxClock),
 }
 
@@ -519,7 +522,7 @@ impl<'a> PastCursor<'a> {
         prefix: &[u8],
         examined: &mut usize,
     ) -> Result<Option<(TxClock, Bytes)>, RowsError> {
-        /// Beyond this many skipped entries, a new look-up is cheaper.
+        /// Beyond this many skipped entries, a new lookup is cheaper.
         const SKIPPED_MAX: usize = 64;
         let mut skipped = 0;
         loop {
@@ -551,7 +554,7 @@ impl<'a> PastCursor<'a> {
     }
 }
 
-/// What stands for a value if only keys are wanted.
+/// The placeholder value for keys-only scans.
 fn no_value() -> Value {
     Value { content_type: ContentType::Json, bytes: Bytes::new() }
 }

@@ -1,7 +1,8 @@
 //! Tables that were emptied, dropped or purged; see [`skein_model::table_events`].
 //!
-//! Emptying a table touches none of its rows. Readers compare the time of a version with the times
-//! at which its table was emptied, and compactions drop the version once the horizon has passed.
+//! Emptying a table touches none of its rows. Readers compare the timestamp of a version with the
+//! timestamps at which its table was emptied, and compactions drop the version once the horizon has
+//! passed.
 
 use super::garbage::{Additions, Superseded, lock};
 use super::{Rows, RowsError, meta};
@@ -23,7 +24,7 @@ impl Rows {
         self.meta_read().horizons.states.get(&table).cloned()
     }
 
-    /// Whether the new values of a table are compressed. Chunks follow their table.
+    /// Whether the new values of a table are compressed. Chunks use their table's setting.
     pub(super) fn compresses(&self, table: TableId) -> bool {
         self.table_state(table.owner_of_chunks().unwrap_or(table))
             .is_some_and(|state| state.config().compresses)
@@ -61,7 +62,7 @@ impl Rows {
             if let (TableEvent::Configured, Some(value)) = (marker.event, value) {
                 state.configure(&value.bytes, *time);
             }
-            // The indexes and the parts of a table lose their rows together with it.
+            // A table's indexes and chunks are removed together with its rows.
             let removes_rows = matches!(marker.event, TableEvent::Emptied | TableEvent::Purged);
             let hidden = state.config().indexes.iter().map(|index| index.rows).chain(marker.table.chunks());
             let tables: Vec<_> = hidden.filter(|_| removes_rows).chain([marker.table]).collect();
@@ -109,10 +110,10 @@ impl Rows {
     }
 
     /// Deletes the files that hold only unreadable versions of emptied and purged tables. Unlike
-    /// [`Rows::reclaim`] it needs no room for copies. Blocks while it reads these files.
+    /// [`Rows::reclaim`] it needs no space for copies. Blocks while it reads these files.
     pub fn delete_dead_files(&self) -> Result<(), RowsError> {
         let horizons = Arc::new(meta::load(&*self.engine().view()?)?.0.horizons);
-        // No crash may take these horizons back once files are gone.
+        // These horizons must be durable before any file is deleted.
         self.checkpoint()?;
         for table in horizons.states.keys() {
             let floor = horizons.floor(*table);

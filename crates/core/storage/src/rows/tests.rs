@@ -25,7 +25,7 @@ const TABLES: [TableId; 3] = [TableId(0), TableId(7), TableId(u64::MAX)];
 /// A row and the number of its new value; `None` deletes the row.
 type PlannedWrite = ((usize, usize), Option<u8>);
 
-/// Transactions that commit at the times 10, 20, 30…
+/// Transactions that commit at the timestamps 10, 20, 30…
 fn plan(transactions: usize) -> impl Strategy<Value = Vec<Vec<PlannedWrite>>> {
     let row = (0..TABLES.len(), 0..KEYS.len());
     let write = (row, prop::option::weighted(0.75, any::<u8>()));
@@ -46,7 +46,7 @@ fn value(number: u8) -> Value {
     }
 }
 
-/// What is stored of the versions at a time: half of them have an author.
+/// The metadata of the versions at a timestamp. Half of the versions have an author.
 fn info(time: TxClock) -> VersionInfo {
     let author = (time.0 / 10).is_multiple_of(2).then_some(UserNumber((time.0 % 1_000_000) as u32 * 1000));
     VersionInfo { author, ttl: None, origin: None }
@@ -105,8 +105,8 @@ impl Model {
         model
     }
 
-    /// Raises a horizon and removes what no readable time sees: versions whose successor is at or
-    /// before it, and tombstones that are at or before it themselves.
+    /// Raises a horizon and removes what is not visible at any readable timestamp: versions whose
+    /// successor is at or before it, and tombstones that are at or before it themselves.
     fn raise(&mut self, table: Option<TableId>, to: TxClock) {
         self.horizons.raise(table, to);
         for ((table, _), versions) in &mut self.versions {
@@ -186,7 +186,7 @@ const ALL_AT_ONCE: ChunkBudget = ChunkBudget { rows: usize::MAX, bytes: usize::M
 const ONE_BY_ONE: ChunkBudget = ChunkBudget { rows: 1, bytes: usize::MAX };
 const PICKS: [Pick; 3] = [Pick::Latest, Pick::Between, Pick::Through];
 
-/// Compares every read at every readable time.
+/// Compares every read at every readable timestamp.
 fn assert_same(rows: &Rows, model: &Model, until: TxClock) {
     for table in TABLES {
         let oldest = model.horizons.of(table).0 / 5;

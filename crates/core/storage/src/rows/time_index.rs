@@ -2,22 +2,24 @@
 //! sequence number that a later version can have. With it, a scan of recent changes takes time in
 //! proportion to them, not to the table.
 //!
-//! The index is kept in memory only. A scan since a time before the store was opened reads all.
+//! The index is kept in memory only. A scan for changes since a timestamp before the store was
+//! opened reads everything.
 
 use skein_model::TxClock;
 use skein_model::planted::{self, Bug};
 
-/// The least distance between two new points, in microseconds.
+/// The minimum distance between two new points, in microseconds.
 const STEP_MICROS: u64 = 100_000;
 /// Beyond this number, the older points are thinned out.
 const POINTS_MAX: usize = 4096;
 
 pub(super) struct TimeIndex {
-    /// All entries below the sequence number are of versions at or before the time. Both ascend.
+    /// All entries below the sequence number belong to versions at or before the timestamp. Both
+    /// fields are in ascending order.
     points: Vec<(TxClock, u64)>,
     /// No version in the store is later.
     latest: TxClock,
-    /// A version from this time on causes a new point.
+    /// A version at or after this timestamp adds a new point.
     due: TxClock,
 }
 

@@ -1,9 +1,9 @@
 //! Snapshot transfer of a whole store to another replica: [`Export`] reads a consistent view in
 //! chunks, and [`Import`] writes them to an empty engine.
 //!
-//! Entries are sent as they are stored, in ascending order of keys, keyspace by keyspace with
-//! `Meta` last. Entries that the horizons have passed are left out, so replicas that compacted at
-//! different times export the same. The chunks of an export are a series in the format of
+//! Entries are sent as they are stored, in ascending key order, keyspace by keyspace with `Meta`
+//! last. Entries that the horizons have passed are left out, so replicas that compacted at
+//! different times export the same data. The chunks of an export are a series in the format of
 //! `rows/chunk.rs`. The number of the series is the xxh3-64 of the entries of `Meta`, so it is the
 //! same for equal stores.
 

@@ -1,5 +1,6 @@
 //! The packets of multicast peer discovery, and the rule for which requests get a response (HMAC
-//! authentication, replay protection and a rate limit). Pure. `docs/FORMAT.md` has the layout.
+//! authentication, replay protection and a rate limit). This module does no I/O.
+//! `docs/format/records.md` describes the layout.
 
 use crate::secret::{Nonce, Proof, Purpose, Secret};
 use skein_model::{CellId, HostId};
@@ -8,7 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The length of both packets. An answer is no longer than its request, so it amplifies nothing.
+/// The length of both packets. A response is no longer than its request, so it cannot be used for
+/// amplification.
 pub const PACKET_BYTES: usize = BODY_BYTES + size_of::<Proof>();
 const BODY_BYTES: usize = 60;
 const MAGIC: [u8; 8] = *b"SKEINfd\n";
@@ -23,11 +25,11 @@ const REMEMBERED: usize = 4096;
 pub struct Request {
     /// The cell.
     pub cell: CellId,
-    /// Ties the answers to this request.
+    /// Ties the responses to this request.
     pub nonce: Nonce,
 }
 
-/// A peer tells where it accepts connections.
+/// A response with the address on which a peer accepts connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LanAnswer {
     /// The peer.
@@ -65,7 +67,7 @@ fn open<'a>(
 }
 
 impl Request {
-    /// The packet.
+    /// Encodes the request as a packet.
     pub fn encode(&self, secret: &Secret) -> Vec<u8> {
         seal(secret, Purpose::Request, self.cell, &[&self.nonce], &[])
     }
@@ -78,7 +80,7 @@ impl Request {
 }
 
 impl LanAnswer {
-    /// The packet that answers a request.
+    /// Encodes the response to a request as a packet.
     pub fn encode(&self, to: &Request, secret: &Secret) -> Vec<u8> {
         let ip = match self.addr.ip() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -89,7 +91,7 @@ impl LanAnswer {
         seal(secret, Purpose::Answer, to.cell, &fields, &to.nonce)
     }
 
-    /// `None` unless the packet answers this very request, and was made with this secret.
+    /// `None` unless the packet is a response to this exact request, and was made with this secret.
     pub fn decode(packet: &[u8], to: &Request, secret: &Secret) -> Option<LanAnswer> {
         let fields = open(secret, Purpose::Answer, to.cell, packet, &to.nonce)?;
         let (nonce, fields) = fields.split_first_chunk()?;
@@ -101,7 +103,7 @@ impl LanAnswer {
     }
 }
 
-/// Decides which genuine requests get an answer.
+/// Decides which genuine requests get a response.
 #[derive(Default)]
 pub(super) struct AnswerLimit {
     seen: VecDeque<Nonce>,
@@ -121,7 +123,7 @@ impl AnswerLimit {
         true
     }
 
-    /// Whether to answer. A replayed request does not use up the answers that others need.
+    /// Whether to respond. A replayed request does not count towards the rate limit.
     pub(super) fn admit(&mut self, nonce: Nonce, now: Instant) -> bool {
         self.answered.retain(|at| now < *at + Duration::from_secs(1));
         let admitted = self.note(nonce) && self.answered.len() < ANSWERS_PER_SECOND;
@@ -132,7 +134,7 @@ impl AnswerLimit {
     }
 }
 
-/// The fuzz target: no bytes cause a panic, and every answer that decodes survives a round trip.
+/// The fuzz target: no input causes a panic, and every response that decodes survives a round trip.
 pub fn fuzz(data: &[u8]) {
     let Ok(secret) = Secret::new(&[7; 32]) else { return };
     let request = Request { cell: CellId(1), nonce: [2; 16] };

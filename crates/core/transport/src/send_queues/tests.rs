@@ -14,7 +14,7 @@ fn the_writer_is_wanted_for_what_is_to_be_said_and_not_for_what_was_heard() {
     let mut out = BytesMut::new();
     queues.gather(&mut out, false, Instant::now());
     assert!(!out.is_empty() && !queues.wants_writing());
-    // The answer arrives, and then the caller cancels the call, which has already ended.
+    // The response arrives, and then the caller cancels the call, which has already ended.
     queues.settle(id, Answer::Done(Bytes::from_static(b"!")));
     assert_eq!(receiver.try_recv(), Ok(Answer::Done(Bytes::from_static(b"!"))));
     assert_eq!(queues.take_back(id), None);

@@ -1,4 +1,5 @@
-//! Requests: answers, failures, deadlines, cancellation, and the errors when there is no answer.
+//! Requests: responses, failures, deadlines, cancellation, and the errors when there is no
+//! response.
 
 use crate::support::*;
 use bytes::Bytes;
@@ -370,7 +371,7 @@ async fn two_peers_that_owe_each_other_more_than_either_holds_go_on_listening() 
         from.ask(to, LARGE, bytes.to_vec())
     });
     let answers = futures_util::future::join_all(asks).await;
-    // Some requests are refused, and some answers are too large. The errors say so, and the
+    // Some requests are rejected, and some responses are too large. The errors report this, and the
     // connection stays open.
     for error in answers.iter().filter_map(|answer| answer.as_ref().err()) {
         assert!(!error.to_string().contains("connection was lost"), "{error}");

@@ -1,4 +1,4 @@
-//! Which connections are refused, and how the transport treats invalid input.
+//! Which connections are rejected, and how the transport treats invalid input.
 
 use crate::support::*;
 use bytes::{Bytes, BytesMut};
@@ -49,7 +49,7 @@ async fn a_hail_with_a_wrong_host_is_refused() {
     let Err(CallError::NotSent { why, .. }) = asked else { panic!("{asked:?}") };
     assert!(why.contains("0x0000000000000003") && why.contains("0x0000000000000002"), "{why}");
     assert_eq!(b.connected(), []);
-    // An ordered message to the address is refused as well, until the host at that address is
+    // An ordered message to the address is rejected as well, until the host at that address is
     // known.
     a.transport.send_ordered(b.addr(), Bytes::from("?"));
     until("the refusal", || a.notes.unreachable() == [(b.addr(), Unreachable::Refused)]).await;
@@ -308,7 +308,7 @@ async fn a_peer_that_breaks_the_rules_loses_its_connection_and_nobody_else_does(
             Frame::Request { id: 1, total: 0, service: NEVER, millis: 1000, chunk: b"" },
             Frame::Request { id: 1, total: 0, service: NEVER, millis: 1000, chunk: b"" },
         ],
-        // A ordered message that is too long, in parts.
+        // An ordered message that is too long, in parts.
         vec![Frame::Ordered { more: true, chunk: &[0; 32 << 10] }; 33],
         // `Retire` in the middle of a message.
         vec![Frame::Ordered { more: true, chunk }, Frame::Retire],
@@ -390,7 +390,7 @@ async fn answers_that_were_given_up_in_their_midst_take_no_room_from_later_ones(
     let total = 1 << 20;
     let ask = || a.transport.request(HostId(66), ECHO, Bytes::new(), Instant::now() + Duration::from_secs(1));
     let begin = |id| Frame::Reply { id, total, status: Status::Done, chunk: &[7; 16] };
-    // Two answers that stay incomplete.
+    // Two responses that stay incomplete.
     let callee = async {
         sleep(Duration::from_millis(50)).await;
         let mut bytes = BytesMut::new();

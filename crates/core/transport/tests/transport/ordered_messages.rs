@@ -1,5 +1,5 @@
 //! Ordered messages: delivered in order and at most once, with a report when delivery is
-//! impossible, also while connections open, close and cross.
+//! impossible, even while connections open, close and cross.
 
 use crate::support::*;
 use bytes::Bytes;

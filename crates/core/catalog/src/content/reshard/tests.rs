@@ -14,7 +14,7 @@ fn targets(cohorts: &[&[u64]]) -> Vec<Cohort> {
     cohorts.iter().map(|hosts| Cohort::Settled { hosts: set(hosts) }).collect()
 }
 
-/// A content and its log index.
+/// The catalog content and its log index.
 struct Replica(Content, u64);
 
 impl Replica {
@@ -38,7 +38,7 @@ impl Replica {
         self.1 += 1;
         let request =
             Request { id: u128::from(self.1) << 64, after: self.1, again: false, by: None, command };
-        // As it stands in the log.
+        // Round-trip the request through the log encoding.
         let request = Request::decode(&request.encode().unwrap()).unwrap();
         let result = self.0.apply(self.1, &request);
         if result.is_err() {
@@ -93,7 +93,7 @@ impl Replica {
         self.command(Command::Advance { opened: vec![], steps: vec![step] }).unwrap();
     }
 
-    /// The groups that answer for each of eight slices.
+    /// The Raft group that serves each of eight slices.
     fn groups(&self) -> Vec<u64> {
         let owner = |it: &SliceMove| if it.opened { it.to } else { it.from };
         let mut owners: Vec<_> = self.state().slice_moves().iter().map(owner).collect();
@@ -114,7 +114,7 @@ fn one_cohort_becomes_four_part_by_part() {
     assert_eq!(slices, [(slice(0), 1, 2), (slice(1), 1, 3), (slice(2), 1, 4), (slice(3), 1, 5)]);
     let shown = replica.state().shown_atlas();
     assert_eq!(shown.cohorts[3], Cohort::Issuing { origin: set(&[1, 2, 3]), target: set(&[4, 5, 6]) });
-    // Not before all groups have begun and all peers know of it.
+    // The resharding does not advance until all groups are initialised and all peers know of it.
     replica.step(|change, step| step.begun = vec![change.cohorts[0].group]).unwrap();
     assert_eq!(replica.step(|_, step| step.known = true), Err(Refusal::NothingToAdvance));
     replica.set_out();
@@ -248,7 +248,8 @@ fn a_host_that_a_cohort_to_be_needs_is_not_forgotten() {
     assert!(replica.command(Command::Forget { host: HostId(4) }).is_ok());
     assert!(matches!(replica.command(Command::Forget { host: HostId(5) }), Err(Refusal::LastCopies { .. })));
     assert!(replica.command(Command::Forget { host: HostId(6) }).is_ok());
-    // The group has not begun, and no other host was to begin it, so another directory is fine.
+    // The group is not initialised and has no other initial member, so a different directory is
+    // acceptable.
     assert!(replica.command(Command::Forget { host: HostId(2) }).is_ok());
     replica.command(Command::Join { host: HostId(2), store: StoreId(9) }).unwrap();
     assert_eq!(replica.change().cohorts[0].founders, BTreeMap::from([(HostId(2), StoreId(9))]));
@@ -298,7 +299,7 @@ fn a_part_that_arrived_is_told_twice_and_counts_for_one_change_only() {
     let last = ReshardStep { since: replica.change().since, opened: vec![1], ..ReshardStep::default() };
     replica.command(Command::Reshard(last.clone())).unwrap();
     assert_eq!((replica.change().phase, replica.change().cohorts.len()), (ReshardPhase::Issuing, 4));
-    // The first attempt counted as lost and was repeated, and both are in the log.
+    // The first attempt was presumed lost and was retried, so both are in the log.
     assert_eq!(replica.command(Command::Reshard(last)), Err(Refusal::NothingToAdvance));
     replica.set_out();
     assert_eq!(replica.groups(), [2, 3, 2, 3, 2, 3, 2, 3]);

@@ -2,7 +2,7 @@
 //!
 //! A transaction that adds an index key first writes its ID into the index key's row in
 //! [`UNIQUE_RESERVATIONS`], and then searches the index. The reservation passes to another
-//! transaction only when this one is decided. So each search sees all earlier additions of the
+//! transaction only when this one is decided, so each search sees all earlier additions of the
 //! index key, and no later one can come first.
 
 use super::{IndexQuery, index_keys_of};
@@ -22,9 +22,10 @@ use tokio::time::{Instant, sleep};
 const RESERVATION_KEPT: Ttl = Ttl::fixed(86_400);
 /// After waiting for this long, a transaction aborts the one that holds the reservation.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
-/// Of two that wait for each other, the one with the higher ID waits this much longer, and loses.
+/// When two transactions wait for each other, the one with the higher ID waits this much longer,
+/// and loses.
 const HEAD_START: Duration = Duration::from_millis(500);
-/// The longest pause between two looks at the transaction that holds a reservation.
+/// The maximum interval between polls of the transaction that holds a reservation.
 const LOOK_MAX: Duration = Duration::from_millis(50);
 /// How many index keys a transaction reserves in one write.
 const RESERVATIONS_AT_ONCE: usize = 256;
@@ -146,7 +147,7 @@ impl Cell {
             if try_join_all(waits).await?.contains(&false) {
                 break;
             }
-            // The outcome of this write tells nothing about the client's transaction.
+            // The outcome of this write implies nothing about the client's transaction.
             match self.write_ops(ops, deadline).await.map(TxOutcome::committed) {
                 Ok(Some(_)) => return Ok(()),
                 Ok(None) | Err(RequestError::Unknown { .. }) => {}

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout of one chunk, including an election.
+/// The timeout for one chunk, including an election.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this time without a request, a chunk is read from the leader, so that it keeps the history
 /// that the scan needs.
@@ -23,7 +23,7 @@ const _: () = assert!(
     2 * KEEP_EVERY.as_secs() < skein_cohort::KEPT_FOR.as_secs(),
     "the leader must be informed in time"
 );
-/// The timeout of that request if this peer's replica also has the rows.
+/// The timeout for that request if this peer's replica also has the rows.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The rows of one cohort for a scan. They come from this peer's replica once the scan's time is
@@ -33,9 +33,9 @@ pub(crate) struct CohortRows {
     router: Router,
     read_demand: FollowerReadDemand,
     place: Place,
-    /// The rows of the scan, of which those of the place are read.
+    /// The scan's specification. Only the rows in this place are read.
     spec: ScanSpec,
-    /// Whether all versions after the start of the window have to exist.
+    /// Whether all versions after the start of the window must exist.
     all: bool,
     /// When the leader was last asked, which made it keep the history.
     kept: Arc<Mutex<Option<Instant>>>,
@@ -44,8 +44,8 @@ pub(crate) struct CohortRows {
 impl CohortRows {
     /// Fails if a version is gone that the window [needs](skein_model::Window::needs_all).
     ///
-    /// `closed` says whether the scan's time is known to be closed, so that the leader need not be
-    /// asked first.
+    /// `closed` indicates whether the scan's timestamp is known to be closed, so that the leader
+    /// need not be asked first.
     pub(crate) fn new(
         router: Router,
         read_demand: FollowerReadDemand,
@@ -58,8 +58,8 @@ impl CohortRows {
         CohortRows { router, read_demand, place, spec, all, kept }
     }
 
-    /// As [`CohortRows::new`]. `all` says whether all versions after the start of the window have
-    /// to exist.
+    /// Like [`CohortRows::new`]. `all` indicates whether all versions after the start of the window
+    /// must exist.
     pub(crate) fn history(
         router: Router,
         read_demand: FollowerReadDemand,
@@ -144,7 +144,7 @@ impl CohortRows {
         self.follower(place).is_some_and(|replica| self.spec.window.until <= replica.closed())
     }
 
-    /// Reads a chunk from this peer's replica, if the time is closed there.
+    /// Reads a chunk from this peer's replica, if the timestamp is closed there.
     async fn here(
         &self,
         place: &Place,
@@ -153,7 +153,7 @@ impl CohortRows {
         budget: ChunkBudget,
     ) -> Result<Option<Chunk>, RequestError> {
         let Some(replica) = self.follower(place) else { return Ok(None) };
-        // Also keeps closed times coming, so that the next chunk can be read here.
+        // Also keeps closed timestamps coming, so that the next chunk can be read here.
         self.read_demand.note(place.group);
         match replica.scan_chunk_closed(spec.clone(), from.clone(), budget).await {
             Ok(Some(chunk)) => {
@@ -171,7 +171,7 @@ impl CohortRows {
     }
 }
 
-/// Has the leaders count the rows of a scan from a position on. It follows the rows if they move.
+/// Asks the leaders to count a scan's rows, starting at a position. Follows the rows if they move.
 pub(crate) fn count(
     router: &Router,
     spec: ScanSpec,
@@ -204,7 +204,7 @@ pub(crate) fn count(
 }
 
 /// Merges chunks of different rows that start at the same position. The result ends where the first
-/// chunk ends, in the order of keys. Later rows are read again.
+/// chunk ends, in key order. Later rows are read again.
 fn joined(order: Order, chunks: Vec<Chunk>) -> Chunk {
     let next =
         chunks.iter().filter_map(|(_, next)| next.clone()).min_by(|a, b| order.compare(&a.key, &b.key));

@@ -1,12 +1,12 @@
 //! A k-way merge of the rows of several cohorts into one scan, in key order.
 //!
-//! All chunks are read at the same time of the database, so the result is a snapshot, however long
-//! it takes. A chunk is requested by position, so a change of leaders neither repeats nor skips a
-//! row. Each key belongs to one cohort, which also determines the order of its versions.
+//! All chunks are read at the same timestamp, so the result is a snapshot however long the scan
+//! takes. Chunks are requested by position, so a leader change neither repeats nor skips a row.
+//! Each key belongs to one cohort, which also determines the order of its versions.
 //!
-//! Memory: each cohort has one chunk ready and one that is being read, with [`HELD_BYTES`]
-//! together. A value that is larger than a chunk counts on a [`MemoryMeter`] instead. Nothing is
-//! read ahead of such a value, or if the client does not read.
+//! Memory: each cohort has one chunk ready and one being read, totalling [`HELD_BYTES`]. A value
+//! that is larger than a chunk is charged to a [`MemoryMeter`] instead. There is no read-ahead past
+//! such a value, or while the client is not reading.
 
 use super::meter::MemoryMeter;
 use futures_util::future::BoxFuture;
@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 const HELD_BYTES: usize = 1 << 20;
 /// The smallest and the largest chunk.
 const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 16 << 10..=256 << 10;
-/// The largest number of rows in a chunk.
+/// The maximum number of rows in a chunk.
 const CHUNK_ROWS: usize = 4096;
 
 /// Rows of one cohort, and the position of the next chunk.
@@ -29,7 +29,7 @@ pub(crate) type Chunk = (Vec<ScanRow>, Option<ScanPosition>);
 
 /// A source of rows of one cohort.
 pub(crate) trait RowSource: Send + Sync + 'static {
-    /// Reads the rows from a position on. An empty chunk may have a successor.
+    /// Reads the rows starting at a position. An empty chunk may be followed by more.
     fn chunk(
         &self,
         from: ScanPosition,
@@ -37,20 +37,20 @@ pub(crate) trait RowSource: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Chunk, RequestError>>;
 }
 
-/// The rows of several cohorts in the order of keys.
+/// The rows of several cohorts in key order.
 pub(crate) struct Merge {
     streams: Vec<Stream>,
     /// The next key of each stream that has rows.
     heads: BinaryHeap<(Rank, usize)>,
     order: Order,
-    /// Streams that have to be read before the next row can be returned.
+    /// Streams that must be read before the next row can be returned.
     empty: Vec<usize>,
     budget: ChunkBudget,
-    /// Whether the client asked for more than the first rows. Nothing is read ahead before.
+    /// Whether the client has asked for more than the first rows. Read-ahead starts only then.
     goes_on: bool,
 }
 
-/// A key that is the greater, the earlier it comes.
+/// A heap key: keys that come earlier in the scan compare as greater.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Ascending(Reverse<bytes::Bytes>),
@@ -73,13 +73,13 @@ struct Stream {
     next: NextChunk,
 }
 
-/// Where the next chunk of a stream is.
+/// The state of a stream's next chunk.
 enum NextChunk {
-    /// It starts here, and has not been requested.
+    /// The chunk starts at this position, and has not been requested.
     From(ScanPosition),
-    /// It starts here, and is being read.
+    /// The chunk starts at this position, and is being read.
     Coming { from: ScanPosition, reading: Reading },
-    /// There is none.
+    /// There are no more chunks.
     End,
 }
 
@@ -118,15 +118,15 @@ impl Merge {
         }
     }
 
-    /// The approximate largest size of the rows in memory if the scan continues, without the values
-    /// on the meter. 0 at the end.
+    /// An approximate upper bound on the bytes of rows buffered if the scan continues, excluding
+    /// the values charged to the meter. 0 at the end.
     pub(crate) fn held_bytes_max(&self) -> usize {
         let is_open = |it: &&Stream| !it.rows.is_empty() || !matches!(it.next, NextChunk::End);
         self.streams.iter().filter(is_open).count() * 2 * self.budget.bytes
     }
 
-    /// The first key of which not all rows were returned, as far as known. `None` at the end.
-    /// For ascending scans only.
+    /// The first key that may still have rows to return. `None` at the end. For ascending scans
+    /// only.
     pub(crate) fn position(&self) -> Option<bytes::Bytes> {
         let of_stream = |stream: &Stream| match (stream.rows.front(), &stream.next) {
             (Some(row), _) => Some(row.key.clone()),
@@ -138,7 +138,7 @@ impl Merge {
 
     /// The next rows, within the budget. Empty only at the end.
     ///
-    /// After an error no row is lost, and the call can be repeated. Cancel safe.
+    /// After an error no row is lost, and the call can be retried. Cancel safe.
     pub(crate) async fn next(&mut self, budget: ChunkBudget) -> Result<Vec<ScanRow>, RequestError> {
         let (mut out, mut bytes) = (Vec::new(), 0);
         let first = self.heads.is_empty() && self.empty.len() == self.streams.len();

@@ -32,7 +32,8 @@ impl MeterState {
 }
 
 impl MemoryMeter {
-    /// Counts against this permit from now on. Its present size becomes the reservation.
+    /// Charges memory to this permit from now on. The permit's current size becomes the
+    /// reservation.
     pub fn set_permit(&self, permit: Permit) {
         let mut state = locked(&self.0);
         state.reserved_bytes = permit.bytes();
@@ -45,7 +46,8 @@ impl MemoryMeter {
         state.try_cover(state.counted_bytes, bytes)
     }
 
-    /// Returns the same bytes, which count until they are dropped. `None` if they do not fit.
+    /// Returns the same bytes, charged to the meter until they are dropped. `None` if they do not
+    /// fit.
     pub fn count(&self, bytes: Bytes) -> Option<Bytes> {
         let state = &mut *locked(&self.0);
         let fits = state.try_cover(state.counted_bytes + bytes.len(), state.reserved_bytes);
@@ -57,8 +59,7 @@ impl MemoryMeter {
         holding(bytes, self)
     }
 
-    /// Counts the values that have more than `reserved_bytes`, the size of a chunk for which the
-    /// reservation provides.
+    /// Charges the values that exceed `reserved_bytes`, the chunk size that the reservation covers.
     pub(crate) fn count_rows(&self, rows: &mut [ScanRow], reserved_bytes: usize) -> Result<(), RequestError> {
         let values = rows.iter_mut().filter_map(|row| row.value.as_mut());
         for value in values.filter(|value| reserved_bytes < value.bytes.len()) {

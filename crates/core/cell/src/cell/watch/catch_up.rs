@@ -1,16 +1,16 @@
 //! The catch-up scan of a watch: a pass over the stored history. It returns the versions of each
-//! row after a given timestamp, the oldest first, until all rows are complete up to one timestamp.
+//! row after a given timestamp, oldest first, until all rows are complete up to one timestamp.
 //!
-//! Reading a large table takes long, and the table changes meanwhile. So the pass has steps of
-//! about a second. Each step settles a time and reads the next rows up to it. Then it brings the
-//! earlier rows up to the same time, from the recent changes that the cohorts remember
-//! (`cohort/src/replica/recent.rs`). So the cohorts have to remember changes for one step only,
-//! however long the pass takes.
+//! Reading a large table takes a long time, during which the table changes, so the pass proceeds in
+//! steps of about a second. Each step chooses a timestamp and reads the next rows up to it. It then
+//! brings the earlier rows up to the same timestamp, using the cohorts' buffers of recent changes
+//! (`cohort/src/replica/recent.rs`). The cohorts therefore need to buffer changes for one step
+//! only, however long the pass takes.
 //!
 //! If a cohort does not remember even that, for example because it has a new leader, the pass
 //! starts again at the first key. For each row it then returns only what has not been returned yet.
 //!
-//! Scans return the newest version of a row first. So the versions of one row are kept until the
+//! Scans return the newest version of a row first, so the versions of one row are kept until the
 //! last one has arrived. If they exceed [`ROW_BYTES`], only the oldest are kept. The others are
 //! read again later.
 
@@ -29,15 +29,15 @@ use tokio::time::Instant;
 
 /// The memory for versions of one row.
 const ROW_BYTES: usize = 256 << 10;
-/// The duration of a step, and the shortest one if cohorts remember less.
+/// The duration of a step, and its minimum when the cohorts buffer fewer changes.
 const STEP: Duration = Duration::from_secs(1);
 const STEP_MIN: Duration = Duration::from_millis(100);
-/// The largest number of key ranges with different progress. Each restart of the pass adds at most
+/// The maximum number of key ranges with different progress. Each restart of the pass adds at most
 /// two.
 const AHEAD_MAX: usize = 256;
 /// How long to wait for a cohort without a leader.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause before a cohort that did not answer is asked again.
+/// The pause before a cohort that did not respond is asked again.
 const RETRY: Duration = Duration::from_millis(200);
 
 /// The progress of some rows, for each cohort's slice.
@@ -65,11 +65,11 @@ struct Ahead {
 /// A running pass.
 pub(super) struct CatchUp {
     source: WatchSource,
-    /// In the order of keys.
+    /// In key order.
     ahead: VecDeque<Ahead>,
     /// The first key that is yet to be read.
     next: Bytes,
-    /// All rows before that key have been returned up to this time.
+    /// All rows before that key have been returned up to this timestamp.
     until: TxClock,
     step: CatchUpStep,
     length: Duration,
@@ -81,7 +81,7 @@ enum CatchUpStep {
     Settle,
     /// Reads the next rows of the history.
     Read(Box<HistoryRead>),
-    /// Brings the earlier rows up to the same time.
+    /// Brings the earlier rows up to the same timestamp.
     Follow(Following),
 }
 
@@ -91,7 +91,7 @@ struct Following {
     next: Option<Bytes>,
     /// The cohorts, each with the progress in its recent changes.
     places: Vec<(Place, ChangesAt)>,
-    /// Since when one of them has not answered.
+    /// When one of the cohorts stopped responding.
     silent: Option<Instant>,
 }
 
@@ -111,12 +111,12 @@ impl CatchUp {
         }
     }
 
-    /// At the end of the pass, the time up to which everything was returned.
+    /// At the end of the pass, the timestamp up to which everything was returned.
     pub(super) fn until(&self) -> TxClock {
         self.until
     }
 
-    /// Settles the time of the next step.
+    /// Chooses the timestamp of the next step.
     pub(super) async fn settle(&mut self, deadline: Instant) -> Result<(), RequestError> {
         let until = self.source.settle(deadline).await?;
         if let Some(ahead) = self.ahead.front() {
@@ -129,7 +129,7 @@ impl CatchUp {
     }
 
     /// The next versions, within the budget. Empty at the end. Cancel safe; after an error the call
-    /// may be repeated.
+    /// may be retried.
     pub(super) async fn next(&mut self, rows: usize, bytes: usize) -> Result<Vec<ScanRow>, RequestError> {
         let budget = ChunkBudget { rows: rows.max(1), bytes: bytes.max(1) };
         loop {
@@ -181,7 +181,7 @@ impl CatchUp {
         }
     }
 
-    /// Sets the start of the next step. `None` stands for the end of the present range.
+    /// Sets the start of the next step. `None` stands for the end of the current range.
     fn pass_over(&mut self, key: Option<Bytes>) {
         match key {
             Some(key) => self.next = key,
@@ -193,7 +193,7 @@ impl CatchUp {
         }
     }
 
-    /// Starts again at the first key. The rows before the present step have the progress
+    /// Starts again at the first key. The rows before the current step have the progress
     /// `delivered`, and those of the step are complete up to `until`. The next step would have
     /// started at `next`.
     fn begin_again(&mut self, delivered: Delivered, until: TxClock, next: Option<Bytes>) {
@@ -229,7 +229,7 @@ impl Following {
                     // The next step returns later versions.
                     rows.retain(|row| row.time <= self.until);
                     if upto == *at {
-                        // No later time is closed yet.
+                        // No later timestamp is closed yet.
                         tokio::time::sleep(LOOK_AGAIN).await;
                     }
                     *at = upto.min(goal.clone());
@@ -264,15 +264,15 @@ struct HistoryRead {
     until: TxClock,
     /// When the step should end.
     deadline: Instant,
-    /// Whether every version in the window has to exist. A pass from time zero on returns the
-    /// existing ones.
+    /// Whether every version in the window must still exist. A pass from timestamp zero returns
+    /// whichever versions exist.
     all: bool,
     rows: Merge,
     /// Rows that have arrived and are not processed yet.
     come: VecDeque<ScanRow>,
     ended: bool,
     fold: Fold,
-    /// The later versions of this key have to be read again first.
+    /// The later versions of this key must be read again first.
     again: Option<(Bytes, TxClock)>,
 }
 
@@ -445,7 +445,7 @@ impl Fold {
         }
     }
 
-    /// The kept versions. If newer ones were dropped, also the time after which to read again.
+    /// The kept versions. If newer ones were dropped, also the timestamp after which to read again.
     fn oldest_first(self) -> (Vec<ScanRow>, Option<TxClock>) {
         let again = self.versions.front().filter(|_| self.cut).map(|newest| newest.time);
         (self.versions.into_iter().rev().collect(), again)

@@ -18,20 +18,20 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The largest number of rows in a chunk.
+/// The maximum number of rows in a chunk.
 const CHUNK_ROWS: usize = 512;
 /// The smallest and the largest chunk.
 const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=64 << 10;
 /// How long a cohort without writes may delay the rows of the others.
 const HOLD: Duration = Duration::from_millis(100);
-/// How much longer a leader may take to answer.
+/// The additional time that a leader may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a cohort that did not answer is asked again.
+/// The pause before a cohort that did not respond is asked again.
 const RETRY: Duration = Duration::from_millis(200);
 /// A follower that is more out of date than this is not asked, because its leader may know more.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// Why the watch cannot follow.
+/// Why the watch cannot continue following changes.
 #[derive(Debug)]
 pub(super) enum Moved {
     /// A cohort no longer remembers the next changes.
@@ -106,7 +106,7 @@ struct CohortStream {
 }
 
 impl CohortStream {
-    /// All changes up to this time have been returned.
+    /// All changes up to this timestamp have been returned.
     fn closed(&self) -> TxClock {
         self.rows.front().map_or(self.upto.whole(), |row| row.time.prev())
     }
@@ -114,7 +114,7 @@ impl CohortStream {
 
 type Pulled = (usize, Result<Changes, RequestError>);
 
-/// The changes of several cohorts in the order of time.
+/// The changes of several cohorts in timestamp order.
 pub(super) struct Live {
     pull: Pull,
     streams: Vec<CohortStream>,
@@ -132,14 +132,14 @@ impl Live {
         Live { pull, streams: places.iter().map(stream).collect(), pulls: FuturesUnordered::new() }
     }
 
-    /// Takes the rows that no earlier change can precede, in the order of time, within the budget.
+    /// Takes the rows that no earlier change can precede, in timestamp order, within the budget.
     pub(super) fn take(&mut self, rows_max: usize, bytes_max: usize) -> Vec<ScanRow> {
         take_merged(&mut self.streams, ChunkBudget { rows: rows_max.max(1), bytes: bytes_max.max(1) })
     }
 
-    /// The time up to which all rows were taken, and after which none was. To be called when there
-    /// is [nothing to take](Live::take). `None` in the middle of a transaction, of which more rows
-    /// may follow.
+    /// The timestamp up to which all rows have been taken, and after which none has. Call this when
+    /// there is [nothing to take](Live::take). `None` in the middle of a transaction, when more of
+    /// its rows may follow.
     pub(super) fn closed(&self) -> Option<TxClock> {
         closed(&self.streams)
     }
@@ -248,7 +248,7 @@ mod tests {
     fn rows_come_in_the_order_of_time_and_none_before_all_earlier_ones_are_known() {
         let mut streams = [stream(&[3, 8, 12], after(12)), stream(&[5, 7], after(9)), stream(&[], after(10))];
         assert_eq!(taken(&mut streams, 3), [3, 5, 7]);
-        // The second may have some more after 9.
+        // The second stream may have more rows after timestamp 9.
         assert_eq!(taken(&mut streams, 9), [8]);
         assert!(taken(&mut streams, 9).is_empty());
         assert_eq!(closed(&streams), Some(TxClock(9)));

@@ -1,4 +1,4 @@
-//! Reads and writes the table of drives and their labels. All functions block.
+//! Reads and writes the drive table and the drive labels. All functions block.
 
 use super::recovery::RecoveryCopy;
 use crate::rules::drives::{DriveLabel, DriveTable, PRIMARY};
@@ -78,7 +78,8 @@ impl DriveTable {
 
     pub(super) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
         write(disk, TABLE_FILE, TABLE, self)?;
-        // The table counts from here on. Each later write repeats a step that fails.
+        // The new table is in effect from here on. If one of the following steps fails, each later
+        // write retries it.
         match (1 < self.drives.len(), disk.open(WITNESS_FILE).is_ok()) {
             (true, false) => _ = small_file::replace(disk, WITNESS_FILE, WITNESS, &[]),
             (false, true) => _ = disk.remove(WITNESS_FILE),
@@ -98,7 +99,7 @@ impl DriveTable {
     }
 
     /// Finds a drive by its label. It may be at the path of another drive, because mount points get
-    /// swapped. Changes nothing. The error says why the drive must not be used.
+    /// swapped. Changes nothing. The error explains why the drive must not be used.
     pub fn locate(
         &self,
         store: StoreId,

@@ -16,7 +16,7 @@ fn disk_failed(detail: String) -> RequestError {
 }
 
 impl Drive {
-    /// Deletes what this drive has of a group.
+    /// Deletes a group's data from this drive.
     pub(crate) async fn clear(&self, group: RaftGroupId) -> Result<(), RequestError> {
         remove_replica(self.stores.clone(), group, &self.log.group(group.0)).await
     }
@@ -66,7 +66,7 @@ impl PeerState {
     }
 
     /// Whether only this host keeps the group, and no drive has its replica any more. A new replica
-    /// would wait for a leader for ever.
+    /// would wait for a leader forever.
     pub(crate) async fn has_lost_the_only_copy(&self, group: RaftGroupId) -> bool {
         let (state, me) = (self.catalog_state(), self.me().host);
         if !state.known_groups().any(|it| it.group == group && it.hosts.iter().eq([&me])) {
@@ -77,7 +77,7 @@ impl PeerState {
     }
 
     /// The drive on which to open the group's replica. Places a new replica first. `None` if that
-    /// has to wait a moment.
+    /// must wait a moment.
     pub(crate) async fn prepare_drive(
         &self,
         group: RaftGroupId,
@@ -120,7 +120,7 @@ impl PeerState {
         Ok(Some(drive))
     }
 
-    /// Places the group's replica, unless the data directory has one. `false` if that has to wait.
+    /// Places the group's replica, unless the data directory has one. `false` if that must wait.
     async fn place_new(&self, group: RaftGroupId, founder: bool) -> Result<bool, RequestError> {
         let set = &self.drive_set;
         let found = set.run(move |set| {
@@ -155,9 +155,9 @@ impl PeerState {
         Ok(true)
     }
 
-    /// Ends a replica that is not running, also on a failed drive. The caller has made sure that
-    /// the group does not depend on it. `tasks/drive_moves.rs` deletes its files on a further
-    /// drive.
+    /// Removes a replica that is not running, even from a failed drive. The caller must have
+    /// ensured that the group does not depend on it. `tasks/drive_moves.rs` deletes its files if
+    /// they are on an additional drive.
     pub(crate) async fn delete_replica(&self, group: RaftGroupId) -> Result<(), RequestError> {
         let set = &self.drive_set;
         set.primary.clear(group).await?;

@@ -118,7 +118,8 @@ impl FoundDrive {
     }
 }
 
-/// What the drives of a stopped peer know of its data directory. All methods block.
+/// The data directory's metadata, as recovered from the drives of a stopped peer. All methods
+/// block.
 pub struct DirectoryRecovery {
     store: StoreId,
     copy: RecoveryCopy,
@@ -130,7 +131,10 @@ impl DirectoryRecovery {
     /// Finds all drives, beginning with the one at `path`, and takes their newest copy. The drives
     /// in `dead` are given up. Changes nothing.
     ///
-    /// Errors: why a drive cannot be used. It may have the newest copy, or the only one of rows.
+    /// # Errors
+    ///
+    /// Fails if a drive cannot be used, because it may hold the newest copy, or the only copy of
+    /// some rows.
     pub fn find(
         path: &Path,
         dead: &[PathBuf],
@@ -205,7 +209,7 @@ impl DirectoryRecovery {
         self.catalog.place.as_ref().map(|_| (self.copy.time, self.catalog.content.state.access.has_users()))
     }
 
-    /// Whether the drives know of a later time than this data directory does.
+    /// Whether the drives have newer state than this data directory.
     pub fn is_ahead_of(&self, directory: &dyn Disk) -> bool {
         self.copy.marks.is_ahead_of(directory)
     }
@@ -242,7 +246,7 @@ impl DirectoryRecovery {
         self.write_table(directory, path)
     }
 
-    /// Writes only the table of drives, to a data directory at `path` that has the other files.
+    /// Writes only the drive table, to a data directory at `path` that has the other files.
     pub fn write_table(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
         let table = &mut self.copy.table;
         for group in table.placed.keys() {

@@ -13,9 +13,9 @@ pub(crate) const ADDRS_MAX: usize = 8;
 /// The hailed hosts that are not known yet.
 #[derive(Default)]
 pub(super) struct Missing {
-    /// Those with an address.
+    /// The hosts that have an IP address.
     pub(super) addrs: Vec<(HostId, SocketAddr)>,
-    /// Those with a name that has to be looked up.
+    /// The hosts whose name must be resolved.
     pub(super) names: Vec<(HostId, String)>,
 }
 
@@ -36,8 +36,8 @@ impl Hails {
         self.due
     }
 
-    /// The hosts that are not known yet. This peer's own ID is included once. Either this peer
-    /// itself answers at that address, or another one with the same ID, which the handshake
+    /// The hosts that are not known yet. This peer's own ID is included once: either this peer
+    /// responds at that address, or another peer with the same ID does, which the handshake
     /// detects.
     pub(super) fn next(&mut self, now: Instant, known: impl Fn(HostId) -> bool) -> Missing {
         self.due = now + PERIOD;

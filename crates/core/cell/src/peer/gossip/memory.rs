@@ -9,14 +9,14 @@ use std::net::SocketAddr;
 
 const NAME: &str = "flock";
 const KIND: Kind = Kind { name: NAME, format: 2, bytes_max: 1 << 20 };
-/// The largest number of addresses that are kept with the host's ID. Others are found through these
+/// The maximum number of addresses that are kept with the host's ID. Others are found through these
 /// hosts.
 pub(super) const BOOK_MAX: usize = 4096;
 
 /// The content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Memory {
-    /// The incarnation of the last run. The next one has to be greater.
+    /// The incarnation of the last run. The next one must be greater.
     pub(super) incarnation: u64,
     /// Whether an operator asked this peer to drain.
     pub(super) draining: bool,

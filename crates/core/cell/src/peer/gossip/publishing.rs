@@ -4,12 +4,12 @@ use super::{Gossip, fact};
 use bytes::Bytes;
 
 impl Gossip {
-    /// Publishes a fact about this peer, or withdraws it with `None`.
+    /// Publishes a node attribute about this peer, or withdraws it with `None`.
     pub(crate) fn publish(&self, key: &str, value: Option<String>) {
         self.publish_bytes(key, value.map(Bytes::from));
     }
 
-    /// As [`Gossip::publish`], for a value that need not be text.
+    /// Like [`Gossip::publish`], for a value that need not be text.
     pub(crate) fn publish_bytes(&self, key: &str, value: Option<Bytes>) {
         let mut requests = self.requests();
         // Without a task, retractions would pile up.
@@ -21,7 +21,8 @@ impl Gossip {
         self.shared.requested.notify_one();
     }
 
-    /// A fact that the task has not taken yet. Without a task, that is every fact.
+    /// A node attribute that the task has not taken yet. Without a task, that is every node
+    /// attribute.
     pub(crate) fn unsent_fact(&self, key: &str) -> Option<Bytes> {
         self.requests().facts.get(key)?.clone()
     }

@@ -7,9 +7,9 @@ use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
-/// A query that waits for its answer.
+/// A query that waits for its response.
 pub(super) struct OpenQuery {
-    /// The hosts that the answer has to count, or else report as missing.
+    /// The hosts that the response must either include or report as missing.
     members: BTreeSet<HostId>,
     done: oneshot::Sender<Answer>,
 }
@@ -51,7 +51,7 @@ impl Driver {
         for host in known.chain(coverage.missing_named.iter().copied()) {
             members.remove(&host);
         }
-        // A peer that has just joined may be counted before its facts arrive.
+        // A peer that has just joined may be counted before its node attributes arrive.
         let absent = members.len().saturating_sub(coverage.unheard_of);
         coverage.known += absent;
         coverage.missing += absent;

@@ -188,7 +188,7 @@ async fn a_peer_that_drains_drains_after_a_restart_too() {
     node.gossip.drain(true);
     node.stop.send_replace(true);
     node.task.await.unwrap();
-    // A fact may be published just before the order to stop. It is saved all the same.
+    // A node attribute may be published just before the order to stop. It is saved all the same.
     let node = start(&wires, &disk, 1, 6278, &[]).await;
     assert!(node.was_draining && node.gossip.is_draining());
     node.gossip.drain(false);
@@ -219,7 +219,7 @@ async fn of_two_processes_with_one_host_id_each_hears_and_the_later_one_knows_th
     second.sees(|view| view.peers.get(&HostId(1)).is_some_and(|it| it.http.is_some())).await;
     let copy = start_at(9_000_000, &wires, &disk.crash_losing_all(), 1, 6300, &[(2, 6278)]).await;
     copy.gossip.publish(fact::HTTP, Some("copy:7070".into()));
-    // Neighbours compare their facts every half minute.
+    // Neighbours compare their node attributes every half minute.
     tokio::time::sleep(Duration::from_secs(300)).await;
     for (node, is_older) in [(&copy, true), (&first, false)] {
         let duplicate = node.gossip.look().duplicate.clone();

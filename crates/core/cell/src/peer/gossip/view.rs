@@ -1,5 +1,5 @@
-//! This peer's eventually consistent view of the other peers, from gossip. All of it may be out of
-//! date, so nothing that must not be wrong may depend on it.
+//! This peer's eventually consistent view of the other peers, from gossip. Any of it may be out of
+//! date, so correctness must not depend on it.
 
 use crate::rules::facts::{decode_fact, fact};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 /// The setting with the summary of the newest catalog.
 pub(crate) const CATALOG_SETTING: &str = "catalog";
 
-/// The facts about a peer.
+/// The node attributes of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PeerFacts {
     /// Its address for peers.
@@ -37,7 +37,8 @@ pub(crate) struct PeerFacts {
     pub(crate) bad_disk: bool,
     /// Whether its wall clock is wrong.
     pub(crate) clock_off: bool,
-    /// The encoded facts that other programs have published there. Copies of the view share them.
+    /// The encoded node attributes that other programs have published there. Copies of the view
+    /// share them.
     published: Arc<BTreeMap<String, Bytes>>,
 }
 
@@ -58,7 +59,7 @@ impl PeerFacts {
         }
     }
 
-    /// The facts that other programs have published there.
+    /// The node attributes that other programs have published there.
     pub(crate) fn published(&self) -> BTreeMap<String, FactValue> {
         self.published.iter().filter_map(|(name, value)| Some((name.clone(), decode_fact(value)?))).collect()
     }
@@ -67,7 +68,7 @@ impl PeerFacts {
 /// All known peers except this one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct View {
-    /// Their facts.
+    /// Their node attributes.
     pub(crate) peers: BTreeMap<HostId, PeerFacts>,
     /// Those that are not healthy.
     pub(crate) unwell: BTreeMap<HostId, Health>,
@@ -80,10 +81,10 @@ pub(crate) struct View {
 }
 
 /// Another process with this host's ID. It is visible in gossip, because the two processes
-/// contradict each other's facts again and again.
+/// contradict each other's node attributes again and again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DuplicateHost {
-    /// Since when it has been noticed, without a longer gap.
+    /// When the current run of sightings began.
     since: Instant,
     last: Instant,
     times: u32,
@@ -92,9 +93,9 @@ pub(crate) struct DuplicateHost {
 }
 
 impl DuplicateHost {
-    /// The longest gap. Peers compare their facts more often than that.
+    /// The maximum gap between sightings. Peers compare their attributes more often than this.
     const SILENCE_MAX: Duration = Duration::from_secs(120);
-    /// Facts of this host's last run may still circulate for this long.
+    /// Node attributes of this host's last run may still circulate for this long.
     const CERTAIN_AFTER: Duration = Duration::from_secs(30);
     const TIMES_MIN: u32 = 4;
 
@@ -126,7 +127,7 @@ impl View {
         }
     }
 
-    /// Updates the facts about a host.
+    /// Updates the node attributes of a host.
     pub(super) fn look_at(&mut self, node: &GossipNode, host: HostId) {
         let Some(record) = node.facts().record(host).filter(|_| host != node.me().id) else {
             self.peers.remove(&host);

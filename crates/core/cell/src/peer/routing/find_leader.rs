@@ -1,16 +1,16 @@
 //! Leader discovery with retries and exponential backoff: sends a request to the replicas of a
 //! cohort until its leader responds or the deadline passes.
 //!
-//! The last known leader is asked first. A replica that does not lead names the leader that it
-//! knows. That host is asked next, even if the atlas does not name it, because either side's atlas
-//! may be old. When all hosts were asked in vain, there is a short pause with jitter before the
-//! next round: an election takes about a second. The pause ends early when this peer's own replica
-//! learns of a new leader.
+//! The last known leader is tried first. A replica that is not the leader returns a leader hint.
+//! That host is tried next, even if it is not in the atlas, because either side's atlas may be
+//! stale. After all hosts have been tried without success, there is a short pause with jitter
+//! before the next round, since an election takes about a second. The pause ends early when this
+//! peer's own replica learns of a new leader.
 //!
-//! **Repeating a request is safe**, because a transaction keeps its ID and every leader first looks
-//! for a recorded outcome. The client's answer never claims too much: if any attempt may have been
-//! carried out, running out of time means that the outcome is *unknown*. So does a refusal by a
-//! later leader that gave it before looking for an outcome.
+//! **Retries are idempotent**, because a transaction keeps its ID and every leader first looks for
+//! a recorded outcome. The response to the client is conservative: if any attempt may have been
+//! executed, a timeout means that the outcome is *unknown*. So does a rejection by a later leader
+//! that did not look for an outcome first.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -24,11 +24,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The first timeout for one host; another one may have become leader by then. It doubles after
-/// each host that did not answer, so that a slow leader gets the time that it needs.
+/// each host that did not respond, so that a slow leader gets the time that it needs.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1500);
-/// The first pause after all hosts were asked in vain. It doubles each time.
+/// The initial pause after all hosts have been tried without success. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// The longest pause.
+/// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// How many named leaders are followed in one round, besides asking every host once.
 const HINTS_MAX: usize = 4;
@@ -39,9 +39,9 @@ const SUCCESSION_WITHIN: Duration = Duration::from_secs(1);
 /// The result of asking one host.
 #[derive(Debug)]
 pub(crate) enum Attempt<T> {
-    /// The answer.
+    /// The response.
     Done(T),
-    /// An error from the leader that no other leader would take back.
+    /// An error from the leader that any other leader would also return.
     Final(RequestError),
     /// The host does not lead, and may name the leader. Nothing was done.
     Elsewhere(Option<HostId>),
@@ -59,7 +59,7 @@ pub(crate) enum Attempt<T> {
 /// The known leader of each group, and the random numbers for pauses.
 pub(crate) struct Leaders {
     state: Mutex<KnownLeaders>,
-    /// From when on requests no longer wait for an election.
+    /// The instant after which requests no longer wait for an election.
     waits_until: OnceLock<Instant>,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct RoutedRequest<'a> {
     /// Why the request may have been carried out already, if so.
     pub(crate) ambiguous: Option<String>,
     /// Returns the leadership changes that this peer's own replica of the group sees, if there is a
-    /// replica. Called only when the request has to wait.
+    /// replica. Called only when the request must wait.
     pub(crate) news: &'a (dyn Fn() -> Option<watch::Receiver<Role>> + Sync),
 }
 
@@ -134,7 +134,7 @@ impl Leaders {
         pause.mul_f64(self.state().rng.random_range(0.5..=1.0))
     }
 
-    /// Repeats the request until the leader answers or the deadline passes. `ask` receives a host
+    /// Retries the request until the leader responds or the deadline passes. `ask` receives a host
     /// and its timeout. Dropping the future cancels the attempt if that is still possible.
     pub(crate) async fn ask<T, F>(
         &self,
@@ -176,7 +176,7 @@ impl Leaders {
             if deadline <= now {
                 break;
             }
-            // No other host could answer, so repeating the request gains nothing.
+            // No other host could serve the request, so retrying it gains nothing.
             let until = if hosts == [host] { deadline } else { deadline.min(now + timeout) };
             match tokio::time::timeout_at(until, ask(host, until)).await {
                 Ok(Attempt::Done(answer)) => {
@@ -215,7 +215,7 @@ impl Leaders {
     }
 }
 
-/// Marks the present leader as seen.
+/// Marks the current leader as seen.
 fn note(news: &mut Option<watch::Receiver<Role>>) {
     if let Some(news) = news {
         news.mark_unchanged();
@@ -238,16 +238,16 @@ async fn next_leader(news: &mut Option<watch::Receiver<Role>>) -> HostId {
 
 /// What the attempts so far have shown.
 struct Attempts {
-    /// Why one may have been carried out.
+    /// Why an attempt may have been executed.
     ambiguous: Option<String>,
-    /// Why the leader turned one away for now.
+    /// Why the leader temporarily rejected an attempt.
     busy: Option<RequestError>,
-    /// Why the last one was not carried out.
+    /// Why the last attempt was not executed.
     last: Option<String>,
 }
 
 impl Attempts {
-    /// The error for the client after the leader's final answer.
+    /// The error for the client after the leader's final response.
     fn at_the_end(self, error: RequestError, id: Option<&TxId>) -> RequestError {
         match (self.ambiguous, id, &error) {
             // The leader returns these only after it has looked for an outcome.

@@ -22,11 +22,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The longest time for which a leader holds a request for changes when there are none.
+/// The maximum time for which a leader holds a request for changes when there are none.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(1);
 /// How long a request waits for an atlas on a peer that knows none.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_millis(300);
-/// The shortest and the longest pause before a request for moving rows is repeated.
+/// The minimum and maximum pause before a request for moving rows is retried.
 const MOVED_PAUSE_MIN: Duration = Duration::from_millis(2);
 const MOVED_PAUSE_MAX: Duration = Duration::from_millis(16);
 
@@ -71,9 +71,9 @@ impl Router {
         &self.leaders
     }
 
-    /// The current routes. If this peer knows no atlas, the call waits a moment, because the cell
-    /// may be founded just now. If it knows one and is still opening its replicas, the call waits
-    /// until the deadline.
+    /// The current routes. If this peer has no atlas, the call waits briefly, because the cell may
+    /// be bootstrapping. If it has one but is still opening its replicas, the call waits until the
+    /// deadline.
     pub(crate) async fn routes(&self, deadline: Instant) -> Result<Arc<Routes>, RequestError> {
         {
             let routes = self.routes.borrow();
@@ -113,7 +113,7 @@ impl Router {
         let _ = tokio::time::timeout_at(until, changes.changed()).await;
     }
 
-    /// Puts this peer first if it has a replica: asking it costs no message, and its answer names
+    /// Puts this peer first if it has a replica: asking it costs no message, and its response names
     /// the leader.
     pub(crate) fn near(&self, mut place: Place) -> Place {
         place.hosts.sort_by_key(|host| *host != self.me);
@@ -216,7 +216,7 @@ impl Router {
         let news = || self.replica(place.group).map(|replica| replica.leader());
         let routed =
             RoutedRequest { group: place.group, hosts: &place.hosts, id, deadline, ambiguous, news: &news };
-        // A dropped future may have done its work, so every later attempt counts as a repetition.
+        // A dropped future may have done its work, so every later attempt is treated as a retry.
         let again = || !first.swap(false, Ordering::Relaxed);
         self.leaders
             .ask(routed, |host, until| {
@@ -265,7 +265,7 @@ impl Router {
             Err(RequestError::Moved { .. }) => Attempt::Moved,
             // The replica closes because its rows belong to another cohort now.
             Err(RequestError::Closing) if !self.routes.borrow().is_at(place) => Attempt::Moved,
-            // This peer is the only voter, so no other peer has a better answer.
+            // This peer is the only voter, so no other peer has a better response.
             Err(error) if place.hosts == [self.me] && !cohort.is_relocating() => match error {
                 RequestError::NotLeader { .. } => {
                     cohort.failure().map_or(Attempt::Elsewhere(None), Attempt::Final)
@@ -285,7 +285,7 @@ impl Router {
     ) -> Attempt<RowResponse> {
         let now = Instant::now();
         RequestPhase::Forward.enter(now);
-        // Leaves time for the answer to arrive, even if it is an error.
+        // Leaves time for the response to arrive, even if it is an error.
         let timeout = deadline.saturating_duration_since(now) / 16 * 15;
         let body = match wire::encode(&RowCall {
             group: place.group,
@@ -320,7 +320,8 @@ impl Router {
         }
     }
 
-    /// Asks the replica on this very host, whether or not it leads. `None` if it does not answer.
+    /// Queries the replica on exactly this host, whether or not it leads. `None` if it does not
+    /// respond.
     pub(crate) async fn ask_host(
         &self,
         host: HostId,
@@ -340,7 +341,7 @@ impl Router {
         }
     }
 
-    /// The version of users and rights that this peer knows.
+    /// The version of users and permissions that this peer knows.
     fn access(&self) -> u64 {
         self.catalog.borrow().access.version()
     }
@@ -350,17 +351,17 @@ impl Router {
         self.routes.borrow().replicas.get(&group).cloned()
     }
 
-    /// Answers another peer's request about rows. Only a replica on this peer answers, so no
+    /// Handles another peer's request about rows. Only a replica on this peer serves it, so no
     /// request is forwarded twice.
     pub(crate) async fn answer(&self, ask: RowCall, deadline: Instant) -> Result<RowResponse, RequestError> {
         let deadline = Instant::now().checked_add(ask.timeout).map_or(deadline, |it| it.min(deadline));
         let cohort = self.replica(ask.group).ok_or(RequestError::NotLeader { leader: None })?;
         ask.check_access(self.access())?;
-        // A replica without a limit would answer for all rows, though it has imported none yet.
+        // A replica without a limit would serve all rows, though it has imported none yet.
         if ask.ahead && !cohort.owned().limited {
             return Err(RequestError::Moved { ambiguous: None });
         }
-        // The request may be a repetition, be repeated later, or be late.
+        // The request may be a retry, may be retried later, or may have been delayed.
         execute(&cohort, self, ask.request, true, deadline).await
     }
 }
@@ -512,7 +513,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         RequestError::Damaged { detail } | RequestError::DiskFailed { detail } => {
             Attempt::Ambiguous(format!("{host}: {detail}"))
         }
-        // No other leader would answer differently.
+        // No other leader would respond differently.
         RequestError::RowsLocked
         | RequestError::Gone { .. }
         | RequestError::FutureTime(_)
@@ -540,7 +541,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
     }
 }
 
-/// The error for an answer that does not fit the request.
+/// The error for a response that does not fit the request.
 pub(crate) fn unexpected(response: &RowResponse) -> RequestError {
     RequestError::Unreachable { detail: format!("a peer sent a response of the wrong kind: {response:?}") }
 }

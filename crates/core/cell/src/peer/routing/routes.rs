@@ -1,9 +1,9 @@
 //! The routing table: which Raft group serves which rows, and which hosts may lead it.
 //!
-//! The rows are divided into numbered *slices*, one for each cohort of the atlas. While a
-//! resharding is under way, there are as many slices as the larger of the two numbers of cohorts. A
-//! slice belongs to its old cohort until the catalog says that the new one has taken it over. The
-//! catalog known here may be late, so a request that meets rows which have moved also tries the new
+//! The rows are divided into numbered *slices*, one for each cohort of the atlas. During a
+//! resharding, the number of slices is the larger of the old and new numbers of cohorts. A slice
+//! belongs to its old cohort until the catalog records that the new one has taken it over. This
+//! peer's catalog may be stale, so a request that finds that its rows have moved also tries the new
 //! cohort; see [`Routes::place_ahead`].
 
 use crate::rules::wire::RowRequest;
@@ -24,7 +24,7 @@ pub(crate) struct Routes {
     slices: Vec<(RaftGroupId, Vec<HostId>)>,
 }
 
-/// Where rows are.
+/// The location of a set of rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     /// The group of their cohort.
@@ -83,12 +83,12 @@ impl Routes {
         hash as usize & self.slices.len().saturating_sub(1)
     }
 
-    /// The group that answers for a slice.
+    /// The group that serves a slice.
     pub(crate) fn group(&self, slice_index: usize) -> Option<RaftGroupId> {
         self.slices.get(slice_index).map(|(group, _)| *group)
     }
 
-    /// This peer's replica of the group that answers for a slice.
+    /// This peer's replica of the group that serves a slice.
     pub(crate) fn local(&self, slice_index: usize) -> Option<&Cohort> {
         self.replicas.get(&self.group(slice_index)?)
     }
@@ -98,7 +98,7 @@ impl Routes {
         self.slices.get(slice_index).is_some_and(|(_, hosts)| *hosts == [me])
     }
 
-    /// The slices that have rows of a slice.
+    /// The indexes of the routing slices that overlap the given slice.
     pub(crate) fn slice_indexes(&self, slice: Slice) -> Vec<usize> {
         let first = self.slice_for(slice.slice());
         (first..self.slices.len()).step_by(slice.nslices() as usize).collect()
@@ -142,7 +142,7 @@ impl Routes {
     }
 
     /// The current place for a request that was sent to a place with this slice. `None` if the
-    /// caller has to plan the request again.
+    /// caller must plan the request again.
     pub(crate) fn place_for(&self, request: &RowRequest, slice: Slice) -> Option<Place> {
         match request {
             RowRequest::Write(tx) => self.place(self.slice_of(tx)?).ok(),
@@ -164,7 +164,7 @@ impl Routes {
         }
     }
 
-    /// Refuses a table that is kept in memory only.
+    /// Rejects a table that is kept in memory only.
     pub(crate) fn check_on_disk(&self, table: TableId) -> Result<(), RequestError> {
         self.state.schema.memory(table).map_or(Ok(()), |_| Err(RequestError::MemoryTable { table }))
     }

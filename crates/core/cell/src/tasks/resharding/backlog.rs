@@ -4,7 +4,7 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest pause between two steps.
+/// The maximum pause between two steps.
 const REST_MAX: Duration = Duration::from_millis(100);
 /// Without progress for this long, the import cannot catch up before there are fewer writes.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ impl Backlog {
         Backlog { least: u64::MAX, since: now }
     }
 
-    /// How long to rest after a step that took `worked` and left this much.
+    /// How long to pause after a step that took `worked` and left a backlog of `left`.
     ///
     /// There is a rest only when the backlog is smaller than ever before. With a rest after each
     /// step, or after each one with some progress, the backlog could grow although the import is
@@ -43,9 +43,9 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    /// Follows writers who write `written` times what one can follow in the same time, from a
-    /// backlog of 16 MB on, at 8 MB/s. Tells how much is left when that is little, or when it gives
-    /// up.
+    /// Simulates an import at 8 MB/s with an initial backlog of 16 MB, against writers that write
+    /// at `written` times the import's rate. Returns the remaining backlog once it is small, or
+    /// once the import gives up.
     fn follow(written: f64) -> (f64, bool) {
         let (step, worked) = (64e3, Duration::from_millis(8));
         let mut now = Instant::now();

@@ -19,12 +19,12 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
-/// The limit for the bytes of an entry. A single larger transaction may exceed it.
+/// The maximum size of an entry, in bytes. A single larger transaction may exceed it.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// A client that reads more often than this between two writes is probably not the only client.
 const READS_OF_ONE: u32 = 2;
-/// How long transactions over several cohorts wait at most for a freeze or an opening, after the
-/// last attempt at it.
+/// The maximum time that multi-cohort transactions are paused after the last attempt to freeze or
+/// open a slice.
 const PAUSED_FOR: Duration = Duration::from_millis(500);
 
 /// The state of the entry being built.
@@ -32,18 +32,19 @@ struct Building {
     now: Instant,
     waiters: Vec<Waiter>,
     floor: TxClock,
-    /// Whether the entry hands a slice over, so that its ceiling has to be the present.
+    /// Whether the entry hands off a slice, in which case its ceiling must be the current
+    /// timestamp.
     hands_over: bool,
     /// Space reserved in the log for all decisions.
     room: Vec<Reservation>,
-    /// Transactions from the lock queue that are judged in this entry.
+    /// Transactions from the lock queue that are validated in this entry.
     admitted: Vec<TxId>,
-    /// Whether the entry contains a write of a client.
+    /// Whether the entry contains a client write.
     awaited: bool,
 }
 
 impl Proposer {
-    /// Judges requests, up to the size of an entry, and proposes the decisions.
+    /// Validates requests, up to the size of an entry, and proposes the decisions.
     pub(super) async fn build(&mut self, batch: &mut VecDeque<Request>, permit: OwnedSemaphorePermit) {
         // The leadership is taken out while the entry is built, so that no other code can end it.
         let Some(mut leadership) = self.state.leadership.take() else { return };
@@ -93,7 +94,7 @@ impl Proposer {
             if is_released {
                 self.shared.released.notify_waiters();
             }
-            // The entry is written by this thread. So it is durable, applied and answered without
+            // This thread writes the entry, so it is persisted, applied and acknowledged without
             // waking another thread.
             turn.into_iter().for_each(InlineWrite::take);
         }
@@ -136,8 +137,8 @@ impl Proposer {
         if request.admitted
             && let Some(tx) = request.transaction()
         {
-            // The sequencer remembers proposals for this request until it is judged. If the request
-            // has to wait again, it is registered again.
+            // The sequencer remembers proposals for this request until it is validated. If the
+            // request has to wait again, it is registered again.
             building.admitted.push(tx.id.clone());
         }
         let room = match self.hold(bytes, request.may_use_reserve()) {
@@ -147,8 +148,8 @@ impl Proposer {
                 return;
             }
         };
-        // For a transaction over several cohorts, `until` limits the wait for locked rows. It is
-        // not the client's deadline.
+        // For a multi-cohort transaction, `until` limits the wait for locked rows. It is not the
+        // client's deadline.
         if matches!(request.command, Command::Write { .. })
             && request.is_late(building.now, self.state.commit_delay.took())
         {
@@ -230,8 +231,7 @@ impl Proposer {
                 if sequencer.proposed_ownership().keeps_horizons(*over) {
                     horizons.clear();
                 }
-                // An undecided transaction may still be written at any time from its prepared time
-                // on.
+                // An undecided transaction may still commit at or after its prepare timestamp.
                 if let Some(earliest) = sequencer.earliest_undecided() {
                     horizons.retain(|(_, horizon)| *horizon < earliest);
                 }
@@ -336,7 +336,7 @@ impl Proposer {
         }
     }
 
-    /// Answers the waiter once the entry with this sequence is applied.
+    /// Responds to the waiter once the entry with this sequence number is applied.
     fn promise(&self, sequencer: &Sequencer, sequence: u64, waiter: Waiter, building: &mut Building) {
         if sequencer.sequence() <= sequence {
             building.waiters.push(waiter);
@@ -346,8 +346,8 @@ impl Proposer {
     }
 
     /// Completes the entry that was built, if there is one, and registers its waiters. The permit
-    /// is returned when the entry's result is known. The flag tells whether a transfer waits for
-    /// it.
+    /// is returned when the entry's result is known. The flag indicates whether a leadership
+    /// transfer is waiting for the entry.
     fn finish(
         &mut self,
         leadership: &mut OwnLeadership,
@@ -389,8 +389,8 @@ impl Proposer {
     }
 }
 
-/// Whether a client waits for the transaction. Copies give way to these, and not to their own
-/// writes.
+/// Whether a client is waiting for the transaction. Bulk copies are throttled in favour of such
+/// transactions, but not in favour of their own writes.
 fn is_of_client(tx: &Transaction) -> bool {
     tx.ops.first().is_some_and(|op| !op.table.is_reserved() && Origin::is_local(op.origin))
 }

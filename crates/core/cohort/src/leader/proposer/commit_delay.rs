@@ -1,22 +1,22 @@
 //! The group commit delay: whether an entry waits for more requests.
 //!
-//! The cost of an entry hardly depends on its size. A client that has just been answered often
-//! sends its next request at once. So after an entry is completed, it pays to wait briefly for its
-//! clients, which would otherwise need an entry of their own. When the wait brings no requests, it
-//! is tried less and less often, because it then only costs time.
+//! The cost of an entry hardly depends on its size. A client that has just received a response
+//! often sends its next request immediately. So after an entry is completed, it pays to wait
+//! briefly for its clients, which would otherwise need an entry of their own. When the wait brings
+//! no requests, it is tried less and less often, because it then only costs time.
 //!
-//! With many clients, it is better if they do not all move in step: the processors would be idle
+//! With many clients, it is better if they do not all move in lockstep: the CPUs would be idle
 //! while their one entry is written to the disks. So their entries overlap. Each is proposed when
 //! half of the clients have sent requests, and the other half is served meanwhile.
 
 use std::time::Duration;
 
-/// The longest wait.
+/// The maximum commit delay.
 const PATIENCE_MAX: Duration = Duration::from_millis(2);
-/// The largest number of entries without a wait, after repeated waits in vain.
+/// The maximum number of entries that skip the delay after repeated unproductive waits.
 const PAUSE_MAX: u32 = 256;
 
-/// What is known about the current clients.
+/// Estimates of the current client workload.
 #[derive(Debug, Default)]
 pub(super) struct CommitDelay {
     /// The estimated number of clients: the recent maximum of simultaneous requests, waiting or in
@@ -24,11 +24,11 @@ pub(super) struct CommitDelay {
     size: usize,
     /// The number of requests in the last entry.
     last: usize,
-    /// How long the last entry took for which requests waited.
+    /// The latency of the last entry that requests had to wait for.
     took: Duration,
-    /// The number of entries without a wait from now on.
+    /// The number of upcoming entries that skip the delay.
     pause: u32,
-    /// The value of `pause` after the next wait in vain.
+    /// The value of `pause` after the next unproductive wait.
     next_pause: u32,
 }
 
@@ -41,7 +41,7 @@ pub(super) enum Pipelining {
     Overlapping,
 }
 
-/// For how many requests to wait, and how long.
+/// How many requests to wait for, and for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Gathering {
     pub(super) requests: usize,
@@ -65,9 +65,9 @@ impl CommitDelay {
         if overlap_from <= self.size.max(here) { Pipelining::Overlapping } else { Pipelining::Alone }
     }
 
-    /// Decides whether to wait before an entry is built from the requests that are here. `beside`
-    /// says that the last entry is still in flight. `took` is set if the requests had to wait for
-    /// the last entry, and holds its duration.
+    /// Decides whether to wait before an entry is built from the queued requests. `beside`
+    /// indicates that the last entry is still in flight. `took` is set if the requests had to wait
+    /// for the last entry, and holds its duration.
     pub(super) fn wait(
         &mut self,
         here: usize,
@@ -80,7 +80,7 @@ impl CommitDelay {
         self.size = known.max(self.size - self.size.div_ceil(16));
         let requests = match flight {
             Pipelining::Overlapping => self.size.div_ceil(2),
-            // The requests that arrived during the flight were not in that entry.
+            // The requests that arrived while the last entry was in flight were not part of it.
             Pipelining::Alone if took.is_some() => self.last + here,
             Pipelining::Alone => self.last,
         };
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(wait, Gathering { requests: 64, patience: FLIGHT / 2 });
         commit_delay.waited(wait, 34, 60);
         commit_delay.proposed(60);
-        // Now all clients move in step, and only a few requests arrive first.
+        // Now all clients move in lockstep, and only a few requests arrive first.
         assert_eq!(commit_delay.wait(4, false, Pipelining::Alone, None).unwrap().requests, 60);
     }
 
@@ -141,8 +141,8 @@ mod tests {
         assert_eq!(commit_delay.flight(40, 48), Pipelining::Alone);
         commit_delay.proposed(64);
         assert_eq!(commit_delay.flight(1, 48), Pipelining::Overlapping, "there are more than are here");
-        // All clients were answered. Half of them are sufficient, and then there is no need to wait
-        // for the others…
+        // All clients have received responses. Half of them are sufficient, and then there is no
+        // need to wait for the others…
         let wait = commit_delay.wait(4, false, Pipelining::Overlapping, None).unwrap();
         assert_eq!(wait.requests, 30);
         commit_delay.waited(wait, 4, 32);

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
-/// Accompanies a proposed entry. Dropping it settles the entry's waiters.
+/// Accompanies a proposed entry. Dropping it resolves the entry's waiters.
 pub(super) struct Report {
     pub(super) shared: Arc<Shared>,
     pub(super) term: u64,
     pub(super) sequence: u64,
-    /// Why the result is unknown, if Raft has said so.
+    /// Why the result is unknown, if Raft reported a reason.
     pub(super) why: Option<String>,
     pub(super) broken: Arc<AtomicBool>,
     pub(super) news: Arc<Notify>,
@@ -28,7 +28,7 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn finish(mut self, fate: ProposalResult) {
         match fate {
-            // The waiters were answered when the entry was applied.
+            // The waiters were notified when the entry was applied.
             ProposalResult::Applied { .. } => {
                 if let Some(throttle) = &self.throttle {
                     throttle.wrote(self.proposed.elapsed());
@@ -46,7 +46,7 @@ impl Report {
 
 impl Drop for Report {
     fn drop(&mut self) {
-        // Does nothing if the waiters were answered already.
+        // Does nothing if the waiters were already notified.
         let why = self.why.as_deref().unwrap_or("the replica stopped");
         self.shared.not_reported(self.term, self.sequence, why);
         drop(self.permit.take());

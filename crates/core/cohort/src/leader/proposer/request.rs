@@ -23,16 +23,16 @@ pub(crate) struct Request {
     /// Whether the request has left the lock queue. It then does not wait for requests that came
     /// after it.
     pub(crate) admitted: bool,
-    /// Until when it may wait for locked rows.
+    /// The deadline for waiting on locked rows.
     pub(crate) until: Instant,
-    /// When it joined the queue.
+    /// When the request joined the queue.
     pub(crate) arrived: Instant,
     pub(crate) cancel_state: Arc<CancelState>,
     pub(crate) reply: oneshot::Sender<Reply>,
 }
 
-/// The ownership of a request. The client may withdraw it until the proposer judges it. So a client
-/// that times out knows whether the request can still have an effect.
+/// The cancellation state of a request. The client may withdraw the request until the proposer
+/// validates it, so a client that times out knows whether the request can still take effect.
 #[derive(Debug, Default)]
 pub(crate) struct CancelState(AtomicU8);
 
@@ -57,7 +57,7 @@ impl CancelState {
         self.0.fetch_max(JUDGED, Ordering::AcqRel) != CANCELLED
     }
 
-    /// The request has to wait for locked rows, so the client may withdraw it again.
+    /// Marks the request as waiting for locked rows, so the client may withdraw it again.
     pub(super) fn lock_out(&self) {
         let lock_out = |state| (state != CANCELLED).then_some(LOCKED_OUT);
         // A withdrawn request stays withdrawn.
@@ -85,7 +85,7 @@ pub(crate) enum Command {
     },
     /// Extends the sliding TTL of this version of the operation's row.
     ExtendTtl { op: Box<RowOp>, version: TxClock, observed: Observed },
-    /// Takes part in an attempt of a transaction over several cohorts.
+    /// Takes part in an attempt of a multi-cohort transaction.
     Begin { begin: Arc<Begin>, given_up: u32, observed: Observed },
     /// Any other request about such a transaction.
     Ask { asked: TxQuery, given_up: u32, observed: Observed },
@@ -106,7 +106,7 @@ pub(crate) enum Command {
 pub(crate) struct Rise {
     /// The ceiling must rise above this.
     pub(crate) floor: TxClock,
-    /// The oldest readable times: of single tables, and (`None`) of all others.
+    /// The oldest readable timestamps, per table and (`None`) for all other tables.
     pub(crate) horizons: Vec<(Option<TableId>, TxClock)>,
     /// The latest target atlas that is known to be complete. While there is a later one, no horizon
     /// rises.
@@ -124,13 +124,13 @@ impl Request {
     /// Whether the request has spent more time in the queue than it has left, and its remaining
     /// time is shorter than the last entry took. Its entry would be applied after the client has
     /// gone. The first condition gives every request a chance, so that a single slow entry causes
-    /// no refusals.
+    /// no rejections.
     pub(super) fn is_late(&self, now: Instant, entry_took: Duration) -> bool {
         let left = self.until.saturating_duration_since(now);
         left < entry_took && left < now.saturating_duration_since(self.arrived)
     }
 
-    /// An upper limit for the bytes that the request adds to an entry, including the entry's own
+    /// An upper bound on the bytes that the request adds to an entry, including the entry's own
     /// header.
     pub(super) fn bytes(&self) -> usize {
         match &self.command {
@@ -174,12 +174,12 @@ impl Request {
         }
     }
 
-    /// Whether the request locks its rows when it is judged.
+    /// Whether the request locks its rows when it is validated.
     pub(super) fn locks(&self) -> bool {
         matches!(self.command, Command::Begin { .. })
     }
 
-    /// Updates the request's look-up.
+    /// Updates the request's lookup.
     pub(super) fn keep_current(&mut self, sequencer: &Sequencer) {
         match &mut self.command {
             Command::Write { tx, observed, .. } => sequencer.keep_current(tx, observed),
@@ -192,8 +192,8 @@ impl Request {
         }
     }
 
-    /// Whether the request may use the last space on the disk. It is small, and either ends a
-    /// transaction that may have locked rows, or is an event of a table, which may free space.
+    /// Whether the request may use the reserved disk space. Such a request is small, and either
+    /// ends a transaction that may have locked rows, or is a table event, which may free space.
     pub(super) fn may_use_reserve(&self) -> bool {
         self.unlocks()
             || self.transaction().is_some_and(|tx| tx.ops.last().is_some_and(|op| op.table == MARKERS))
@@ -215,10 +215,10 @@ impl Request {
     }
 }
 
-/// The rows of a transaction, each with whether it is written.
+/// The rows of a transaction, each with a flag that is set if the row is written.
 ///
-/// One more row stands for each table as a whole. A marker writes it, and all other operations hold
-/// it. So later transactions cannot keep a marker waiting for ever.
+/// An additional pseudo-row represents each table as a whole. A marker writes it, and all other
+/// operations hold it, so later transactions cannot keep a marker waiting forever.
 pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
     let whole = |op: &RowOp| Marker::of(op.table, &op.key).map_or((op.table, false), |it| (it.table, true));
     let tables: BTreeSet<(TableId, bool)> = tx.ops.iter().map(whole).collect();
@@ -227,7 +227,7 @@ pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
     tx.ops.iter().map(|op| ((op.table, op.key.clone()), op.op != WriteOp::Hold)).chain(tables).collect()
 }
 
-/// An upper limit for the bytes of the transaction in the log.
+/// An upper bound on the bytes of the transaction in the log.
 fn transaction_bytes(tx: &Transaction) -> usize {
     use skein_model::{ContentType, WriteOp};
     let rows: usize = tx
@@ -246,7 +246,7 @@ fn transaction_bytes(tx: &Transaction) -> usize {
                 WriteOp::Change(patch) => patch.len() + 32,
                 WriteOp::Hold | WriteOp::Delete => 0,
             };
-            // A copy that loses a conflict writes a record of that instead.
+            // A replicated write that loses a conflict writes a conflict record instead.
             let copy = if op.or_skip { skein_model::Conflict::BYTES_MAX } else { 16 };
             op.key.len() + value + 32 + op.origin.map_or(0, |_| copy)
         })
@@ -263,7 +263,7 @@ mod tests {
         let cancel_state = CancelState::default();
         assert!(cancel_state.judge());
         assert_eq!(cancel_state.cancel(), None);
-        // The request was judged and has to wait.
+        // The request was validated and must wait.
         cancel_state.lock_out();
         assert_eq!(cancel_state.cancel(), Some(WaitedFor::Rows));
         cancel_state.lock_out();

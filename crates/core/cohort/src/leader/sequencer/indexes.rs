@@ -21,21 +21,21 @@ pub struct Indexed {
     /// The position of the operation in its transaction.
     position: usize,
     state: Arc<TableState>,
-    /// The index keys of the version that the look-up found.
+    /// The index keys of the version that the lookup found.
     old: IndexKeys,
     /// When that version expires, if ever.
     pub(crate) old_ends: Option<TxClock>,
     /// The index keys of the new version, unless the sequencer computes its value.
     new: Option<Result<IndexKeys, PatchFault>>,
-    /// For a change, the values that the look-up computed, each with its index keys.
+    /// For a patch, the values that the lookup computed, each with its index keys.
     computed: Vec<(Value, Result<IndexKeys, PatchFault>)>,
-    /// The most bytes that the index rows add to an entry.
+    /// The maximum number of bytes that the index rows add to an entry.
     pub(crate) bytes: usize,
 }
 
 impl Indexed {
     /// Finds the index keys of an operation, and those of the newest stored version of its row.
-    /// `changed` has the results of a change, and `bytes_max` is the size of the longest entry.
+    /// `changed` has the results of a patch, and `bytes_max` is the size of the largest entry.
     pub(crate) fn of(
         (position, op): (usize, &RowOp),
         state: Arc<TableState>,
@@ -53,7 +53,7 @@ impl Indexed {
         let old =
             indexes.iter().map(|index| Ok(index.index_keys_within(old_value, budget)?.unwrap_or_default()));
         let old: IndexKeys = old.collect::<Result<_, OverBudget>>()?;
-        // Every row can be deleted. Index rows that stay behind are harmless.
+        // Deleting a row must always be possible. Leftover index rows are harmless.
         let old = if size(&old) <= bytes_max / 2 { old } else { none() };
         let too_many = |index: &Index| RequestError::TooLarge {
             detail: format!(
@@ -66,7 +66,8 @@ impl Indexed {
         let mut computed = Vec::new();
         let (new, new_bytes) = match &op.op {
             WriteOp::Create(value) | WriteOp::Update(value) => {
-                // Another cell has accepted a copy, and an unchanged value is older than the index.
+                // A replicated write was already accepted by another cell, and an unchanged value
+                // predates the index.
                 let is_new = Origin::is_local(op.origin) && old_value != Some(value);
                 match index_keys(indexes, Some(value), is_new, budget)? {
                     Ok(new) => {
@@ -93,14 +94,14 @@ impl Indexed {
     }
 }
 
-/// The most bytes that an index row takes in an entry, if its index key and its row's key have so
-/// many.
+/// The maximum size of an index row in an entry, given the combined size of its index key and row
+/// key, in bytes.
 fn write_bytes(index_key_and_key: usize) -> usize {
     index_key_and_key + 40
 }
 
-/// The index keys of a value. The inner error is an index in which it has too many or, if it
-/// `is_new`, a unique index that would miss it.
+/// Extracts the index keys of a value. The inner error identifies an index in which the value has
+/// too many keys or, with `is_new`, a unique index that would miss the value.
 fn index_keys<'a>(
     indexes: &'a [Index],
     value: Option<&Value>,
@@ -125,8 +126,8 @@ struct IndexChange {
 }
 
 impl IndexChange {
-    /// With `renews`, all new index keys count as added. That is for a value that has expired: a
-    /// build may have passed it over, or another row may have taken its unique index key.
+    /// With `renews`, all new index keys count as added. This applies to a value that has expired:
+    /// an index build may have skipped it, or another row may have taken its unique index key.
     fn of(
         op: &RowOp,
         state: &TableState,
@@ -146,11 +147,12 @@ impl IndexChange {
             removed.for_each(|index_key| write(index_key, None));
             for index_key in new.iter().filter(|index_key| renews || old.binary_search(index_key).is_err()) {
                 write(index_key, Some(Marker::value()));
-                // Another cell has accepted a copy, so this one cannot refuse it.
+                // Another cell has already accepted a replicated write, so this cell cannot reject
+                // it.
                 if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnreservedKey) {
                     continue;
                 }
-                // An older search may have met an index that was incomplete.
+                // An earlier search may have used an incomplete index.
                 match reservation(op, index, index_key)
                     .filter(|reservation| state.configured() <= reservation.searched)
                 {
@@ -184,8 +186,8 @@ fn reservation<'a>(op: &'a RowOp, index: &Index, index_key: &IndexKey) -> Option
 }
 
 impl Sequencer {
-    /// Adds the rows of indexes to a plan. `newest_entry` is the entry on which a refusal depends.
-    /// `time` is that of the commit, if it is known.
+    /// Adds index rows to a plan. `newest_entry` is the entry on which a rejection depends. `time`
+    /// is the commit timestamp, if it is known.
     pub(super) fn add_index_rows(
         &self,
         plan: &mut Plan,
@@ -208,7 +210,7 @@ impl Sequencer {
             };
             let renews = ends.is_some_and(|end| time.is_none_or(|time| end <= time));
             let value = plan.values.get(position);
-            // A result of the look-up is passed on without being copied.
+            // A result of the lookup is passed on without being copied.
             let is_written = |it: &Value| value.is_some_and(|value| std::ptr::eq(&*value.bytes, &*it.bytes));
             let new = match (new, computed.iter().find(|(it, _)| is_written(it))) {
                 (Some(new), _) => new.clone(),

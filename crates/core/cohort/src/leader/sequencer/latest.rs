@@ -7,7 +7,7 @@ use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, Ttl, TxClock, Versi
 /// The newest version of a row in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Latest {
-    /// The time of the newest version; zero if the row was never written.
+    /// The timestamp of the newest version; zero if the row was never written.
     pub time: TxClock,
     /// Whether that version is a value, not a tombstone.
     pub live: bool,
@@ -18,7 +18,7 @@ pub struct Latest {
 }
 
 impl Latest {
-    /// A version that is written at this time.
+    /// A version that is written at this timestamp.
     pub(crate) fn written(time: TxClock, live: bool, info: &VersionInfo) -> Latest {
         Latest { time, live, ttl: info.absolute_ttl(time).filter(|_| live), origin: info.origin }
     }
@@ -28,17 +28,18 @@ impl Latest {
         self.ttl.map(|ttl| ttl.deadline)
     }
 
-    /// The TTL of the value that an operation writes over this version at a time.
+    /// The TTL of the value that an operation writes over this version at the given timestamp.
     pub(crate) fn next_ttl(self, op: &RowOp, at: TxClock) -> Option<Ttl> {
         match self.ttl {
             _ if !op.keeps_ttl || !self.at(at).live => op.ttl,
-            // A write is a use. Rows in a replication group do not slide.
+            // A write counts as an access. TTLs do not slide in a replication group.
             Some(ttl) if ttl.sliding && op.origin.is_none() => Some(ttl.restarted()),
             ttl => ttl.map(|ttl| Ttl::until(ttl.deadline)),
         }
     }
 
-    /// The version as it counts at a time: a value that has expired was deleted at its end.
+    /// The effective version at the given timestamp: an expired value counts as deleted at its
+    /// expiry time.
     pub(super) fn at(self, at: TxClock) -> Latest {
         match self.ends() {
             Some(end) if end <= at => Latest { time: end, ..Latest::default() },
@@ -46,8 +47,8 @@ impl Latest {
         }
     }
 
-    /// Checks the conditions of an operation on this row at a time. Returns whether it collides
-    /// with the row's value, and whether it is stale.
+    /// Checks the conditions of an operation on this row at the given timestamp. Returns whether it
+    /// collides with the row's value, and whether it is stale.
     pub(crate) fn refuses(self, op: &RowOp, condition: Option<TxClock>, at: TxClock) -> (bool, bool) {
         let latest = self.at(at);
         let holds = |expect: &Expect| match expect {
@@ -63,16 +64,18 @@ impl Latest {
         (creates && latest.live, has_changed || !op.expect.iter().all(holds))
     }
 
-    /// The origin with which the version competes with copies. A deletion from before the table
-    /// joined its group does not compete, because the other cells never learn of it.
+    /// The origin used to resolve conflicts between this version and replicated writes. A deletion
+    /// from before the table joined its replication group does not take part, because the other
+    /// cells never learn of it.
     fn copied(self, rules: &Precedes) -> Option<Origin> {
         (self.live || self.origin.is_some()).then(|| Origin::of(self.origin, self.time, |_| rules.home))
     }
 
-    /// The row to write about a copy that has lost to this version, if that is a conflict.
+    /// The conflict record for a replicated write that lost to this version, if the two conflict.
     ///
-    /// If the copy arrives only now, a client of this cell cannot have seen it. The copy is the
-    /// earlier write, so its client cannot have seen this version either.
+    /// A client of this cell cannot have seen a replicated write that has only just arrived. The
+    /// replicated write is the earlier of the two, so its client cannot have seen this version
+    /// either.
     pub(super) fn conflict(self, op: &RowOp) -> Option<Write> {
         let [Expect::Precedes(rules @ Precedes { lists_conflict: true, .. })] = &op.expect[..] else {
             return None;
@@ -94,7 +97,7 @@ mod tests {
 
     const HOME: SiteId = SiteId(5);
 
-    /// Whether a copy replaces the version, and whether a conflict is listed.
+    /// Whether a replicated write replaces the version, and whether a conflict is listed.
     fn meets(stored: Latest, (time, site): (u64, u64), live: bool) -> (bool, bool) {
         let op = RowOp {
             origin: Some(Origin { time: TxClock(time), site: SiteId(site) }),

@@ -1,8 +1,9 @@
-//! The sequencer's role in two-phase commit, for transactions over several cohorts. It carries out
-//! the decisions of [`rule`] in the entry being built.
+//! The sequencer's role in two-phase commit, for multi-cohort transactions. It carries out the
+//! decisions of [`rule`] in the entry being built.
 //!
-//! A lock is in force from its proposal to the proposal of its release. Every request judged after
-//! a release is in the same entry or a later one, and that entry counts only if the release does.
+//! A lock is in force from its proposal to the proposal of its release. Every request validated
+//! after a release is in the same entry or a later one, and that entry takes effect only if the
+//! release does.
 
 use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes};
 use crate::rules::entry::{Intent, Outcome, Step, Write};
@@ -13,9 +14,9 @@ use skein_model::planted::{self, Bug};
 use skein_model::{Transaction, TxClock, TxId, WriteOp, row_hash};
 use std::sync::Arc;
 
-/// The limit for undecided transactions over several cohorts in one cohort.
+/// The maximum number of undecided multi-cohort transactions in one cohort.
 pub const INTENTS_MAX: usize = 16 << 10;
-/// The limit for their size in the store, in bytes.
+/// The maximum total size of undecided transactions in the store, in bytes.
 pub const INTENTS_BYTES_MAX: usize = 128 << 20;
 
 impl Sequencer {
@@ -42,7 +43,7 @@ impl Sequencer {
         tx.ops.iter().any(blocked)
     }
 
-    /// The earliest prepared time of an undecided attempt. No horizon may pass it.
+    /// The earliest prepare timestamp of an undecided attempt. No horizon may pass it.
     pub fn earliest_undecided(&self) -> Option<TxClock> {
         self.locks.earliest()
     }
@@ -59,9 +60,9 @@ impl Sequencer {
         *self.waiting.entry(id.clone()).or_default() += 1;
     }
 
-    /// Updates the look-up of a request in the lock queue.
+    /// Updates the lookup of a request in the lock queue.
     pub fn keep_current(&self, tx: &Transaction, observed: &mut Observed) {
-        // The update is complete only as long as no version after the look-up can have been
+        // The update is complete only as long as no version after the lookup can have been
         // forgotten.
         if observed.sequence < self.forgotten.max(self.table_event)
             || self.applied <= observed.sequence
@@ -81,7 +82,7 @@ impl Sequencer {
         observed.sequence = self.applied;
     }
 
-    /// Unregisters a request that has been judged or no longer waits.
+    /// Unregisters a request that has been validated or no longer waits.
     pub fn awaited_no_more(&mut self, id: &TxId) {
         let Some(waiting) = self.waiting.get_mut(id) else { return };
         *waiting -= 1;
@@ -94,7 +95,8 @@ impl Sequencer {
         }
     }
 
-    /// Takes part in an attempt, if possible: stages it, and judges, locks and prepares its rows.
+    /// Takes part in an attempt, if possible: stages it, and validates, locks and prepares its
+    /// rows.
     ///
     /// `issue` is as in [`Sequencer::write`]. `given_up` comes from the store's record of earlier
     /// attempts. It must have been looked up together with all rows of the transaction.
@@ -154,7 +156,7 @@ impl Sequencer {
             plan.stamp_events(tx, time);
         }
         let Plan { after: latest, skipped, mut values, added, kept_ttls, .. } = plan;
-        // Whatever is already prepared or staged of this attempt stays.
+        // Any part of this attempt that is already prepared or staged is kept.
         let present = self.locks.get(&tx.id).filter(|intent| intent.attempt.number == begin.attempt);
         let (staged, participants) = match (&begin.stage, present) {
             (Some(new), _) if stage => (Some(new.owner), new.participants.clone()),
@@ -200,11 +202,11 @@ impl Sequencer {
         Verdict::TxState { standing: TxState::Prepared { time, latest }, sequence }
     }
 
-    /// Answers all requests other than [`TxRequest::Begin`].
+    /// Handles all requests other than [`TxRequest::Begin`].
     ///
-    /// `pass` is called with the time of a transaction that commits; every later time must be
-    /// greater. `given_up` comes from the store's record of earlier attempts, looked up at the
-    /// moment in `observed`. The rows in `observed` are not used.
+    /// `pass` is called with the timestamp of a transaction that commits; every later timestamp
+    /// must be greater. `given_up` comes from the store's record of earlier attempts, looked up at
+    /// the moment in `observed`. The rows in `observed` are not used.
     pub fn ask(
         &mut self,
         pass: impl FnOnce(TxClock),
@@ -219,7 +221,8 @@ impl Sequencer {
         }
         let other = self.locks.get(id).is_some_and(|intent| intent.fingerprint != fingerprint);
         match question {
-            // A different transaction is staged under this ID, so the requested one can never be.
+            // A different transaction is staged under this ID, so the requested transaction can
+            // never be staged.
             TxRequest::Staged { attempt, .. } if other => {
                 let sequence = self.transactions.get(id).map_or(0, |tx| tx.sequence);
                 return Verdict::TxState { standing: TxState::GivenUp(*attempt), sequence };
@@ -274,7 +277,7 @@ impl Sequencer {
     }
 
     /// All participants of a committed transaction know the outcome, so the anchor can remove its
-    /// record. The next entry will say so.
+    /// record. The next entry records the removal.
     pub fn settled(&mut self, id: &TxId) {
         if self.locks.get(id).is_some_and(|intent| intent.committed.is_some()) {
             self.settled.insert(id.clone());
@@ -292,7 +295,7 @@ impl Sequencer {
         }
     }
 
-    /// Decides about a request. Returns a verdict directly if there is nothing to decide.
+    /// Decides how to handle a request. Returns a verdict directly if there is nothing to decide.
     fn consider(
         &self,
         id: &TxId,

@@ -1,11 +1,11 @@
 //! The sequencer's role in resharding (moving rows between cohorts); see
 //! [`crate::rules::ownership`].
 //!
-//! An import or export is in force from its proposal. Every request judged after a freeze is in the
-//! same entry or a later one, and that entry counts only if the freeze does. Imported slices work
-//! the other way round: no request uses their rows or transactions before the entry that opens them
-//! is applied. So the sequencer need not remember imported versions. It does remember imported
-//! transaction records, because these may concern rows that were already here.
+//! An import or export is in force from its proposal. Every request validated after a freeze is in
+//! the same entry or a later one, and that entry takes effect only if the freeze does. Imported
+//! slices work the other way round: no request uses their rows or transactions before the entry
+//! that opens them is applied. So the sequencer need not remember imported versions. It does
+//! remember imported transaction records, because these may concern rows that were already here.
 
 use super::{ProposedState, ProposedTx, Sequencer, Verdict};
 use crate::rules::entry::Outcome;
@@ -24,8 +24,8 @@ pub enum OwnershipCommand {
         /// The transactions and their records.
         records: Vec<(TxId, TxRecord)>,
     },
-    /// Freeze a slice once no intent here concerns it. Until then, no new transaction over several
-    /// cohorts begins with its rows.
+    /// Freeze a slice once no intent here concerns it. Until then, no new multi-cohort transaction
+    /// begins with its rows.
     Freeze(OwnershipStep),
     /// Open an imported slice once there are no intents here at all.
     Open {
@@ -33,10 +33,10 @@ pub enum OwnershipCommand {
         step: OwnershipStep,
         /// The exporter's ceiling.
         ceiling: TxClock,
-        /// The exporter's oldest readable times.
+        /// The exporter's oldest readable timestamps.
         horizons: Vec<(Option<TableId>, TxClock)>,
     },
-    /// Start no transactions over several cohorts with the rows of a slice for a while.
+    /// Temporarily pause new multi-cohort transactions on the rows of a slice.
     PauseTransactions(Slice),
 }
 
@@ -75,7 +75,7 @@ impl Sequencer {
         (is_anchor && slice.has(tx.id.anchor())) || tx.ops.iter().any(|op| concerns(slice, op.table, &op.key))
     }
 
-    /// Allows transactions again that had to wait for a freeze or an opening.
+    /// Resumes the transactions that were paused for a slice freeze or opening.
     pub fn reopen(&mut self) {
         self.paused = None;
     }
@@ -85,8 +85,8 @@ impl Sequencer {
         &self.ownership
     }
 
-    /// Changes the ownership, if possible. `pass` is called with a time that every later time must
-    /// exceed.
+    /// Changes the ownership, if possible. `pass` is called with a timestamp that every later
+    /// timestamp must exceed.
     pub fn change_ownership(&mut self, pass: impl FnOnce(TxClock), command: &OwnershipCommand) -> Verdict {
         let waits = !matches!(command, OwnershipCommand::Step { .. });
         if waits && !self.settled.is_empty() {
@@ -104,7 +104,7 @@ impl Sequencer {
                 }
             }
             OwnershipCommand::Step { step, records } => {
-                // For a second step in one entry, `apply_step` has the answer.
+                // `apply_step` handles the case of a second step in one entry.
                 if self.changed_at != self.sequence
                     && let held @ 1.. = self.held_against(records)
                 {
@@ -202,9 +202,10 @@ impl Sequencer {
         }
     }
 
-    /// Counts the transactions that have finally failed elsewhere while there is an intent of them
-    /// here. Their record would be ignored because of the intent, and the intent may end without
-    /// leaving one. Then the outcome would be lost. A committed transaction leaves its own record.
+    /// Counts the transactions that have definitively failed elsewhere while they still have an
+    /// intent here. Their record would be ignored because of the intent, and the intent may end
+    /// without leaving one. Then the outcome would be lost. A committed transaction leaves its own
+    /// record.
     fn held_against(&self, records: &[(TxId, TxRecord)]) -> usize {
         let wrote = |record: &TxRecord| matches!(record.outcome, TxOutcome::Committed(_));
         // An intent that ends in this same entry exists until the entry is applied.

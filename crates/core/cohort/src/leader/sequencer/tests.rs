@@ -226,7 +226,7 @@ fn expectations_are_judged_with_the_conditions() {
     assert_eq!(refused(&b.write(&tx, &missing)), Refusal::Stale { op: 0, latest: TxClock(9) });
 }
 
-/// A random transaction over three rows: the rows, their operations, and the age of the look-up.
+/// A random transaction over three rows: the rows, their operations, and the age of the lookup.
 #[derive(Debug, Clone)]
 struct Step {
     ops: Vec<(usize, u8)>,
@@ -246,12 +246,12 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Whether a request has a fresh or an old look-up, the sequencer decides like a database that
+    /// Whether a request has a fresh or an old lookup, the sequencer decides like a database that
     /// runs one transaction after the other.
     #[test]
     fn outcomes_are_those_of_a_serial_execution(steps in proptest::collection::vec(step(), 1..60)) {
         let mut b = Bench::new();
-        // The rows after each entry: what a look-up at that sequence would have found.
+        // The rows after each entry: what a lookup at that sequence would have found.
         let mut states: Vec<BTreeMap<usize, Latest>> = vec![BTreeMap::new()];
         let mut serial: BTreeMap<usize, Latest> = BTreeMap::new();
         for step in steps {

@@ -12,13 +12,13 @@ pub struct Fired {
     /// The position of the operation in its transaction.
     position: usize,
     queue: QueueId,
-    /// The most bytes that the event adds to an entry.
+    /// The maximum number of bytes that the event adds to an entry.
     pub(crate) bytes: usize,
 }
 
 impl Fired {
-    /// The triggers that an operation fires, if it takes place. A copy from another cell fires
-    /// none, because it has done so in the cell of its client.
+    /// The triggers that an operation fires unless it is skipped. A write replicated from another
+    /// cell fires none, because it already fired them in its origin cell.
     pub(crate) fn by(position: usize, op: &RowOp, state: &TableState) -> impl Iterator<Item = Fired> {
         const OVERHEAD_BYTES: usize = 400;
         let fires = op.op.writes()
@@ -38,7 +38,8 @@ fn expires(op: &RowOp) -> bool {
     matches!(op.expect[..], [Expect::Expired(_)])
 }
 
-/// The events of a transaction. `written` tells what an operation writes: `None` if it is skipped.
+/// The events of a transaction. `written` returns what an operation writes: `None` if it is
+/// skipped.
 pub(super) fn events<'a>(
     fired: &'a [Fired],
     ops: &'a [RowOp],

@@ -1,6 +1,6 @@
 //! Extends sliding TTLs. An extension gets a timestamp like a write, so it is ordered with the
 //! reads and writes that find the value expired. But it adds no version, and ignores locks: a
-//! prepared transaction that has found the value live is still right afterwards.
+//! prepared transaction that has found the value live remains correct afterwards.
 
 use super::{Latest, Observed, Sequencer, Verdict};
 use crate::rules::entry::Outcome;
@@ -28,7 +28,7 @@ impl Sequencer {
         }
         let done = |sequence| Verdict::Decided { outcome: Outcome::Aborted, sequence };
         let (latest, entry) = self.latest(0, op, observed);
-        // Concurrent readers share the first one's extension.
+        // Concurrent readers share the first reader's extension.
         let is_as_found = observed.rows.first().is_some_and(|found| found.ttl == latest.ttl);
         let Some(ttl) = latest.ttl.filter(|ttl| ttl.sliding && latest.time == version && is_as_found) else {
             return done(entry);

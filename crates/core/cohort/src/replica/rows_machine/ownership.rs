@@ -25,13 +25,13 @@ pub(super) struct OwnershipChange {
     after: Ownership,
     /// Copied store entries.
     raw: Vec<RawEntry>,
-    /// Versions to write with their original times.
+    /// Versions to write with their original timestamps.
     versions: Vec<(TxClock, crate::rules::entry::Write)>,
     extensions: Vec<TtlExtension>,
 }
 
 impl OwnershipChange {
-    /// The effects of an entry that counts. `rows` is the state before it.
+    /// The effects of a valid entry. `rows` is the state before it.
     pub(super) fn of(
         entry: &WriteEntry,
         before: &Arc<Ownership>,
@@ -50,7 +50,7 @@ impl OwnershipChange {
             extensions,
         };
         for step in &entry.ownership_steps {
-            // A step that does not fit changes nothing, on any replica.
+            // A step that is invalid in the current state has no effect on any replica.
             if !change.after.apply(step, entry.ceiling) {
                 continue;
             }
@@ -115,7 +115,7 @@ impl OwnershipChange {
         self.before.owned.imported.len() < self.after.owned.imported.len()
     }
 
-    /// Informs the change logs of freezes and of epochs that are over.
+    /// Informs the change logs of freezes and of epochs that have ended.
     pub(super) fn record_in(&self, change_logs: &ChangeLogs) {
         for exports in &self.after.exports {
             let (slice, to): (Slice, RaftGroupId) = (exports.slice, exports.to);

@@ -7,26 +7,26 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The pause after a failed attempt, as a multiple of the attempt's duration…
+/// The backoff after a failed attempt, as a multiple of the attempt's duration.
 const REST: u32 = 10;
-/// …and its limits.
+/// The bounds of the backoff.
 const REST_MIN: Duration = Duration::from_secs(5);
 const REST_MAX: Duration = Duration::from_secs(600);
 
-/// When an attempt began, and the free bytes at that time, as far as the drive knows.
+/// When an attempt began, and the free bytes at that time, as reported by the drive.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Begun {
     at: Instant,
     free: u64,
 }
 
-/// The last attempt, if it found no space.
+/// The last attempt, if it ran out of space.
 #[derive(Debug, Default)]
 pub(super) struct Shortage(Mutex<Option<Short>>);
 
 #[derive(Debug, Clone, Copy)]
 struct Short {
-    /// The free bytes at its beginning.
+    /// The free space at the start of the attempt, in bytes.
     free: u64,
     until: Instant,
     /// Whether the remains of the attempt are deleted.
@@ -34,9 +34,9 @@ struct Short {
 }
 
 impl Shortage {
-    /// Checks whether an attempt may begin with `free` bytes. `clean` says that the remains of
+    /// Checks whether an attempt may begin with `free` bytes. `clean` indicates that the remains of
     /// earlier attempts are deleted; otherwise the caller repeats the check after deleting them.
-    /// Refuses if the last attempt recently failed for lack of space and no more space is free now.
+    /// Fails if the last attempt recently failed for lack of space and no more space is free now.
     pub(super) fn begin(&self, free: u64, clean: bool) -> Result<Begun, MachineError> {
         let now = Instant::now();
         if let Some(short) = &mut *locked(&self.0)

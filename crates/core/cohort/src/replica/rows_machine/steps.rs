@@ -11,7 +11,7 @@ use skein_storage::rows::{Changes, Rows, TxOutcome, TxRecord};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The changes of one entry, or of several that are applied as one.
+/// The changes of one entry, or of several that are applied as a batch.
 #[derive(Default)]
 pub(super) struct Steps {
     /// The resulting intents of the transactions concerned; `None` if the intent is gone.
@@ -24,9 +24,9 @@ pub(super) struct Steps {
 pub(super) struct EndedSteps {
     /// The resulting locks; `None` for those that are gone.
     pub(super) locks: Vec<(TxId, Option<Arc<PreparedTx>>)>,
-    /// The committed transactions with their times.
+    /// The committed transactions with their timestamps.
     pub(super) committed: Vec<(Intent, TxClock)>,
-    /// Transactions with given-up attempts and no outcome.
+    /// Transactions with abandoned attempts and no outcome.
     pub(super) given_up: BTreeMap<TxId, TxRecord>,
 }
 
@@ -89,7 +89,7 @@ impl Steps {
         self.held.contains_key(id)
     }
 
-    /// Combines the steps. Returns the result and the intents to store. `was_held` says which
+    /// Combines the steps. Returns the result and the intents to store. `was_held` indicates which
     /// transactions had an intent before.
     pub(super) fn ended(
         self,
@@ -118,7 +118,7 @@ fn held_in(rows: &Rows, id: &TxId) -> Result<Option<Intent>, MachineError> {
 }
 
 impl EndedSteps {
-    /// The prepared times of the resulting intents.
+    /// The prepare timestamps of the resulting intents.
     pub(super) fn prepared(&self) -> impl Iterator<Item = TxClock> {
         self.locks.iter().filter_map(|(_, held_intent)| held_intent.as_ref()?.attempt.prepared)
     }

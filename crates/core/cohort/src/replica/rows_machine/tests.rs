@@ -118,8 +118,8 @@ impl Writer {
 }
 
 /// Applies entries one by one, with a checkpoint before one of them. Then applies as many as
-/// possible as one, after a crash in a checkpoint that had flushed this many keyspaces. Both must
-/// give the same result.
+/// possible in one batch, after a crash in a checkpoint that had flushed this many keyspaces. Both
+/// must give the same result.
 fn assert_replayed(entries: &[skein_raft::CommittedEntry], checkpoint: usize, flushed: usize) {
     let engine = Arc::new(MemEngine::new());
     let machine = machine_on(engine.clone());
@@ -171,7 +171,7 @@ proptest! {
 #[test]
 fn a_transaction_whose_first_attempt_came_to_nothing_is_found_to_have_ended() {
     let mut writer = Writer::default();
-    // The transaction is given up and written in the same entry.
+    // The transaction is abandoned and written in the same entry.
     writer.entry(&[(0, 1), (0, 3), (0, 4)]);
     let (_, locks, records) = after(&writer.entries, |_| 1);
     assert_eq!((locks, records[0].outcome), (vec![], TxOutcome::Committed(TxClock(3))));

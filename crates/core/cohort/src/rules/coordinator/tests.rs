@@ -1,7 +1,7 @@
 //! Explores every order of events within bounds. There are two coordinators of the same
-//! transaction, and each may stop at any point. Requests are lost, late and repeated. Rows are
-//! locked or refuse the transaction, or are reported as moved, whether or not they were prepared
-//! before. Participants forget what they once committed. A recovery task looks after undecided
+//! transaction, and each may stop at any point. Requests are lost, delayed and duplicated. Rows are
+//! locked or reject the transaction, or are reported as moved, whether or not they were prepared
+//! before. Participants forget what they once committed. A recovery task resolves undecided
 //! attempts. Two clients never learn different outcomes, and the transaction is written completely,
 //! and once, or not at all.
 
@@ -12,16 +12,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 type Core = Coordinator<u8>;
 
-/// What may still go wrong in one run.
+/// The faults that may still be injected in one run.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Faults {
     /// Requests that are carried out twice.
     repeated: u8,
     /// Requests whose reply is lost, or that are not carried out for now.
     lost: u8,
-    /// Attempts that meet locked rows.
+    /// Attempts that encounter locked rows.
     blocked: u8,
-    /// Attempts that a condition refuses.
+    /// Attempts that a condition rejects.
     refused: u8,
     /// Attempts for which the rows are reported as moved.
     moved: u8,
@@ -29,7 +29,7 @@ struct Faults {
     forgotten: u8,
 }
 
-/// A request under way, and the sender that waits for the reply.
+/// A request in progress, and the sender that waits for the reply.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 struct Request {
     to: usize,
@@ -67,7 +67,7 @@ struct World {
     running: Vec<Option<Running>>,
     look: Option<Look>,
     faults: Faults,
-    /// The outcome that a client has learned: the time of the commit, or that there was none.
+    /// The outcome that a client has learned: the timestamp of the commit, or that there was none.
     outcome: Option<Option<TxClock>>,
 }
 
@@ -135,9 +135,9 @@ impl World {
                 let &TxRequest::Begin { attempt, stage: owner, .. } = question else { unreachable!() };
                 let same = known.attempt.take().filter(|it| it.number == attempt);
                 let staged = if stage { owner } else { same.as_ref().and_then(|it| it.staged) };
-                // Each cohort assigns another time, and no time twice.
+                // Each cohort assigns a different timestamp, and never reuses one.
                 let time = u64::from(attempt) * 10 + [5, 7, 6][to];
-                // And no time at or before an existing version.
+                // Nor does it assign a timestamp at or before an existing version.
                 let time = TxClock(if self.written[to].is_some() { 1000 + time } else { time });
                 let prepared = if prepare { Some(time) } else { same.and_then(|it| it.prepared) };
                 known.attempt = Some(TxAttempt { number: attempt, staged, prepared, division: 0 });
@@ -244,8 +244,7 @@ impl World {
             let outcome = ending.unwrap_or(Outcome::Aborted);
             let mut carried_out = self.execute(request.to, question, &outcome);
             if self.faults.moved != 0 && matches!(question, TxRequest::Begin { .. }) {
-                // The request may have been carried out, and is repeated because there was no
-                // reply.
+                // The request may have been carried out, and is retried because there was no reply.
                 let done = carried_out.iter().map(|(world, _)| world.clone()).chain([self.clone()]);
                 let moved = |mut world: World| {
                     world.faults.moved -= 1;
@@ -379,7 +378,7 @@ impl World {
         all.push(self);
     }
 
-    /// Checks what always holds.
+    /// Checks the invariants.
     fn check(&self) {
         let anchor = &self.known[anchor_of(&self.sites)];
         match self.outcome {
@@ -410,7 +409,7 @@ impl World {
     /// The anchor may report the commit to the participants at any time. A participant that need
     /// not be told again has written its rows.
     fn check_recovery(&self, time: TxClock) {
-        // Each attempt commits at another time.
+        // Each attempt commits at a different timestamp.
         let committed = (1..=9).find(|attempt| {
             let times = self.sites.iter().enumerate().filter(|(_, site)| site.rows);
             times.map(|(to, _)| attempt * 10 + [5, 7, 6][to]).max() == Some(time.0)

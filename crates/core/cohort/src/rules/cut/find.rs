@@ -1,4 +1,4 @@
-//! Finds a consistent cut, which is one timestamp for a scan of the present over several cohorts,
+//! Finds a consistent cut, which is one timestamp for a scan of current data over several cohorts,
 //! in three rounds of requests.
 
 use super::{CutRequest, CutResponse};
@@ -10,16 +10,16 @@ use tokio::time::Instant;
 
 /// The number of attempts without a write pause.
 const TRIES_WITHOUT_LULL: u32 = 3;
-/// The chosen time is normally this far ahead of every leader's present. Times that are issued
-/// before the leaders are raised then lie before it.
+/// The chosen timestamp is normally this far ahead of every leader's clock. Timestamps that are
+/// issued before the leaders are raised then lie before it.
 const MARGIN_MIN: Duration = Duration::from_micros(500);
-/// The largest such distance, even if the leaders take longer to answer.
+/// The maximum margin, even if the leaders take longer to respond.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// How long a leader waits before it is raised to `at`. Without the wait, the margin would put its
-/// clock ahead of real time, and TTLs would end early. The least margin is shorter than a timer's
-/// resolution. A time beyond the largest margin comes from a wrong clock, and waiting would not
-/// help.
+/// clock ahead of real time, and TTLs would expire early. The minimum margin is shorter than a
+/// timer's resolution. A timestamp beyond the maximum margin comes from a wrong clock, and waiting
+/// would not help.
 pub(crate) fn wait_before_raise(at: TxClock, wall: u64) -> Option<Duration> {
     Some(Duration::from_micros(at.0.saturating_sub(wall)))
         .filter(|ahead| MARGIN_MIN < *ahead && *ahead <= MARGIN_MAX + MARGIN_MIN)
@@ -28,10 +28,10 @@ pub(crate) fn wait_before_raise(at: TxClock, wall: u64) -> Option<Duration> {
 /// Why no cut was found.
 #[derive(Debug, thiserror::Error)]
 pub enum CutError<E> {
-    /// A leader could not be reached, or refused.
+    /// A leader could not be reached, or rejected the request.
     #[error(transparent)]
     Ask(E),
-    /// A leader's response does not fit the request.
+    /// A leader's response does not match the request.
     #[error(
         "a leader sent an unexpected response to a scan's request for a time, {response:?}; it may run \
          another release"
@@ -40,7 +40,7 @@ pub enum CutError<E> {
         /// The response.
         response: CutResponse,
     },
-    /// No time was suitable before the deadline.
+    /// No timestamp was suitable before the deadline.
     #[error("found no consistent time for a scan of all cohorts within {waited:?}")]
     TimedOut {
         /// The time spent.
@@ -48,14 +48,16 @@ pub enum CutError<E> {
     },
 }
 
-/// Finds a time at which rows of these slices can be read consistently. `ask` sends a request to
-/// the leader of the cohort at the given position. A scan at the returned time shows all writes to
-/// these cohorts that were acknowledged before the call. If it omits a write, it shows none that
-/// began after that write had ended.
+/// Finds a timestamp at which rows of these slices can be read consistently. `ask` sends a request
+/// to the leader of the cohort at the given position. A scan at the returned timestamp shows all
+/// writes to these cohorts that were acknowledged before the call. If it omits a write, it shows
+/// none that began after that write had ended.
 ///
-/// `beyond` says that there are cohorts besides these. `wall` is the caller's wall clock.
+/// `beyond` indicates that there are cohorts besides these. `wall` is the caller's wall clock.
 ///
-/// Errors: those of `ask`; [`CutError::TimedOut`] if no time was found before the deadline.
+/// # Errors
+///
+/// Those of `ask`; [`CutError::TimedOut`] if no timestamp was found before the deadline.
 pub async fn find_cut<E, F>(
     slices: &[Slice],
     beyond: bool,
@@ -81,7 +83,7 @@ where
         let round = asked.elapsed();
         if planted::is(Bug::SkippedCut) {
             if planted::guide().is_some() {
-                // As on a slow peer. It shows only if two writes come before the scan.
+                // Simulates a slow peer. The bug is visible only if two writes precede the scan.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
             return Ok(present);
@@ -134,7 +136,7 @@ mod tests {
 
     const SOON: Duration = Duration::from_secs(5);
 
-    /// Leaders with scripted answers, and the requests that they received.
+    /// Leaders with scripted responses, and the requests that they received.
     struct Script {
         presents: Vec<u64>,
         /// For each attempt, whether each cohort has exposed nothing.

@@ -39,10 +39,10 @@ pub struct Intent {
     pub division: u64,
     /// The coordinator's number, if the attempt is staged here.
     pub staged: Option<u64>,
-    /// The time that this cohort assigned, if it has prepared rows.
+    /// The timestamp that this cohort assigned, if it has prepared rows.
     pub prepared: Option<TxClock>,
-    /// The time of commit, if the transaction is committed and the record remains only until all
-    /// participants know.
+    /// The commit timestamp, if the transaction is committed and the record remains only until all
+    /// participants know the outcome.
     pub committed: Option<TxClock>,
     /// The participants, each identified by the hash of one of its rows. Only set where the attempt
     /// is staged.
@@ -58,13 +58,13 @@ pub struct Intent {
 pub enum Step {
     /// The cohort stores this intent and replaces any earlier one of the transaction.
     Intent(Intent),
-    /// This attempt and all earlier ones are given up here.
+    /// This attempt and all earlier ones are abandoned here.
     GivenUp {
         /// The transaction.
         id: TxId,
         /// See [`Intent::fingerprint`].
         fingerprint: u64,
-        /// The last attempt that is given up.
+        /// The last abandoned attempt.
         attempt: u32,
     },
     /// The transaction is committed, and the cohort writes the versions of its intent.
@@ -75,7 +75,7 @@ pub enum Step {
         fingerprint: u64,
         /// The committed attempt.
         attempt: u32,
-        /// The time of commit.
+        /// The commit timestamp.
         time: TxClock,
     },
     /// Only the outcome of the transaction needs to be kept.

@@ -1,4 +1,5 @@
-//! The wall clock falls back and leaps ahead, while the cohort is running and while it is stopped.
+//! The wall clock jumps backwards and forwards, while the cohort is running and while it is
+//! stopped.
 
 use crate::faults::crashes::survive_every_crash;
 use crate::faults::journal::Journal;
@@ -61,7 +62,7 @@ fn a_read_at_a_named_time_is_repeatable_after_a_crash_with_the_clock_set_back() 
     let (promised, before) = on_runtime(async {
         let cohort = machine.start().await;
         cohort.write(put(1, "k", "one"), false, soon()).await.unwrap();
-        // Another leader, whose clock is ahead, has issued this time.
+        // Another leader, whose clock is ahead, has issued this timestamp.
         let promised = TxClock(EPOCH + 240 * SECOND);
         let before = cohort.read(TABLE, b"k", Some(promised), soon()).await.unwrap();
         (promised, before)
@@ -78,8 +79,8 @@ fn a_read_at_a_named_time_is_repeatable_after_a_crash_with_the_clock_set_back() 
     });
 }
 
-/// The wall clock runs far past the ceiling. A read takes place beside a pending write. Then the
-/// power fails before the write is durable, and the clock is set back.
+/// The wall clock runs far past the ceiling. A read runs concurrently with a pending write. Then
+/// the power fails before the write is durable, and the clock is set back.
 #[test]
 fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
     for named in [false, true] {
@@ -94,10 +95,10 @@ fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
                 async move { cohort.write(put(2, "k", "two"), false, soon()).await }
             });
             held.reached().await;
-            // The time just before the pending write. It is above the ceiling of every entry in the
-            // log.
+            // The timestamp just before the pending write. It is above the ceiling of every entry
+            // in the log.
             let at = named.then_some(TxClock(EPOCH + HOUR));
-            // Only a read at a named time may have to wait, and then in vain.
+            // Only a read at an explicit timestamp may have to wait, in which case it times out.
             let deadline = if named { after_millis(30) } else { soon() };
             let before = cohort.read(TABLE, b"k", at, deadline).await;
             let crashed = machine.crashed_losing_all();
@@ -105,8 +106,8 @@ fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
             assert!(writer.await.unwrap().is_ok());
             (crashed, before)
         });
-        // A read at a named time may have to wait for the write and time out. A read of the present
-        // may not.
+        // A read at an explicit timestamp may wait for the write and time out. A current read must
+        // not.
         let before = match before {
             Ok(before) => before,
             Err(error) if named => {
@@ -130,7 +131,7 @@ fn a_read_beside_a_write_that_a_crash_takes_away_is_repeatable_too() {
     }
 }
 
-/// In a scan over several cohorts, the time comes from the leader whose clock is furthest ahead.
+/// In a multi-cohort scan, the timestamp comes from the leader whose clock is furthest ahead.
 #[test]
 fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
     use skein_model::{Pick, Slice, Window};
@@ -152,7 +153,7 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
         let budget = ChunkBudget { rows: 10, bytes: 1000 };
         let (rows, next) = cohort.scan_chunk(spec, from, budget, soon()).await.unwrap();
         assert_eq!((rows.len(), next), (1, None));
-        // What was read remains unchanged, because later writes get later times.
+        // What was read remains unchanged, because later writes get later timestamps.
         let Outcome::Committed(time) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap() else {
             panic!("a plain put is committed")
         };
@@ -160,8 +161,8 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
     });
 }
 
-/// A read at the beginning of time correctly finds nothing. But a further read at the same time
-/// finds that the history is gone.
+/// A read at timestamp zero correctly finds nothing, but a second read at the same timestamp finds
+/// that the history is gone.
 #[test]
 fn the_first_read_of_all_runs_out_of_time_rather_than_read_at_the_beginning_of_time() {
     let machine = Machine::new();

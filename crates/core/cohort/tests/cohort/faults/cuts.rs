@@ -1,4 +1,4 @@
-//! A cohort's contribution to one time for a scan over several cohorts.
+//! A cohort's role in choosing a single timestamp for a multi-cohort scan.
 
 use crate::faults::machine::{EPOCH, Machine, SECOND, TABLE, on_runtime, put, soon};
 use skein_cohort::Outcome;
@@ -10,7 +10,7 @@ const NO_LULL: Duration = Duration::ZERO;
 #[test]
 fn what_is_written_after_a_raise_is_later_though_the_clock_is_far_behind_and_the_machine_crashes() {
     let machine = Machine::new();
-    // The present of another leader, which is an hour ahead.
+    // The current timestamp of another leader, which is an hour ahead.
     let at = TxClock(EPOCH + 3_600 * SECOND);
     let first = on_runtime(async {
         let cohort = machine.start().await;

@@ -48,7 +48,7 @@ struct Carrier {
 
 enum Phase {
     Begin,
-    /// `whole` says whether the pass began with this change log.
+    /// `whole` indicates whether the pass began with this change log.
     Copy {
         epoch: u64,
         given: ExportStart,
@@ -163,7 +163,7 @@ struct Writes {
     /// The acknowledged versions of each row.
     versions: BTreeMap<String, BTreeMap<TxClock, Option<Value>>>,
     outcomes: Vec<(Transaction, Outcome)>,
-    /// The latest time at which each row was read.
+    /// The latest timestamp at which each row was read.
     promised: BTreeMap<String, TxClock>,
     writes: u64,
 }
@@ -449,7 +449,7 @@ fn a_chunk_or_a_tail_of_an_attempt_that_is_over_is_refused() {
             Err(RequestError::StaleHandoff)
         );
         assert_eq!(from.change_log(of(first), given.change_log, 0, 200), Err(RequestError::StaleHandoff));
-        // An invalid chunk is refused as well.
+        // An invalid chunk is rejected as well.
         let none = skein_cohort::ExportedRows { chunk: Bytes::from_static(b"\x01\x07nonsense"), ..piece };
         assert_eq!(
             to.import_rows(second, given.settled, none, soon()).await,

@@ -1,4 +1,4 @@
-//! A machine in memory: a disk for the log, an engine for the rows, and a wall clock. Starts a
+//! An in-memory machine: a disk for the log, an engine for the rows, and a wall clock. Starts a
 //! cohort on them.
 
 use crate::faults::journal::Journal;
@@ -32,7 +32,7 @@ const ME: ReplicaAddr = ReplicaAddr { store: StoreId(1), host: HostId(1) };
 /// The table that all scenarios use.
 pub const TABLE: TableId = TableId(7);
 
-/// SplitMix64, so that a failing seed fails again.
+/// SplitMix64, so that a failing seed is reproducible.
 #[derive(Clone)]
 pub struct Random(pub u64);
 
@@ -50,7 +50,7 @@ impl Random {
     }
 }
 
-/// The seeds of a scenario: as many as `SKEIN_SEEDS` says, or `default`.
+/// The seeds of a scenario: as many as `SKEIN_SEEDS` specifies, or `default`.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let count = std::env::var("SKEIN_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default);
     1..count + 1

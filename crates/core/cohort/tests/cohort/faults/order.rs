@@ -1,5 +1,5 @@
 //! Many simultaneous clients without faults. Each row must behave as if calls came one at a time,
-//! and the times must agree with that.
+//! and the timestamps must agree with that.
 
 use crate::faults::machine::{Machine, Random, TABLE, json, op, put, seeds, soon, tx};
 use skein_check::linear::{Action, RowCall, Version, check};
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
-/// A call on a row, and its time: that of the version written, or that of the read.
+/// A call on a row, and its timestamp: that of the version written, or that of the read.
 type Recorded = (&'static str, RowCall, TxClock);
 
 #[derive(Clone, Default)]
@@ -89,7 +89,8 @@ async fn client(machine: Machine, cohort: Cohort, recorder: Recorder, seed: u64,
     }
 }
 
-/// If one call ended before another began, it must have the earlier time, even on different rows.
+/// If one call ended before another began, it must have the earlier timestamp, even on different
+/// rows.
 fn assert_strict(calls: &[Recorded], what: &str) {
     let mut by_answer: Vec<&Recorded> = calls.iter().collect();
     by_answer.sort_by_key(|(_, call, _)| call.answered);

@@ -13,8 +13,8 @@ fn is_full<T: std::fmt::Debug>(result: &Result<T, RequestError>) -> bool {
     matches!(result, Err(RequestError::Full { .. }))
 }
 
-/// Writes rows of about `bytes` bytes, `at_once` at a time, until one is refused. Panics if none is
-/// ever refused.
+/// Writes rows of about `bytes` bytes, `at_once` at a time, until one is rejected. Panics if none
+/// is ever rejected.
 async fn fill(cohort: &Cohort, journal: &Journal, first: u64, bytes: usize, at_once: u64) -> u64 {
     let long = "x".repeat(bytes);
     for round in 0..400 {
@@ -32,7 +32,7 @@ async fn fill(cohort: &Cohort, journal: &Journal, first: u64, bytes: usize, at_o
     panic!("the drive never filled up");
 }
 
-/// The log and the store notice new space within some milliseconds.
+/// The log and the store notice new space within a few milliseconds.
 async fn until_there_is_room<T, F>(attempt: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, RequestError>>,
@@ -135,17 +135,17 @@ fn a_full_store_keeps_what_the_log_has_refuses_more_and_catches_up_when_there_is
         let both = vec![op("a", WriteOp::Update(json("two"))), op("b", WriteOp::Update(json("two")))];
         let stuck = journal.write(&cohort, tx(2, both), after_millis(30)).await;
         assert!(matches!(stuck, Err(RequestError::Unknown { .. })), "{stuck:?}");
-        // Reads of the present show what was acknowledged.
+        // Current reads return what was acknowledged.
         for (key, value) in [("a", Some(json("before"))), ("b", None)] {
             let read = journal.read(&cohort, key, None, soon()).await.unwrap();
             assert_eq!(read.value, value);
         }
-        // More writes are refused at once instead of waiting.
+        // Further writes are rejected immediately instead of waiting.
         for n in 3..8 {
             let refused = journal.write(&cohort, put(n, "c", "never"), soon()).await;
             assert!(is_full(&refused), "{refused:?}");
         }
-        // Checkpoints fail and can be repeated.
+        // Checkpoints fail and can be retried.
         let checkpoint = cohort.checkpoint().await;
         assert!(is_full(&checkpoint), "{checkpoint:?}");
         assert_eq!(cohort.failure(), None);

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 /// The expected value of each row that a transaction writes.
 type Writes = BTreeMap<Bytes, Option<Value>>;
 
-/// The versions in the store by time. All versions with the same time must belong to one
+/// The versions in the store by timestamp. All versions with the same timestamp must belong to one
 /// transaction.
 pub async fn versions(cohort: &Cohort) -> BTreeMap<TxClock, Writes> {
     let options = ScanOptions {
@@ -116,7 +116,7 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
         }
     }
 
-    // New writes get later times than everything observed and everything stored.
+    // New writes get later timestamps than everything observed and everything stored.
     let newest = found.last_key_value().map_or(TxClock::ZERO, |(time, _)| *time);
     let outcome = cohort.write(put(u64::MAX, "a", "after"), false, soon()).await.unwrap();
     let Outcome::Committed(time) = outcome else { panic!("{what}: a plain put got {outcome:?}") };
@@ -131,8 +131,8 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
     assert_eq!(read.time, time, "{what}: the newest write is read");
 }
 
-/// Each time in the store must belong to one transaction with all its writes, and every transaction
-/// reported as committed must be there.
+/// Each timestamp in the store must belong to one transaction with all its writes, and every
+/// transaction reported as committed must be there.
 fn assert_each_whole(
     found: &BTreeMap<TxClock, Writes>,
     sent: &HashMap<TxId, &Transaction>,

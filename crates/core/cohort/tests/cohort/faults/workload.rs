@@ -13,12 +13,12 @@ pub struct Plan {
     pub clients: u64,
     pub steps: u64,
     pub checkpoints: bool,
-    /// Whether the wall clock stands still, steps, leaps ahead and falls back.
+    /// Whether the wall clock stands still, steps, and jumps forwards and backwards.
     pub clock_jumps: bool,
 }
 
-/// Runs all clients of a plan until they finish or get an error. Passes an answer that is neither
-/// an outcome nor a version to `trouble`.
+/// Runs all clients of a plan until they finish or get an error. Passes any response that is
+/// neither an outcome nor a version to `trouble`.
 pub async fn run(
     machine: &Machine,
     cohort: &Cohort,
@@ -52,7 +52,7 @@ async fn one_step(
     plan: Plan,
 ) -> Result<(), RequestError> {
     if plan.clock_jumps && random.one_in(12) {
-        // Ahead of every time so far, or far back.
+        // Ahead of every timestamp so far, or far back.
         let now = cohort.now().0;
         machine.set_wall(if random.one_in(2) { now + random.below(10 * SECOND) } else { now - HOUR });
     } else {
@@ -78,7 +78,7 @@ async fn one_step(
         }
         15 => {
             let key = KEYS[random.below(5) as usize];
-            // Slightly before or after the latest observed time.
+            // Slightly before or after the latest observed timestamp.
             let at = TxClock(latest_seen.0.saturating_sub(2) + random.below(5));
             journal.read(cohort, key, Some(at), soon()).await?;
             *latest_seen = at.max(*latest_seen);

@@ -1,4 +1,4 @@
-//! Clients that follow leaders, repeat unanswered calls, and record the results.
+//! Clients that follow leaders, retry calls that get no response, and record the results.
 
 use crate::replicas::network::Random;
 use crate::replicas::world::{World, pause};
@@ -37,7 +37,7 @@ struct Open {
     invoked: u64,
 }
 
-/// The calls and results of the clients. Clones share it.
+/// The calls and results of the clients. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Histories {
     calls: Arc<Mutex<BTreeMap<&'static str, Vec<RowCall>>>>,
@@ -50,7 +50,7 @@ impl Histories {
         self.calls.lock().unwrap().entry(key).or_default().push(RowCall { invoked, answered, action });
     }
 
-    /// The numbers of answered calls, of writes with unknown outcomes, and of repeated calls.
+    /// The numbers of completed calls, of writes with unknown outcomes, and of retried calls.
     pub fn counts(&self) -> (usize, usize, u64) {
         let calls = self.calls.lock().unwrap().values().map(Vec::len).sum();
         (calls, self.open.lock().unwrap().len(), *self.repeated.lock().unwrap())
@@ -93,7 +93,7 @@ fn action(tx: &Transaction, outcome: Outcome) -> Action {
             Action::Write(Version { time: time.0, live: false })
         }
         // The test only tries this on a version that was seen as a value, and nothing writes an
-        // older time later.
+        // older timestamp later.
         (WriteOp::Update(_), Some(seen), Outcome::Committed(time)) => {
             Action::WriteIf { expected: seen.0, result: Ok(time.0) }
         }
@@ -104,7 +104,7 @@ fn action(tx: &Transaction, outcome: Outcome) -> Action {
     }
 }
 
-/// Asks one replica after the other until one answers.
+/// Tries each replica in turn until one responds.
 async fn ask<T, F>(
     world: &World,
     random: &mut Random,

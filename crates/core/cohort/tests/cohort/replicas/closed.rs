@@ -1,4 +1,4 @@
-//! Reads of followers at closed times. They must show final data, and include everything
+//! Follower reads at closed timestamps. They must show final data, and include everything
 //! acknowledged before the moment that the replica reports.
 
 use crate::replicas::clients::{Histories, TABLE, client, value, write_of};
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "mine"];
 
-/// The result of a replica at a closed time.
+/// The result of a replica at a closed timestamp.
 struct Seen {
     replica: u64,
     key: &'static str,
@@ -22,8 +22,8 @@ struct Seen {
     shows: Option<Instant>,
 }
 
-/// Lets every replica that believes it leads close times, deposed or not. The others receive them
-/// late and out of order.
+/// Lets every replica that believes it leads close timestamps, deposed or not. The others receive
+/// them late and out of order.
 async fn closer(world: World, end: Instant) {
     while Instant::now() < end {
         pause(20 + world.below(200)).await;
@@ -43,7 +43,7 @@ async fn closer(world: World, end: Instant) {
     }
 }
 
-/// Reads replicas at their latest closed time and slightly before.
+/// Reads replicas at their latest closed timestamp and slightly before.
 async fn reader(world: World, seen: Arc<Mutex<Vec<Seen>>>, end: Instant) {
     while Instant::now() < end {
         pause(world.below(20)).await;
@@ -79,7 +79,7 @@ fn run_seed(seed: u64, machines: u64, members: u64) {
         tasks.push(tokio::spawn(closer(world.clone(), end)));
         let seen: Arc<Mutex<Vec<Seen>>> = Arc::default();
         tasks.push(tokio::spawn(reader(world.clone(), seen.clone(), end)));
-        // A row whose acknowledgements are recorded with their moments.
+        // A row whose acknowledgements are recorded with their times.
         let acked: Arc<Mutex<Vec<(TxClock, Instant)>>> = Arc::default();
         let (writing, noted) = (world.clone(), acked.clone());
         tasks.push(tokio::spawn(async move {
@@ -167,7 +167,7 @@ fn a_quiet_cohort_closes_the_present_while_somebody_asks_and_a_deposed_leader_cl
         let write =
             next.write(write_of(2, true, "a", WriteOp::Update(value(2))), false, soon()).await.unwrap();
         let Outcome::Committed(time) = write else { panic!("{write:?}") };
-        // A time that the old leader closed is closed for all replicas.
+        // A timestamp that the old leader closed is closed for all replicas.
         assert!(leader.closed() < time);
         world.settle("after all").await;
     });

@@ -1,4 +1,4 @@
-//! A network in memory: messages take time, are lost, and stop at cut links.
+//! An in-memory network with message delays, message loss and partitions.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// SplitMix64, so that a failing seed fails again.
+/// SplitMix64, so that a failing seed is reproducible.
 pub struct Random(pub u64);
 
 impl Random {
@@ -28,7 +28,7 @@ impl Random {
     }
 }
 
-/// The network. Clones share it.
+/// The network. Clones share the same state.
 #[derive(Clone)]
 pub struct Network {
     state: Arc<Mutex<State>>,

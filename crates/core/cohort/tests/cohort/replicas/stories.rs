@@ -162,7 +162,7 @@ fn a_write_that_went_unanswered_is_done_once_however_often_it_is_repeated() {
         let next = world.cohort(next).unwrap();
         assert_eq!(next.write(tx(), true, soon()).await.unwrap(), first);
         assert_eq!(next.tx_status(tx().id, soon()).await.unwrap(), first);
-        // A refusal is recorded too, so that a late duplicate cannot make it untrue.
+        // A rejection is recorded too, so that a late duplicate cannot contradict it.
         let create = || write_of(10, false, "a", WriteOp::Create(value(10)));
         let refused = next.write(create(), true, soon()).await.unwrap();
         assert!(matches!(refused, Outcome::Refused(_)));

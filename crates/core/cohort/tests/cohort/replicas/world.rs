@@ -1,4 +1,4 @@
-//! Replicas on machines in memory that crash and start again.
+//! Replicas on in-memory machines that crash and restart.
 
 use crate::replicas::network::{Network, Random};
 use skein_cohort::{Cohort, CohortOptions, RequestError};
@@ -19,13 +19,13 @@ use tokio::time::Instant;
 /// 2026-01-01, in microseconds.
 pub const EPOCH: u64 = 1_767_225_600_000_000;
 
-/// Runs a scenario on one thread, with a clock that leaps to the next timer.
+/// Runs a scenario on one thread, with a clock that jumps to the next timer.
 pub fn on_runtime<T>(story: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true).build().unwrap().block_on(story)
 }
 
-/// The seeds of a scenario: as many as `SKEIN_SEEDS` says, or `default`.
+/// The seeds of a scenario: as many as `SKEIN_SEEDS` specifies, or `default`.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let count = std::env::var("SKEIN_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default);
     1..count + 1
@@ -50,7 +50,7 @@ struct Machine {
     driver: Option<JoinHandle<()>>,
 }
 
-/// The machines and their network. Clones share it.
+/// The machines and their network. Clones share the same state.
 #[derive(Clone)]
 pub struct World {
     pub network: Network,
@@ -61,12 +61,12 @@ pub struct World {
     founders: u64,
     start: Instant,
     runs: Arc<AtomicU64>,
-    /// Counts calls and answers.
+    /// Counts calls and responses.
     moments: Arc<AtomicU64>,
 }
 
 impl World {
-    /// This many machines, the first `members` of which form the cohort.
+    /// Creates the given number of machines, the first `members` of which form the cohort.
     pub async fn new(seed: u64, machines: u64, members: u64) -> World {
         let world = World {
             network: Network::new(seed ^ 0x55),
@@ -197,7 +197,7 @@ impl World {
         machine.drives = machine.drives.crash(seed);
     }
 
-    /// The replica that reports to lead the latest term.
+    /// The replica that claims to lead the latest term.
     pub fn leader(&self) -> Option<u64> {
         let leads = |number: u64| {
             let role = *self.cohort(number)?.leader().borrow();

@@ -59,7 +59,7 @@ fn prefixes(deepest: u8) -> impl Strategy<Value = Prefix> {
     })
 }
 
-/// Removes those that are out of order or overlap.
+/// Removes ranges that are out of order or overlap.
 fn rising<T>(mut things: Vec<T>, prefix: impl Fn(&T) -> Prefix) -> Vec<T> {
     things.sort_by_key(|thing| prefix(thing).bits);
     let mut last = None;

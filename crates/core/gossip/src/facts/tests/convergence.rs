@@ -17,7 +17,7 @@ fn a_stormy_hour(seed: u64) {
             11..14 if net.nodes[at].up => {
                 let deleted = net.rng.random_range(0..4) == 0;
                 let value = (!deleted).then(|| value.into_bytes());
-                // An older run may have set a later one; the catalog's versions only grow.
+                // An older run may have set a later version; the catalog's versions only grow.
                 net.step(at, |facts, cx| facts.set(&key, turn + 1, value.as_deref(), cx)).unwrap();
                 settings.insert(key, (turn + 1, value));
             }

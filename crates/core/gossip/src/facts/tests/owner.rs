@@ -126,7 +126,7 @@ fn the_directory_lists_who_offers_a_service_the_healthy_first() {
         net.step(at, |facts, cx| facts.offer("search", peer(at).addr, cx)).unwrap();
     }
     net.step(2, |facts, cx| facts.offer("mail", peer(2).addr, cx)).unwrap();
-    // An invalid address, so no offer.
+    // The address is invalid, so the service is not listed.
     net.publish(5, "service/search", "somewhere");
     net.run(5 * SECOND);
     let facts = &net.nodes[0].facts;

@@ -86,7 +86,7 @@ impl Halves {
     }
 
     /// Appends the number. `spare` is how many more to reserve when the list is full; the usual
-    /// doubling would waste memory for good.
+    /// doubling would waste memory permanently.
     pub(super) fn push(&mut self, number: u32, spare: usize) {
         let (upper, lower) = halves(number);
         let name = match self.name_of(upper) {

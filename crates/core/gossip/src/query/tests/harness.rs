@@ -25,8 +25,8 @@ pub(crate) const fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Facts: `bit` is a number with a different bit for each peer, so that a sum shows which peers it
-/// counts and how often; `id` is the peer's ID.
+/// Node attributes: `bit` is a number with a different bit for each peer, so that a sum shows which
+/// peers it counts and how often; `id` is the peer's ID.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
     pub(crate) me: u64,
@@ -76,7 +76,7 @@ pub(crate) enum Happens {
     Kill {
         at: u64,
     },
-    /// Peers that lack the question get it from neighbours that have it.
+    /// Peers that lack the query get it from neighbours that have it.
     Mend,
 }
 
@@ -360,7 +360,7 @@ impl World {
         seen
     }
 
-    /// The only answer, after checks that hold for every answer to `sum bit`.
+    /// Returns the only result, after checking the invariants of every `sum bit` result.
     pub(crate) fn sum_of_bits(&self) -> (BTreeSet<u64>, &Answer) {
         assert_eq!(self.answers.len(), 1, "one question, one answer");
         let (at, answer) = &self.answers[0];

@@ -1,4 +1,4 @@
-//! Partial answers that are forged, repeated, excessive or from the wrong peer.
+//! Partial results that are forged, repeated, excessive or from the wrong peer.
 
 use super::harness::{Happens, World, ms, peer, sum_of_bits};
 use super::{Event, LONG};
@@ -8,8 +8,8 @@ use crate::query::*;
 use crate::wire::{DecodeError, Writer};
 use std::time::Duration;
 
-/// Peer 1 has asked peer 0, which forwarded the question to its other neighbour and waits for the
-/// answer.
+/// Peer 1 has asked peer 0, which forwarded the query to its other neighbour and waits for the
+/// result.
 fn waiting() -> (World, u64, u64) {
     let mut world = World::new(5, 2, 1);
     let (child, other) = (world.neighbours(0)[0], world.neighbours(0)[1]);
@@ -29,7 +29,7 @@ fn sum(peers: &[u64], ints: i128) -> Partial {
     Partial { peers, lost: PeerSet::default(), tally: Tally { matched: count, valued: count, found } }
 }
 
-/// Delivers a partial answer to peer 0. If it is refused, the state must be unchanged.
+/// Delivers a partial result to peer 0. If it is rejected, the state must be unchanged.
 fn say(world: &mut World, from: u64, partial: &Partial) -> Result<(), Refused> {
     let bytes = QueryMessage::Partial { id: world.id, body: partial.encode() }.encode();
     raw(world, from, bytes)
@@ -151,7 +151,7 @@ fn strays_of_a_flood_are_bounded_by_sender_and_by_size() {
     let many: Vec<u64> = (10_000..13_000).collect();
     let bytes = QueryMessage::Stray { id: world.id, body: sum(&many, 1).encode() }.encode();
     assert_eq!(raw(&mut world, 10_000, bytes), Err(Refused::Flood));
-    // The forged strays overlap each other, so no peer in them is counted twice.
+    // The forged direct responses overlap each other, so no peer in them is counted twice.
     world.run();
     let (_, answer) = world.answers.remove(0);
     assert_eq!(answer.tally.valued, answer.coverage.counted as u64);

@@ -76,7 +76,7 @@ fn a_peer_that_gives_our_own_name_is_refused() {
         let refused = one.handle(Input::Received { from, bytes: MembershipMessage::Join.encode() });
         assert!(matches!(refused.0, Err(Refused::Implausible(_))) && refused.1.is_empty());
     }
-    // Nor can it make the peer its own neighbour.
+    // The attacker cannot make the peer its own neighbour either.
     one.hears(2, &MembershipMessage::Walk { want: WalkGoal::Two, hops: 0, joiner: peer(1) }).0.unwrap();
     assert_eq!(one.views(), before);
     assert_eq!(one.node.membership().counters().implausible, 2);
@@ -119,7 +119,7 @@ fn a_liar_about_views_fills_no_more_than_an_exchange() {
     let honest = one.contacts();
     assert_eq!(honest.len(), 600);
     let bytes = one.node.membership().state_bytes();
-    // It waits for the peer's shuffle and answers with false contacts, again and again.
+    // The attacker repeatedly waits for the peer's shuffle and responds with false contacts.
     one.wait(Duration::from_secs(120), |_| true);
     let lies: BTreeSet<Addr> = known(1_000_000, 640).into_iter().collect();
     let offer = |from, count| MembershipMessage::Offer { known: known(from, count) };
@@ -222,7 +222,7 @@ fn whatever_is_said_again_or_in_another_order_is_taken_or_refused_whole_and_coun
         let mut one = One::settled();
         let mut said: Vec<(u32, MembershipMessage)> = Vec::new();
         for _ in 0..500 {
-            // Half of the messages are repetitions of older ones by the same peer.
+            // Half of the messages are replays of older messages from the same peer.
             let (from, message) = match said.len() {
                 0 => (2, MembershipMessage::Beat),
                 len if rng.random() => said[rng.random_range(0..len)].clone(),
@@ -244,7 +244,7 @@ fn whatever_is_said_again_or_in_another_order_is_taken_or_refused_whole_and_coun
     assert!(refusals > 1_000, "{refusals}");
 }
 
-/// The number of messages refused so far, for any reason.
+/// The number of messages rejected so far, for any reason.
 fn refused(one: &One) -> u32 {
     let counters = one.node.membership().counters();
     counters.malformed + counters.strangers + counters.implausible + counters.stale + counters.floods

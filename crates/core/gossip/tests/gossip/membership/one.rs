@@ -99,7 +99,7 @@ impl One {
         self.node.membership().contacts().collect()
     }
 
-    /// The state that a refused message must not change.
+    /// The state that a rejected message must not change.
     pub fn views(&self) -> (Vec<u32>, BTreeSet<Addr>, usize) {
         (self.neighbours(), self.contacts(), self.node.membership().state_bytes())
     }

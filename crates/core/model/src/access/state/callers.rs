@@ -1,4 +1,4 @@
-//! Deferred authorization: whether a queued call of an app is still allowed when it runs.
+//! Deferred authorisation: whether a queued call of an app is still allowed when it runs.
 //!
 //! A call outlives the expiry or the rotation of its token, but not a revocation.
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// How many single revoked tokens are remembered.
+/// The maximum number of individually revoked tokens that are remembered.
 const REVOKED_TOKENS_MAX: usize = 4096;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub(super) struct Revocations {
     tokens: VecDeque<TokenId>,
 }
 
-/// The user who has called an app. It contains no secret.
+/// Identifies the user who called an app. Contains no secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
     /// The user's name.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-/// Stored users contradict themselves. Nothing was taken from them.
+/// The stored user data is inconsistent. Nothing was loaded from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the stored users contradict themselves: {0}")]
 pub struct AccessStateFault(pub &'static str);
@@ -20,7 +20,7 @@ impl From<AccessError> for AccessStateFault {
     }
 }
 
-/// The rights are parsed again from the text, and bound to the same tables.
+/// The permissions are parsed again from the text, and bound to the same tables.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredAccess {
     version: u64,

@@ -2,7 +2,7 @@ use super::*;
 use crate::limits::{ACCESS_BYTES_MAX, USERS_MAX};
 use proptest::prelude::*;
 
-/// The faults of a text and their lines.
+/// The errors in a text, with their line numbers.
 fn faults(text: &str) -> Vec<(usize, AccessFault)> {
     match AccessList::parse(text) {
         Ok(_) => Vec::new(),
@@ -107,7 +107,7 @@ fn each_fault_is_found_where_it_is() {
         ("issuer a { url: b; audience: c; roles: d; };", Issuer),
         ("issuer a { url: b; url: b; audience: c; roles: d; keys: e; };", Issuer),
         ("issuer a { url: b; audience: \"\"; roles: d; keys: e; };", Issuer),
-        // Not built yet.
+        // Not implemented yet.
         ("user a { apps; };", Field),
         ("user a { sell shop; };", Field),
         ("issuer \"https://login.example\" { roles: groups; };", Name),

@@ -93,7 +93,7 @@ fn a_scan_stays_within_the_granted_keys() {
         ("u", Some("w"), false),
         ("v2", Some("v1"), true),
         ("v", Some(""), true),
-        // An empty range must not tell whether the table exists.
+        // An empty range must not reveal whether the table exists.
         ("x", Some("a"), false),
         ("", Some(""), false),
     ] {
@@ -144,9 +144,10 @@ fn the_server_itself_and_users_of_an_open_cell_may_do_everything() {
     assert_eq!(Principal::open(7).version(), 7);
 }
 
-// The rules once more, as simply as possible.
+// A minimal reference implementation of the rules.
 
-/// A right as written: its word, the table's name and the prefix, which are empty for other rights.
+/// A permission as written: its keyword, the table's name and the prefix, which are empty for other
+/// permissions.
 type Written = (&'static str, &'static str, Vec<u8>);
 
 fn holds((word, table, prefix): &Written, wanted: &[&str], place: TableRef, key: &[u8]) -> bool {
@@ -231,7 +232,7 @@ proptest! {
             text.push_str(&format!("role r{n} {{ {} }};\n", rights.iter().map(written).collect::<String>()));
             rules.push_str(&format!("r{n}; "));
         }
-        // The other user's rights must not matter.
+        // The other user's permissions must not matter.
         text.push_str(&format!("user u {{ {rules} }};\nuser v {{ all; }};\n"));
         let user = principal(&state(&text), "u");
         let rights = [own, roles.concat()].concat();
@@ -248,7 +249,7 @@ proptest! {
                 prop_assert_eq!(user.allows(&action), oracle(&rights, &action, &keys), "{:?}\n{}", action, text);
             }
         }
-        // Random ends seldom meet those of granted ranges. These often do.
+        // Random bounds rarely coincide with those of granted ranges, but short keys often do.
         let short = || keys.iter().take_while(|key| key.len() < 2);
         let ranges = short().flat_map(|start| short().map(move |end| read(A, start, Some(end))));
         for action in ranges.chain(CELL_ACTIONS) {

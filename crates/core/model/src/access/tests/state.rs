@@ -17,12 +17,12 @@ fn a_token_identifies_its_user_until_it_ends() {
     assert_eq!(login(&state, &web, 1_000).as_deref(), Ok("web"));
     assert_eq!(login(&state, &me, 1_999).as_deref(), Ok("me"));
     assert_eq!(login(&state, &me, 2_000), Err(LoginError::Expired));
-    // The ID of one token with the secret of another, also of an expired one.
+    // The ID of one token with the secret of another, including an expired token.
     for id in [web.id, me.id, new_token(3, "").id] {
         assert_eq!(state.authenticate(id, &SecretHash([9; 32]), TxClock(5_000)), Err(LoginError::Unknown));
     }
     assert_eq!(state.authenticate(web.id, &me.hash, NOW), Err(LoginError::Unknown));
-    // Once removed, it stays invalid although the clock was set back.
+    // Once removed, the token stays invalid even though the clock was set back.
     assert_eq!(state.expire(TxClock(1_999)), None);
     let state = state.expire(TxClock(2_000)).unwrap();
     assert_eq!(login(&state, &me, 1_500), Err(LoginError::Unknown));
@@ -88,10 +88,10 @@ fn a_token_replaces_another_one_with_some_overlap() {
     assert_eq!(login(&both, &old, 3_000), Err(LoginError::Expired));
     assert_eq!(login(&both, &new, 3_000).as_deref(), Ok("web"));
     assert_eq!(both.tokens().find(|(id, _)| *id == new.id).unwrap().1.replaces, Some(old.id));
-    // A second replacement does not prolong the old token.
+    // A second replacement does not extend the validity of the old token.
     let third = NewToken { replaces: replaced(9_000), ..new_token(3, "web") };
     assert_eq!(login(&both.add_token(&third, NOW).unwrap(), &old, 3_000), Err(LoginError::Expired));
-    // Without overlap it ends at once.
+    // Without an overlap, the old token expires immediately.
     let at_once = NewToken { replaces: replaced(NOW.0), ..new_token(2, "web") };
     assert_eq!(login(&state.add_token(&at_once, NOW).unwrap(), &old, 0), Err(LoginError::Unknown));
     let other_user = NewToken { user: "me".into(), ..new };
@@ -160,7 +160,7 @@ fn a_renamed_table_moves_no_right() {
     let state = state.add_token(&new_token(1, "u"), NOW).unwrap();
     let again: AccessState = postcard::from_bytes(&postcard::to_stdvec(&state).unwrap()).unwrap();
     assert_eq!(again, state);
-    // The stored state knows the table's ID, so no schema is asked again.
+    // The stored state knows the table's ID, so the schema is not consulted again.
     let user = again.authenticate(new_token(1, "u").id, &new_token(1, "u").hash, NOW).unwrap();
     assert!(user.allows(&Action::Get(TableRef::Table(TableId(10)), b"")));
     // The name belongs to another table now. The list keeps its meaning until it drops the name.

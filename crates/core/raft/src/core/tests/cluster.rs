@@ -62,16 +62,16 @@ pub struct Cluster {
     pub loss: u64,
     /// The typical latency of messages: at least a tenth of it, and occasionally much more.
     pub latency: Duration,
-    /// Writes to the log per hundred that find no space.
+    /// The percentage of log writes that fail for lack of space.
     pub full: u64,
     /// The number of entries in one message.
     pub batch: usize,
-    /// The replicas that have stopped by themselves, and why.
+    /// The replicas that have stopped themselves, and why.
     pub stopped: BTreeMap<u64, Effect>,
     pub committed: BTreeMap<u64, LogEntry>,
     /// The leader of each term.
     pub leaders: BTreeMap<u64, u64>,
-    /// The end up to which each replica's committed entries have been checked.
+    /// The position up to which each replica's committed entries have been checked.
     checked: BTreeMap<u64, u64>,
     commands: u64,
     /// The steps of the replicas, if a test records them.
@@ -79,7 +79,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// This many replicas with empty disks.
+    /// Creates this many replicas with empty disks.
     pub fn empty(replicas: u64, seed: u64) -> Cluster {
         let mut cluster = Cluster {
             now: Instant::now(),
@@ -104,8 +104,8 @@ impl Cluster {
         cluster
     }
 
-    /// This many replicas with the same first entry. It contains the voters, or the two sets of a
-    /// joint configuration.
+    /// Creates this many replicas with the same first entry. It contains the voters, or the two
+    /// sets of a joint configuration.
     pub fn new(replicas_count: u64, voters: &[&[u64]]) -> Cluster {
         let configs = voters.iter().map(|config| config.iter().copied().collect()).collect();
         let membership = Membership::new(configs, replicas(1..=replicas_count)).unwrap();
@@ -138,7 +138,7 @@ impl Cluster {
         self.cores.insert(node, core);
     }
 
-    /// Ends a replica. Its pending writes are lost.
+    /// Kills a replica. Its pending writes are lost.
     pub fn kill(&mut self, node: u64) {
         self.cores.remove(&node);
         self.disks.get_mut(&node).unwrap().queue.clear();
@@ -337,7 +337,7 @@ impl Cluster {
         self.checked.insert(node, core.committed());
     }
 
-    /// Lets a core do what is due.
+    /// Fires a core's expired timers.
     pub fn tick(&mut self, node: u64) {
         let now = self.now;
         if self.cores.get(&node).is_some_and(|core| core.next_deadline(now).is_some_and(|due| due <= now)) {
@@ -371,7 +371,7 @@ impl Cluster {
         self.cut.extend([(a, b), (b, a)]);
     }
 
-    /// The state of the replicas, for messages of tests.
+    /// The state of the replicas, for assertion messages.
     pub fn status(&self) -> String {
         let one = |(node, core): (&u64, &Core)| {
             let role = match core.leader() {

@@ -10,8 +10,8 @@ use crate::types::LogEntry;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Two leases until the old leader steps down, one until its last follower is free, and some failed
-/// elections.
+/// Two lease periods until the old leader steps down, one until its last follower is free, and some
+/// failed elections.
 const MOST: Duration = Duration::from_secs(8);
 
 impl Cluster {
@@ -54,7 +54,7 @@ impl Cluster {
                 }
             }
         }
-        // Broken connections are made again. The others continue without noticing anything.
+        // Broken connections are re-established. The others continue without noticing anything.
         for (from, to) in before.difference(&self.cut.clone()) {
             if self.rng.below(2) == 0 {
                 self.update(*from, |core, now| core.reconnected(member(*to).replica.host, now));
@@ -103,8 +103,8 @@ impl Cluster {
     }
 }
 
-/// Cuts links again and again. Returns the times until a write committed. With `flaps`, the
-/// unreliable links fail all the time.
+/// Cuts links repeatedly. Returns the times until a write committed. With `flaps`, the unreliable
+/// links fail all the time.
 fn run(seed: u64, replicas: u64, voters: &[&[u64]], flaps: bool) -> Vec<Duration> {
     let mut cluster = Cluster::new(replicas, voters);
     cluster.latency = Duration::from_millis(3);

@@ -19,7 +19,7 @@ pub fn led(voters: u64) -> Cluster {
     cluster
 }
 
-/// The number of `Append` messages on their way to a replica.
+/// The number of `Append` messages in flight to a replica.
 fn appends_to(cluster: &Cluster, node: u64) -> usize {
     let is_append = |content: &Content| matches!(content, Content::Message(Message::Append { .. }));
     cluster.mail_to(node).filter(|mail| is_append(&mail.content)).count()

@@ -61,7 +61,7 @@ impl Cluster {
             1 => Change::Vote(some),
             _ => Change::Leave(some),
         };
-        // The change is refused if it is invalid or another one is under way.
+        // The change is rejected if it is invalid or another one is in progress.
         let _ = self.change(leader, change);
     }
 
@@ -101,7 +101,7 @@ impl Cluster {
         }
     }
 
-    /// Ends all faults. Then a replica must lead, and all members must get the same log.
+    /// Clears all faults. Then a replica must lead, and all members must get the same log.
     fn heal(&mut self) {
         (self.loss, self.full) = (0, 0);
         self.cut.clear();

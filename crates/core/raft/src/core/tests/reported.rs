@@ -103,7 +103,7 @@ pub fn an_entry_is_acknowledged_when_it_is_on_disk() {
     let mut cluster = led(3);
     let index = cluster.propose(1).unwrap();
     cluster.sync(1);
-    // Only the leader's disk writes, and the followers answer heartbeats.
+    // Only the leader's disk writes, and the followers respond to heartbeats.
     cluster.run_with(1_000, &[2, 3]);
     assert!(cluster.core(1).committed() <= index, "{}", cluster.status());
     cluster.run(500);

@@ -1,4 +1,4 @@
-//! Replicas that act step by step as a test says. Messages arrive at once and in order.
+//! Replicas that a test drives step by step. Messages arrive immediately and in order.
 
 use super::cluster::{Cluster, Mail};
 use crate::core::Core;
@@ -63,7 +63,7 @@ impl Cluster {
         self.settle_among(&self.nodes());
     }
 
-    /// Advances the time. Timers expire, and everything is done at once.
+    /// Advances the time. Timers expire, and all resulting work completes immediately.
     pub fn run(&mut self, millis: u64) {
         self.run_with(millis, &[]);
     }

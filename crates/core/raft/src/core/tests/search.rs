@@ -1,6 +1,6 @@
 //! Searches all orders of events within bounds: reordered and lost messages, elections, writes,
 //! crashes and slow disks. After each step, it checks Raft's guarantees, and that no replica has
-//! sent a message that a crash would make untrue.
+//! sent a message that a crash would invalidate.
 //!
 //! The model has no time, so it does not check leases. Any replica may start an election at any
 //! moment, and no vote is promised to a leader.
@@ -74,7 +74,7 @@ pub struct Bounds {
     replicas: u64,
     voters: u64,
     most: Counts,
-    /// The limit for messages on their way. Further messages are lost.
+    /// The maximum number of messages in flight. Further messages are lost.
     mail: usize,
     /// Whether candidates start with a pre-vote.
     pre_vote: bool,
@@ -101,7 +101,7 @@ enum Step {
     Change(usize, &'static [u64]),
 }
 
-/// Two moments. The second is so late that no vote is promised to a leader any more.
+/// Two instants. The second is so late that no vote is promised to a leader any more.
 #[derive(Clone, Copy)]
 struct Clock(Instant, Instant);
 
@@ -115,7 +115,7 @@ impl Node {
         node
     }
 
-    /// Makes states equal that differ only in times and random numbers.
+    /// Normalises states that differ only in times and random numbers.
     fn forget_time(&mut self) {
         let core = &mut self.core;
         (core.stamp, core.rng, core.election_timeout, core.news) = (0, Rng::new(1), Duration::ZERO, false);
@@ -208,7 +208,7 @@ impl State {
             }
             match core.next_replicate(now) {
                 Some(Replicate::Entries { to, from, until }) => {
-                    // One entry per message allows more orders.
+                    // One entry per message allows more interleavings.
                     let next = log[(from - START) as usize..(until - START) as usize].first();
                     core.sent(to, from, next.cloned().into_iter().collect(), 3, now);
                 }
@@ -346,7 +346,7 @@ impl State {
             Step::Change(at, voters) => {
                 self.counts.changes += 1;
                 let change = Change::Vote(voters.iter().copied().collect());
-                // The change is refused if it changes nothing or comes too early.
+                // The change is rejected if it changes nothing or comes too early.
                 self.update(at, bounds, clock, |core| {
                     let _ = core.change(core.term(), core.effective().at, &change);
                 })
@@ -401,7 +401,7 @@ pub struct Found {
     pub wrong: Option<String>,
 }
 
-/// Repeats the search with more and more messages on their way at a time, until there are more than
+/// Repeats the search with an increasing number of messages in flight, until there are more than
 /// `most` states. Returns the last search, and the largest number of messages for which the search
 /// was complete.
 pub fn deepen(bounds: &Bounds, most: usize) -> (Found, usize) {

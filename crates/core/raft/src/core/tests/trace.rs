@@ -1,5 +1,5 @@
 //! TLC, the model checker of TLA+, checks that runs of the core follow the specification in
-//! `docs/raft`. `docs/TESTING.md` says how to run it.
+//! `docs/raft`. `docs/TESTING.md` describes how to run it.
 
 use super::super::Core;
 use super::super::heartbeats::Rng;

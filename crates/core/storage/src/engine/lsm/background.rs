@@ -15,11 +15,11 @@ use std::time::Duration;
 /// Largest target size of table files.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
 
-/// Smallest target size of table files; below it, a store of some size would consist of too many
-/// files.
+/// Smallest target size of table files; below it, a sizeable store would consist of too many files.
 const TABLE_BYTES_MIN: u64 = 4 << 20;
 
-/// Runs in level 0 at which they are merged into the next level, and the same for history.
+/// The number of runs in level 0 that triggers a merge into the next level. History has its own
+/// threshold.
 const L0_RUNS: u8 = 4;
 const PAST_RUNS: u8 = 48;
 
@@ -30,12 +30,12 @@ pub(super) fn table_bytes(write_buffer_bytes: u64) -> u64 {
     (write_buffer_bytes / 4).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX)
 }
 
-/// Waiting time after a failed checkpoint or compaction. It doubles with each failure, up to the
+/// The backoff after a failed checkpoint or compaction. It doubles with each failure, up to the
 /// maximum.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 
-/// Waiting time after a failure that followed `failures` others in a row.
+/// The backoff after a failure that follows `failures` consecutive failures.
 fn pause_after(failures: u32) -> Duration {
     Backoff::new(RETRY_FIRST, RETRY_MAX).after(failures.min(8) + 1)
 }
@@ -117,9 +117,10 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
     const ROUNDS_MAX: usize = 1000;
     let table_bytes = table_bytes(shared.core.write_buffer_full());
     let (l0_runs, table_bytes) = match keyspace {
-        // New history is spread over all of the old, so each merge into the next level rewrites
-        // that whole level. Merges are therefore rare; few reads search the runs that accumulate
-        // meanwhile. Smaller tables keep that level about as large as in other keyspaces.
+        // New history overlaps the whole key range of existing history, so each merge into the next
+        // level rewrites that whole level. Merges are therefore rare; few reads search the runs
+        // that accumulate meanwhile. Smaller tables keep that level about as large as in other
+        // keyspaces.
         Keyspace::Past => (PAST_RUNS, (table_bytes / 6).max(TABLE_BYTES_MIN)),
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => (L0_RUNS, table_bytes),
     };

@@ -1,7 +1,7 @@
 //! Resizes the trees' block cache while it is in use, by inserting dummy entries as ballast.
 //!
-//! That cache has a fixed capacity, and trusts each block about its size. So empty blocks that
-//! claim to be large take the place of real ones: the cache counts as full while it uses less
+//! That cache has a fixed capacity, and trusts the size that each block reports, so empty blocks
+//! that claim to be large take the place of real ones: the cache counts as full while it uses less
 //! memory.
 
 use super::lock;
@@ -10,10 +10,11 @@ use lsm_tree::table::{Block, BlockOffset, GlobalTableId};
 use lsm_tree::{Cache, Checksum, Slice};
 use std::sync::Mutex;
 
-/// Number of pieces that fill a whole cache. A cache has up to 256 shards, and each must get some.
+/// The number of dummy blocks that fill a whole cache. A cache has up to 256 shards, and each must
+/// get some.
 const PIECES: u64 = 4096;
 
-/// The size that one piece claims.
+/// The size that one dummy block reports, in bytes.
 fn piece_bytes(cache: &Cache) -> u64 {
     (cache.capacity() / PIECES).clamp(1, u64::from(u32::MAX))
 }

@@ -1,11 +1,11 @@
 //! The memtable: entries written to a keyspace that are not yet flushed to an SSTable.
 //!
 //! Designed for a single writer that should do little work. The writer appends entries in the order
-//! of writing. A hash table of whole keys leads to the newest entry of each key, and each entry
-//! leads to the key's previous one. Nothing is sorted until a range is read or the buffer is
+//! of writing. A hash table of whole keys points to the newest entry of each key, and each entry
+//! points to the key's previous one. Nothing is sorted until a range is read or the buffer is
 //! flushed. Sorting many entries at once, by the part in which their keys differ, takes a fraction
-//! of the time needed to insert each at its place: a skip list or a tree misses the processor's
-//! cache at every step.
+//! of the time needed to insert each at its place: a skip list or a tree misses the CPU's cache at
+//! every step.
 //!
 //! ```text
 //! chunks: | 512 entries | 512 entries | ...    full, and never changed again
@@ -16,8 +16,8 @@
 //! A range read sorts the chunks that no run covers. It then merges runs as long as one is less
 //! than twice as long as the next. So there are few runs, and an entry takes part in few sorts. The
 //! tail is short enough for a linear search. In an indexed buffer, runs hold only the newest entry
-//! of each key, because that leads to the older ones: a row that was written a million times costs
-//! a range one step.
+//! of each key, because that entry links to the older ones: a row that was written a million times
+//! costs a range one step.
 
 use super::lock;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ use std::ops::{Bound, Range};
 use std::sync::{Arc, Mutex, RwLock};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Entries of a chunk.
+/// The number of entries in a chunk.
 const CHUNK: usize = 512;
 
 /// Sorting this many entries takes a fraction of a millisecond.
@@ -40,17 +40,18 @@ const QUICKLY_SORTED: usize = 4096;
 /// in runs, and the rounding of allocations.
 const ENTRY_BYTES: u64 = 128;
 
-/// So many bytes of keys are compared at a time.
+/// The number of key bytes compared at a time.
 const MARKED_BYTES: usize = 7;
 
-/// Stands for no entry. A real entry at this position would need 2^39 bytes of entries before it.
+/// A sentinel for no entry. A real entry at this position would need 2^39 bytes of entries before
+/// it.
 const NONE: u32 = u32::MAX;
 
 /// One write of a key.
 #[derive(Debug, Clone)]
 pub(super) struct BufferEntry {
     pub(super) key: Bytes,
-    /// `None` deletes.
+    /// The value; `None` for a deletion.
     pub(super) value: Option<Bytes>,
     /// The sequence number of its batch.
     pub(super) seqno: SeqNo,
@@ -67,8 +68,8 @@ impl BufferEntry {
 
 type Chunks = Vec<Arc<Vec<BufferEntry>>>;
 
-/// Positions of entries in ascending order of keys. Entries of the same key are ordered newest
-/// first; in an indexed buffer only the newest is there.
+/// Positions of entries in ascending key order. Entries of the same key are ordered newest first;
+/// in an indexed buffer only the newest is there.
 type Run = Arc<Vec<u32>>;
 
 /// The entries of one keyspace that are in memory. Has a single writer and any number of readers.
@@ -101,7 +102,7 @@ struct Runs {
 }
 
 impl Buffer {
-    /// An empty buffer. With an index, the newest entry of a key is found by a hash look-up;
+    /// An empty buffer. With an index, the newest entry of a key is found by a hash lookup;
     /// without, by a range read.
     pub(super) fn new(is_indexed: bool) -> Buffer {
         Buffer { is_indexed, state: RwLock::default(), runs: Mutex::default() }
@@ -184,7 +185,7 @@ impl Buffer {
     }
 
     /// The newest entry of each key between two bounds with a sequence number lower than `below`,
-    /// deletions included, in ascending order of keys. Later writes do not appear.
+    /// deletions included, in ascending key order. Later writes do not appear.
     pub(super) fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) -> Entries {
         self.range_in(Order::Ascending, from, to, 0..below)
     }
@@ -250,7 +251,7 @@ impl Buffer {
     }
 
     /// Sorts all chunks before a flush reads everything. Sorts without holding the lock, because it
-    /// may take long and range reads would wait for it.
+    /// may take a long time and range reads would wait for it.
     pub(super) fn sort(&self) {
         let chunks = read_locked(&self.state).chunks.clone();
         let (covered, runs) = {

@@ -12,11 +12,12 @@ use std::path::Path;
 use xxhash_rust::xxh3::Xxh3Default;
 
 const MARKER: &str = "STORE";
-/// Its format is that of the store's directory: which trees there are, and their format.
+/// The marker's format version describes the store's directory: which trees there are, and their
+/// format.
 const MARKER_KIND: Kind = Kind { name: "skein-store", format: 1, bytes_max: 0 };
 
-/// Tests the lists of tables before the trees rely on them. Returns whether there is a complete
-/// store; a missing one is no error.
+/// Verifies the table manifests before the trees rely on them. Returns whether there is a complete
+/// store; a missing store is not an error.
 pub(super) fn before_open(dir: &Path) -> Result<bool, EngineError> {
     let complete = read_marker(dir)?;
     for keyspace in Keyspace::ALL {
@@ -57,7 +58,7 @@ fn read_marker(dir: &Path) -> Result<bool, EngineError> {
     Ok(found.is_some())
 }
 
-/// Names the file by its present location, because `path` may lead through an open directory.
+/// Names the file by its current location, because `path` may lead through an open directory.
 fn file_error(path: &Path, error: FileError) -> EngineError {
     match error {
         FileError::Io { verb, source, .. } => io_error(verb, path, source),
@@ -68,7 +69,7 @@ fn file_error(path: &Path, error: FileError) -> EngineError {
     }
 }
 
-/// Tests the marker for [`verify`](crate::engine::Engine::verify).
+/// Verifies the marker for [`verify`](crate::engine::Engine::verify).
 pub(super) fn verify_marker(dir: &Path, report: &mut VerifyReport) -> Result<(), EngineError> {
     report.files += 1;
     report.bytes += MARKER_KIND.file(b"").len() as u64;
@@ -84,7 +85,7 @@ pub(super) fn verify_marker(dir: &Path, report: &mut VerifyReport) -> Result<(),
     }
 }
 
-/// Reads every table of a tree and the list of tables, and adds damaged files to the report.
+/// Reads every table of a tree and the list of tables, and adds corrupt files to the report.
 pub(super) fn verify_tree(path: &Path, tree: &Tree, report: &mut VerifyReport) -> Result<(), EngineError> {
     // The version keeps its tables from being deleted, and the lock keeps the list from being
     // replaced.
@@ -148,7 +149,7 @@ fn checksum(path: &Path, buffer: &mut [u8]) -> io::Result<(u128, u64)> {
 }
 
 /// Converts an error of a tree. Files that the tree lists must exist and have the expected length,
-/// so a missing or short one is damage.
+/// so a missing or short file indicates corruption.
 pub(super) fn tree_error(path: &Path, error: lsm_tree::Error) -> EngineError {
     use lsm_tree::Error;
     let detail = match error {

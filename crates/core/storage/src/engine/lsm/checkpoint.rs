@@ -88,8 +88,8 @@ impl LsmShared {
         Ok(())
     }
 
-    /// The newest entry of each key in some buffers, in ascending order of keys. Entries of `Head`
-    /// are also put into the cache of newest values, which needs them as soon as they leave the
+    /// The newest entry of each key in some buffers, in ascending key order. Entries of `Head` are
+    /// also put into the cache of newest values, which needs them as soon as they leave the
     /// buffers. If there are more than it can hold, it gets the latest ones.
     fn newest_of(
         &self,
@@ -124,7 +124,7 @@ impl LsmShared {
 
     /// Makes the trees delete the tables that were replaced.
     ///
-    /// The trees number their own changes with the counter of batches, so they would keep these
+    /// The trees number their own changes with the batch sequence counter, so they would keep these
     /// tables until the next write.
     pub(super) fn release_tables(&self) {
         {

@@ -1,9 +1,9 @@
 //! Compaction throttling: compactions pause at intervals while there are writes.
 //!
-//! Writers wait for one another and leave the processors partly idle. Yet a compaction that fills
-//! the gaps, at whatever priority, costs them up to two fifths of their throughput. All compactions
-//! together need less than a tenth of the time. So they take about that share all the time, instead
-//! of half of it in bursts, and more the further they fall behind.
+//! Writers wait for one another and leave the CPUs partly idle. Yet a compaction that fills the
+//! gaps, at whatever priority, costs them up to two fifths of their throughput. All compactions
+//! together need less than a tenth of the time. They therefore use about that share continuously,
+//! rather than half of the time in bursts, and use more the further they fall behind.
 
 use super::LsmShared;
 use crate::engine::Keyspace;

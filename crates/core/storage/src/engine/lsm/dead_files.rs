@@ -1,5 +1,5 @@
 //! Deletes table files that hold only dead entries. This frees space on a full drive, where a
-//! compaction has no room for its copies.
+//! compaction has no space for its copies.
 
 use super::value_compression::decode;
 use super::{LsmShared, lock};
@@ -18,7 +18,7 @@ impl LsmShared {
     ) -> lsm_tree::Result<()> {
         let (mut examined, mut dead_files) = (HashSet::new(), HashSet::new());
         while !self.is_closing() {
-            // The list is read anew for each file, because holding it keeps deleted files on disk.
+            // The list is reread for each file, because holding it keeps deleted files on disk.
             let is_next = |file: &&Table| {
                 let keys = &file.metadata.key_range;
                 keys.min().starts_with(prefix)
@@ -36,8 +36,8 @@ impl LsmShared {
         Ok(())
     }
 
-    /// Deletes as many of these files as possible. The tree deletes by key range, so a file stays
-    /// while its range contains one that has to stay.
+    /// Deletes as many of these files as possible. The tree deletes by key range, so a file is kept
+    /// if its range contains a file that must be kept.
     fn delete_files(&self, keyspace: Keyspace, ids: &HashSet<u64>) -> lsm_tree::Result<()> {
         // No new file may appear within a range between its check and its deletion.
         let _no_compaction = write_locked(&self.compacting);

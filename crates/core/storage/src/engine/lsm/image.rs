@@ -44,7 +44,7 @@ pub(super) struct Sizes {
 
 /// The tables of one keyspace after a certain change.
 pub(super) struct Tables {
-    /// Number of the tree's version, which rises with every change.
+    /// Number of the tree's version, which increases with every change.
     version: u64,
     sizes: Sizes,
     files: Vec<FileSpan>,
@@ -128,7 +128,7 @@ impl Image {
     }
 
     /// The newest value of a key. `newest` is called after the buffers were searched and before the
-    /// tables are: its answer is at least as new as the tables seen here.
+    /// tables are: its result is at least as new as the tables seen here.
     pub(super) fn get(
         &self,
         key: &[u8],
@@ -177,13 +177,13 @@ impl Image {
         self.parts().frozen.clone()
     }
 
-    /// Takes over the tree's tables after a change. `flushed` lists the buffers that a flush wrote
-    /// to them; it is empty after a compaction.
+    /// Adopts the tree's tables after a change. `flushed` lists the buffers that a flush wrote to
+    /// them; it is empty after a compaction.
     pub(super) fn follow(&self, tree: &Tree, flushed: &[Arc<Buffer>]) {
         let fresh = Arc::new(tables(tree));
         let one_at_a_time = lock(&self.change);
         let old = self.parts();
-        // If a later change was faster, its tables include those of this one.
+        // If a later change finished first, its tables include those of this one.
         let tables = if old.tables.version < fresh.version { fresh } else { old.tables.clone() };
         let is_left = |buffer: &&Arc<Buffer>| !flushed.iter().any(|flushed| Arc::ptr_eq(flushed, buffer));
         let frozen = old.frozen.iter().filter(is_left).cloned().collect();

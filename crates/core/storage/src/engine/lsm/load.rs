@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 type LoadEntries = Vec<(Bytes, Bytes)>;
 
 /// Calls of [`Load::add`] that may queue up for the thread.
-const INTENTS_MAX: usize = 2;
+const QUEUED_MAX: usize = 2;
 
 enum Order {
     Add(Keyspace, LoadEntries),
@@ -41,7 +41,7 @@ pub(super) fn check_empty(shared: &LsmShared) -> Result<(), EngineError> {
 
 impl LsmLoad {
     pub(super) fn begin(shared: &Arc<LsmShared>) -> Result<LsmLoad, EngineError> {
-        let (orders, taken) = sync_channel(INTENTS_MAX);
+        let (orders, taken) = sync_channel(QUEUED_MAX);
         let shared = shared.clone();
         let thread = std::thread::Builder::new()
             .name("skein-load".to_owned())
@@ -50,7 +50,7 @@ impl LsmLoad {
         Ok(LsmLoad { orders: Some(orders), thread: Some(thread) })
     }
 
-    /// The result of the thread; waits for its end.
+    /// Waits for the thread to finish, and returns its result.
     fn outcome(&mut self) -> Result<(), EngineError> {
         self.orders = None;
         match self.thread.take().map(JoinHandle::join) {
@@ -74,7 +74,7 @@ impl Load for LsmLoad {
 
     fn finish(mut self: Box<Self>) -> Result<(), EngineError> {
         if let Some(orders) = &self.orders {
-            // This fails only if the thread has ended, and then its result says why.
+            // This fails only if the thread has ended, and then its result gives the reason.
             let _ = orders.send(Order::Finish);
         }
         self.outcome()

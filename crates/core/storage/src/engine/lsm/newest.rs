@@ -2,15 +2,15 @@
 //! hash table.
 //!
 //! Applying a new version of a row needs the version that it supersedes, and recently written rows
-//! are read often. A look-up in the tables searches filters, indexes and blocks; here it is one
+//! are read often. A lookup in the tables searches filters, indexes and blocks; here it is one
 //! probe.
 //!
 //! Only a flush adds entries, before the flushed entries leave the buffers. It replaces or removes
-//! the key's old entry. Every look-up searches the buffers first, so an entry found here is the
+//! the key's old entry. Every lookup searches the buffers first, so an entry found here is the
 //! newest.
 //!
-//! Look-ups never wait. A flush may run at a low priority and lose its processor while it holds a
-//! lock; if a shard is locked, the look-up goes to the tables.
+//! Lookups never wait. A flush may run at a low priority and be preempted while it holds a lock; if
+//! a shard is locked, the lookup goes to the tables.
 
 use bytes::Bytes;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
@@ -38,7 +38,7 @@ struct CachedPlace {
     key: Bytes,
 }
 
-/// A borrowed [`CachedPlace`] for look-ups.
+/// A borrowed [`CachedPlace`] for lookups.
 #[derive(Hash)]
 struct Probe<'a> {
     engine: u64,
@@ -69,7 +69,7 @@ pub(super) struct Newest {
     shards: Vec<RwLock<Shard>>,
     /// Its original capacity in bytes.
     full: u64,
-    /// Its present capacity in bytes. The cache itself rounds it up.
+    /// Its current capacity in bytes. The cache itself rounds it up.
     now: AtomicU64,
 }
 
@@ -133,7 +133,7 @@ impl Newest {
         self.full
     }
 
-    /// The present capacity in bytes.
+    /// The current capacity in bytes.
     pub(super) fn bytes_max(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn it_shrinks_at_once_and_gets_all_of_its_size_back_in_large_steps() {
-        // No multiple of the number of shards.
+        // Not a multiple of the number of shards.
         const FULL: u64 = 27_962_026;
         let newest = Newest::with_bytes(FULL);
         let set = |bytes: u64| {

@@ -2,8 +2,9 @@
 //! few threads.
 //!
 //! The write buffer is one limit for the memory of all engines together. When active buffers use
-//! half of it, the engine with the most is checkpointed, then the next. Writers wait only when all
-//! of it is in use. Threads sleep until there is work, so an idle engine costs one entry in a map.
+//! half of it, the engine with the most buffered data is checkpointed, then the next. Writers wait
+//! only when all of it is in use. Threads sleep until there is work, so an idle engine costs one
+//! entry in a map.
 
 use super::background;
 use super::ballast::Ballast;
@@ -58,7 +59,7 @@ pub(super) struct Core {
     wanted: Mutex<Wanted>,
     /// Wakes the threads.
     work: Condvar,
-    /// Wakes writers that wait for room, and closing engines that wait for the threads.
+    /// Wakes writers that wait for space, and closing engines that wait for the threads.
     progress: Condvar,
     /// As `progress`, for async tasks.
     progress_of_tasks: Notify,
@@ -76,7 +77,7 @@ struct Wanted {
     engines: BTreeMap<u64, Arc<LsmShared>>,
     /// Threads at work on each engine.
     busy: BTreeMap<u64, usize>,
-    /// A writer waits for room.
+    /// A writer waits for space.
     flush: bool,
     /// Engines with a running checkpoint.
     flushing: BTreeSet<u64>,
@@ -85,7 +86,7 @@ struct Wanted {
     compactions: VecDeque<Task>,
     /// Compactions that failed, and when to retry.
     later: Vec<(Instant, Task)>,
-    /// Rises with every flush and compaction.
+    /// Increases with every flush and compaction.
     progress: u64,
 }
 
@@ -110,7 +111,7 @@ impl Wanted {
 
     /// Picks the engine to checkpoint now. Otherwise returns the time of the next retry, if there
     /// is one. `active` is the number of bytes in active buffers, `budget` the size of the write
-    /// buffer, and `full` says whether all of it is in use.
+    /// buffer, and `full` indicates whether all of it is in use.
     fn next_checkpoint(
         &mut self,
         active: u64,
@@ -134,7 +135,7 @@ impl Wanted {
             others.map(|(_, shared)| active_of(shared)).sum()
         };
         let over = budget / 2 <= active && budget / 2 <= left_alone();
-        // The room that a writer asked for may exist by now, or a checkpoint may be about to make
+        // The space that a writer asked for may exist by now, or a checkpoint may be about to make
         // it.
         if std::mem::take(&mut self.flush) && full && self.flushing.is_empty() || over {
             let waiting = self
@@ -175,9 +176,11 @@ impl Wanted {
 }
 
 impl EnginePool {
-    /// Makes a pool and starts its threads.
+    /// Creates a pool and starts its threads.
     ///
-    /// Errors: [`EngineError::Io`] when a thread cannot be started.
+    /// # Errors
+    ///
+    /// [`EngineError::Io`] when a thread cannot be started.
     pub fn new(options: EngineOptions) -> Result<EnginePool, EngineError> {
         let core = Arc::new(Core {
             cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes / 4 * 3)),
@@ -292,8 +295,8 @@ impl StoreRef {
         Ok(Some(engine))
     }
 
-    /// Has the engine's directory deleted when it is no longer in use. Returns false if it is
-    /// already unused; then the caller has to delete it.
+    /// Schedules the engine's directory for deletion when it is no longer in use. Returns false if
+    /// it is already unused; then the caller must delete it.
     pub(crate) fn delete_when_unused(&self) -> bool {
         match self.0.upgrade() {
             Some(shared) => {
@@ -401,7 +404,7 @@ impl Core {
         self.work.notify_all();
     }
 
-    /// Asks for a checkpoint on behalf of a writer that waits for room.
+    /// Asks for a checkpoint on behalf of a writer that waits for space.
     pub(super) fn request_flush(&self) {
         lock(&self.wanted).flush = true;
         self.work.notify_all();

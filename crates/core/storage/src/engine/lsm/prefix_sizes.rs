@@ -1,5 +1,6 @@
-//! Size accounting by key prefix. A file with a single prefix counts whole. One with several is
-//! read once, and its size is divided in proportion to its entries.
+//! Size accounting by key prefix. A file with a single prefix is attributed entirely to that
+//! prefix. A file with several prefixes is read once, and its size is divided in proportion to its
+//! entries.
 
 use super::{LsmShared, lock};
 use crate::engine::Keyspace;

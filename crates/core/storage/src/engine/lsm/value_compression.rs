@@ -9,7 +9,8 @@ use lsm_tree::{CompressionType, Slice};
 
 /// For smaller values, the partitions of the index bound the memory.
 const COMPRESSED_FROM: usize = 16 << 10;
-/// Ends a compressed value. A value that ends with it by itself is always compressed.
+/// The suffix of a compressed value. A value that happens to end with these bytes is always
+/// compressed.
 const SUFFIX: &[u8; 16] = b"\xF5\x9E\xC1\x07skein-lz4\xB3\xFA\xC0";
 
 /// The form in which a table stores a value.

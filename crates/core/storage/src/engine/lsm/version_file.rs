@@ -30,7 +30,7 @@ pub(super) struct TableList {
     pub(super) bytes: u64,
 }
 
-/// Reads and tests `current` and the version file that it names.
+/// Reads and verifies `current` and the version file that it names.
 pub(super) fn read_current(tree: &Path) -> Result<TableList, EngineError> {
     let current = tree.join("current");
     let bytes = std::fs::read(&current).map_err(|e| io_error("read", &current, e))?;
@@ -90,7 +90,7 @@ fn listed_tables(file: &[u8]) -> Option<Vec<u64>> {
     Some(ids)
 }
 
-/// Tests a table's trailer and table of contents, without which it cannot be opened.
+/// Verifies a table's trailer and table of contents, without which it cannot be opened.
 pub(super) fn check_footer(table: &Path) -> Result<(), EngineError> {
     let read = || -> io::Result<Result<(), &'static str>> {
         let mut file = File::open(table)?;

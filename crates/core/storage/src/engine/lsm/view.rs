@@ -2,7 +2,7 @@
 //! as they were at that moment.
 //!
 //! A view holds its own references to the tables. So compactions need not preserve what it reads,
-//! and delete the tables that they replace at once, except those that the view holds.
+//! and immediately delete the tables that they replace, except those that the view holds.
 
 use super::buffer::Buffer;
 use super::image::Tables;
@@ -26,7 +26,7 @@ pub(super) struct LsmView {
 }
 
 impl LsmView {
-    /// A view of the present state.
+    /// A view of the current state.
     pub(super) fn of(shared: &Arc<LsmShared>, first: SeqNo) -> LsmView {
         // No buffer is frozen while this lock is held. So everything in tables was written before
         // the sequence number is read.

@@ -123,7 +123,7 @@ fn crashing_again_and_again_right_after_opening_changes_nothing() {
     }
 }
 
-/// One acknowledged entry, then two that are written but not synced. The first of them is damaged.
+/// One acknowledged entry, then two that are written but not synced. The first of them is corrupt.
 #[test]
 fn a_torn_tail_with_a_valid_record_behind_the_hole_is_cut_and_never_comes_back() {
     let disk = MemDisk::new();

@@ -1,4 +1,5 @@
-//! Flips bits and truncates files: the log is right, or its error names the place.
+//! Flips bits and truncates files: the log must return correct data, or an error that locates the
+//! corruption.
 
 use super::*;
 use crate::disk::Disk;

@@ -1,4 +1,4 @@
-//! Segment files are reused again and again, and their old records never come back.
+//! Segment files are reused repeatedly, and their old records never reappear.
 
 use super::*;
 use crate::disk::Disk;

@@ -3,8 +3,8 @@
 use super::*;
 use crate::disk::Disk;
 
-/// Repeats a request until it succeeds, because the segment recycler retries a full disk only now
-/// and then.
+/// Retries a request until it succeeds, because the segment recycler retries a full disk only
+/// periodically.
 fn until_there_is_room(group: &GroupLog, bytes: u64) {
     eventually("room coming back", || match group.reserve(bytes) {
         Ok(()) => true,
@@ -16,7 +16,7 @@ fn until_there_is_room(group: &GroupLog, bytes: u64) {
 fn fill(group: &GroupLog) -> u64 {
     let GroupState { last, purged, .. } = group.state();
     let mut index = last.or(purged.map(|(index, _)| index)).map_or(1, |last| last + 1);
-    // The remaining room is known exactly only between rounds.
+    // The remaining space is known exactly only between rounds.
     let between_rounds = || {
         let queue = lock(&group.handle.shared.queue);
         queue.durable_op == queue.next_op
@@ -43,11 +43,11 @@ fn a_full_disk_refuses_before_anything_is_written_and_recovers_when_space_return
     assert!(matches!(error, LogError::Full { needed: SEGMENT, free: 100 }), "{error}");
     assert_eq!(std::io::Error::from(error).kind(), std::io::ErrorKind::StorageFull);
     log.health().unwrap();
-    // There is still room for Raft's own records, and reads continue.
+    // There is still space for Raft's own records, and reads continue.
     wait(|done| group.save_vote(Bytes::from_static(b"vote"), done)).unwrap();
     assert_eq!(group.read(1, next, usize::MAX).unwrap().len() as u64, next - 1);
 
-    // Without a reservation, too, an append is refused as a whole.
+    // Without a reservation, too, an append is rejected as a whole.
     let too_much = vec![(next, Bytes::from(vec![2; 9000])), (next + 1, Bytes::from(vec![2; 9000]))];
     let before = log.stats().live_bytes;
     assert!(matches!(group.append(too_much, ignore()), Err(LogError::Full { .. })));

@@ -76,7 +76,7 @@ proptest! {
         let encoded = record.encode();
         prop_assert_eq!(TxRecord::decode(&encoded), Ok(record));
         prop_assert_eq!(TxRecord::decode_decided_at(&encoded), Some(TxClock(decided_at)));
-        // Neither shorter nor longer bytes are accepted as a record.
+        // Truncated records and records with trailing bytes are rejected.
         prop_assert_eq!(TxRecord::decode(&encoded[..encoded.len() - 1]), Err(DecodeError::Short));
         let longer = [&encoded[..], &[0]].concat();
         prop_assert_eq!(TxRecord::decode(&longer), Err(DecodeError::Long));

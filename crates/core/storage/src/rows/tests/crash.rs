@@ -52,7 +52,7 @@ fn replay(rows: &Rows, model: &mut Model, steps: &[Step], has: u64) {
     }
 }
 
-/// Runs all steps, also those that are not in the log.
+/// Runs all steps, including those that are not in the log.
 fn run(rows: &Rows, steps: &[Step]) {
     for (n, step) in steps.iter().enumerate() {
         let upto = &steps[..=n];

@@ -4,7 +4,7 @@ use skein_model::{Origin, SiteId};
 
 const SITE: SiteId = SiteId(5);
 
-/// The keys and times that a scan of the index finds after an origin time.
+/// The keys and timestamps that a scan of the index finds after an origin timestamp.
 fn indexed(rows: &Rows, after: u64) -> Result<Vec<(Vec<u8>, u64)>, RowsError> {
     let window = Window { pick: Pick::Between, since: TxClock(after), until: TxClock(100) };
     let end = Some(IndexEntry::first_after(SITE, window.until));

@@ -12,8 +12,8 @@ use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::Xxh3;
 
-/// A store as of one moment, read in chunks by one or several readers. It keeps the engine's files
-/// and memory that it needs.
+/// A point-in-time snapshot of a store, read in chunks by one or several readers. It keeps the
+/// engine's files and memory that it needs.
 pub struct Export {
     // A view can be sent to another thread, but not be used by two at once.
     view: Mutex<Box<dyn View>>,

@@ -7,11 +7,11 @@ use crate::rows::meta;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Why a chunk was refused, or an import could not be finished.
+/// Why a chunk was rejected, or an import could not be finished.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The chunk is damaged or has a newer format. It was not used.
+    /// The chunk is corrupt or has a newer format. It was not used.
     #[error("cannot use chunk {number} of the rows: {source}")]
     Chunk {
         /// The number of the chunk that was expected.
@@ -19,8 +19,8 @@ pub enum ImportError {
         /// What is wrong with it, and where.
         source: ChunkError,
     },
-    /// The chunk belongs to another export than the earlier ones. It was not used; begin a new
-    /// import for it.
+    /// The chunk belongs to a different export from the earlier chunks. It was not used; begin a
+    /// new import for it.
     #[error("a chunk of rows belongs to export {found:016x}, but the earlier ones to {expected:016x}")]
     Foreign {
         /// The export of the earlier chunks.
@@ -89,7 +89,7 @@ impl Import {
         })
     }
 
-    /// Where to continue, also after an interruption. Pass it to [`super::Export::chunk`] of an
+    /// Where to continue, even after an interruption. Pass it to [`super::Export::chunk`] of an
     /// export with the same ID.
     pub fn position(&self) -> &ExportPosition {
         &self.next
@@ -110,7 +110,7 @@ impl Import {
         self.is_complete
     }
 
-    /// Imports the next chunk. A refused chunk changes nothing. Blocks while the engine is behind.
+    /// Imports the next chunk. A rejected chunk changes nothing. Blocks while the engine is behind.
     pub fn chunk(&mut self, bytes: &Bytes) -> Result<(), ImportError> {
         let number = self.next.number;
         let refused = |source| ImportError::Chunk { number, source };

@@ -20,11 +20,11 @@ pub const ECHO: u8 = 0;
 pub const NEVER: u8 = 1;
 pub const FAIL: u8 = 2;
 pub const BREAK: u8 = 3;
-/// Answers after the number of milliseconds in the body.
+/// Responds after the number of milliseconds given in the body.
 pub const LATE: u8 = 4;
-/// Answers with the number of bytes in the body.
+/// Responds with the number of bytes given in the body.
 pub const LARGE: u8 = 5;
-/// Streams the number and size of chunks in the body.
+/// Streams chunks whose number and size are given in the body.
 pub const COUNT: u8 = 0;
 pub const FAILING: u8 = 2;
 /// Every other chunk is ten times as large.

@@ -19,7 +19,7 @@ fn request<'a>(id: Option<&'a TxId>, secs: u64) -> RoutedRequest<'a> {
     }
 }
 
-/// Records which hosts are asked, and answers with `reply`.
+/// Records which hosts are asked, and responds with `reply`.
 async fn run(
     leaders: &Leaders,
     request: RoutedRequest<'_>,

@@ -101,7 +101,7 @@ fn prepared_rows_are_locked_until_the_end_and_written_later_than_it() {
     assert_eq!(b.write(3, vec![update("h")]), Verdict::Blocked);
     assert_eq!(b.begin(4, 1, None, vec![op("a", WriteOp::Hold)]), Verdict::Blocked);
     prepared(&b.begin(5, 1, None, vec![op("h", WriteOp::Hold)]));
-    // Another cohort assigned a later time, at which the transaction commits.
+    // Another cohort assigned a later timestamp, at which the transaction commits.
     let commit = TxClock(time.0 + 5000);
     let settled = b.ask(1, 0, TxRequest::Settle { attempt: 1, commit: Some(commit) });
     assert_eq!(standing(settled), TxState::Decided(Outcome::Committed(commit)));

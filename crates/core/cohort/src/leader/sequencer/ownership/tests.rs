@@ -103,7 +103,7 @@ fn nothing_that_comes_after_a_seal_has_to_do_with_the_slice() {
     assert!(matches!(bench.begin(tx(1, &[0]), false), Verdict::TxState { .. }));
     let entry = bench.entry().unwrap();
     assert_eq!((entry.ownership_steps.len(), entry.decisions.len()), (1, 2));
-    // A repeated request gets the same freeze. A request for another epoch is refused.
+    // A retried request gets the same freeze. A request for another epoch is rejected.
     assert_eq!(bench.change(sealing()), Verdict::OwnershipChanged { sequence: 2 });
     let other = OwnershipCommand::Freeze(OwnershipStep::Freeze { slice: half(1), to: TO, epoch: 2 });
     assert_eq!(bench.change(other), Verdict::StaleHandoff);
@@ -239,7 +239,7 @@ fn what_chunks_tell_of_transactions_is_known_before_it_is_applied() {
     let step = OwnershipStep::ImportChanges { epoch: 2, items: Bytes::new() };
     let command = OwnershipCommand::Step { step, records };
     assert!(matches!(bench.change(command.clone()), Verdict::OwnershipChanged { .. }));
-    // A second step has to wait for the next entry.
+    // A second step must wait for the next entry.
     assert_eq!(bench.change(command), Verdict::Reread);
     let Verdict::TxState { standing, .. } = bench.begin(tx(0, &[0]), true) else { panic!("it was given up") };
     assert_eq!(standing, crate::rules::two_phase::TxState::GivenUp(1));

@@ -42,7 +42,7 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
     Ok(told(&change_access(view, AccessChange::PutList { text, if_version }).await?))
 }
 
-/// The answer to a change.
+/// The response to a change.
 fn told(changed: &AccessChanged) -> Response<Body> {
     let waits_for: Vec<String> = changed.waits_for.iter().map(ToString::to_string).collect();
     let body = serde_json::json!({ "version": changed.version, "waitsFor": waits_for });
@@ -131,14 +131,14 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> Answer<AccessCh
              Nothing changed.",
         ));
     }
-    // The first administrator ends the permissions of an anonymous user.
+    // Adding the first administrator revokes the anonymous user's permissions.
     let admin = view.cell()?.admin();
     add_first_admin(view).await?;
     let deadline = view.deadline().min(Instant::now() + SEEN_WITHIN);
     Ok(admin.change_access(change, deadline).await?)
 }
 
-/// Puts the first administrator into the access list, unless that has ever been changed.
+/// Adds the first administrator to the access list, if the list has never been changed.
 pub(crate) async fn add_first_admin(view: &View<'_>) -> Answer<()> {
     let Some((id, hash)) = view.server_config().first_admin.filter(|_| view.catalog().access.version() == 0)
     else {

@@ -36,7 +36,7 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
 pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Option<u64>) -> Answer<u64> {
     match view.cell()?.admin().put_atlas(targets, if_version, view.deadline()).await {
         Ok(version) => {
-            // If this fails, the next change of the access list repeats it.
+            // On failure, the next change to the access list retries this step.
             let _ = add_first_admin(view).await;
             Ok(version)
         }

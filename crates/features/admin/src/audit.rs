@@ -5,7 +5,7 @@ use skein_server::View;
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
-/// GET of the changes, the oldest first.
+/// Returns the changes, oldest first.
 pub(crate) async fn get(view: &View<'_>) -> Answer {
     let records = view.cell()?.catalog().audit(view.deadline()).await?.into_iter();
     let changes: Vec<ChangeBody> =

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 const KEY: Bytes = Bytes::from_static(b"balance");
-/// The interval at which a server looks for a schedule that was set through another one.
+/// How often a server polls for a schedule that was set through another server.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The timeout of one step.
@@ -32,12 +32,12 @@ fn step_deadline() -> Instant {
 #[derive(Clone, Default)]
 pub(crate) struct Rescheduled(Arc<Notify>);
 
-/// The schedule of balancing, and its last run.
+/// Returns the rebalancing schedule and its last run.
 pub(crate) async fn balancing(view: &View<'_>) -> Answer<Balancing> {
     Ok(Balancer { cell: view.cell()? }.read_balancing(view.deadline()).await?.0)
 }
 
-/// Replaces the schedule of balancing. `None` switches it off.
+/// Replaces the rebalancing schedule. `None` disables it.
 pub(crate) async fn schedule_balancing(
     view: &View<'_>,
     schedule: Option<BalanceSchedule>,
@@ -49,10 +49,10 @@ pub(crate) async fn schedule_balancing(
     Ok(changed?)
 }
 
-/// The job `balance-atlas`, which makes the runs of the schedule.
+/// The job `balance-atlas`, which performs scheduled rebalancing.
 pub(crate) struct BalanceAtlas {
     rescheduled: Rescheduled,
-    /// Whether the last look has found a run to be due soon. `None` before the first look.
+    /// Whether the last poll found that a run is due soon. `None` before the first poll.
     is_due: Option<bool>,
 }
 
@@ -89,7 +89,7 @@ struct Balancer {
 }
 
 impl Balancer {
-    /// The stored state, and the time of the read.
+    /// Returns the stored state and the read timestamp.
     async fn read_balancing(&self, deadline: Instant) -> Result<(Balancing, TxClock), RequestError> {
         let read = self.cell.read_boxed(BALANCE_SCHEDULE, KEY, None, deadline).await?;
         let stored = read.value.map_or(Ok(Balancing::default()), |it| serde_json::from_slice(&it.bytes));
@@ -100,7 +100,8 @@ impl Balancer {
         Ok((balancing, read.read_time))
     }
 
-    /// Returns whether it was written. It is not if the row has changed since the time `read`.
+    /// Writes the state. Returns false, without writing, if the row has changed since the timestamp
+    /// `read`.
     async fn write_balancing(
         &self,
         balancing: &Balancing,
@@ -133,7 +134,7 @@ impl Balancer {
 
     /// Returns the time until the next run, if there is a schedule.
     async fn balance_if_due(&self) -> Result<Option<Duration>, RequestError> {
-        // The time is that of the row's leader, so this server's own clock does not matter.
+        // The timestamp comes from the row's leader, so this server's clock does not matter.
         let (mut balancing, now) = self.read_balancing(step_deadline()).await?;
         if let Some(turn) = balancing.take_turn(self.cell.host(), now)
             && self.write_balancing(&balancing, now, step_deadline()).await?
@@ -159,7 +160,7 @@ impl Balancer {
         Ok(balancing.next.map(|next| Duration::from_micros(next.saturating_sub(now.0))))
     }
 
-    /// Makes one run. Returns what it did, or why it did nothing.
+    /// Rebalances once. Returns a description of the change, or the reason for making none.
     async fn balance(&self, schedule: BalanceSchedule) -> Result<String, String> {
         let nothing = |why: &dyn std::fmt::Display| format!("nothing moves, because {why}");
         self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;

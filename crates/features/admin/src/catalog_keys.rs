@@ -22,7 +22,7 @@ use skein_server::http::value::{checked_value, content_type, counted, put_value}
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Default and longest time that a watch waits.
+/// The default and maximum timeout of a watch.
 const WATCH_DEFAULT: Duration = Duration::from_secs(30);
 const WATCH_MAX: Duration = Duration::from_secs(60);
 /// Default and largest number of keys on a page.
@@ -90,7 +90,7 @@ impl<'a> Params<'a> {
     }
 }
 
-/// A time such as `30s`, `500ms` or `1m`. A number alone means seconds.
+/// Parses a duration such as `30s`, `500ms` or `1m`. A bare number means seconds.
 fn span(text: &str) -> Answer<Duration> {
     skein_model::duration::parse_or_seconds(text).map_err(|_| {
         Problem::bad_request(format!(
@@ -119,8 +119,8 @@ fn text(what: &str, raw: &str, place: Place) -> Answer<String> {
     Ok(text.to_owned())
 }
 
-/// Says how the answer was read, and forbids caches to reuse it unasked. Unlike a row, a key has no
-/// time up to which its value is known.
+/// Reports the read's consistency, and requires caches to revalidate the response. Unlike a row, a
+/// catalog key has no timestamp up to which its value is known to be valid.
 fn put_read(response: &mut Response<Body>, freshness: Freshness) {
     let headers = response.headers_mut();
     headers.insert(CATALOG_READ.clone(), said(freshness));
@@ -221,7 +221,7 @@ pub(crate) async fn put(
     body: &mut RequestBody,
 ) -> Answer {
     let key = key_in_path(segment)?;
-    // Checked again before the write. Here it spares the body.
+    // Checked again before the write. This early check avoids reading the body.
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
     let expect = expect(headers)?;
     let content_type = content_type(headers.content_type)?;
@@ -234,7 +234,7 @@ pub(crate) async fn put(
     Ok(response)
 }
 
-/// DELETE of a key. Also a success if the key had no value.
+/// Deletes a key. Succeeds even if the key had no value.
 pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHeaders<'_>) -> Answer {
     let key = key_in_path(segment)?;
     delete_key(view, &key, expect(headers)?).await?;
@@ -311,7 +311,7 @@ async fn get_key(view: &View<'_>, key: &str, freshness: Freshness) -> Answer<Opt
 async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> Answer<Option<KeyEntry>> {
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
     let entry = view.cell()?.catalog().watch_key(key, version, wait).await?;
-    // The user may have lost the right while it waited.
+    // The permission may have been revoked during the wait.
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
     Ok(entry)
 }

@@ -1,5 +1,5 @@
-//! The files of the web console, below `/console/` on the admin port. They are the same for every
-//! cell, so they need no user. The page sends its token with each request of its own.
+//! Serves the web console's files under `/console/` on the admin port. They are the same for every
+//! cell, so they require no authentication. The page sends its token with each API request.
 
 use crate::welcome;
 use http::header::{
@@ -12,7 +12,7 @@ use skein_server::http::reply::{TEXT, empty, whole};
 use skein_server::route::Port;
 use skein_server::{ServerConfig, View};
 
-/// The page loads nothing from other hosts, runs no inline script, and shows in no frame.
+/// The page loads nothing from other hosts, runs no inline scripts, and cannot be framed.
 const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self'; \
      img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -26,7 +26,7 @@ pub(crate) fn page(view: &View<'_>, port: Port, path: &str, headers: &HeaderMap)
     }
 }
 
-/// The answer to a GET of this path, if it belongs to the console. `known` is `If-None-Match`.
+/// The response to a GET of this path, if it belongs to the console. `known` is `If-None-Match`.
 fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Response<Body>> {
     let name = match path.strip_prefix("/console")? {
         "" => return Some(redirect()),
@@ -49,8 +49,8 @@ fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Resp
     Some(response)
 }
 
-/// Leads from `/` or `/console` to the console. The link is relative, so it also works below the
-/// path prefix of a proxy.
+/// Redirects `/` or `/console` to the console. The location is relative, so it also works behind a
+/// proxy with a path prefix.
 fn redirect() -> Response<Body> {
     let mut response = empty(StatusCode::TEMPORARY_REDIRECT);
     response.headers_mut().insert(LOCATION, HeaderValue::from_static("console/"));

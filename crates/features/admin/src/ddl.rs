@@ -11,17 +11,17 @@ use skein_model::{Order, Pick, Schema, Slice, TableId, TableSettings, TxClock, i
 use skein_server::http::problem::{Kind, Problem};
 use tokio::time::Instant;
 
-/// What a table shall be like.
+/// The desired definition of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableSpec {
-    /// Its ID. `None`: that of the existing table, or one that no table ever had and under which
-    /// there are no rows.
+    /// The table ID. `None` keeps the existing table's ID, or allocates an ID that no table has
+    /// ever used and that has no rows.
     pub id: Option<TableId>,
-    /// Its new name.
+    /// The table's new name.
     pub name: Option<String>,
     /// The settings to change.
     pub settings: TableSettings,
-    /// Whether the table has to exist, or must not exist.
+    /// Whether the table must exist, or must not exist.
     pub exists: Option<bool>,
 }
 
@@ -34,7 +34,7 @@ pub struct TablePut {
     pub created: bool,
 }
 
-/// The administration of a cell, with the commands for single tables.
+/// Extends a cell's admin handle with commands for individual tables.
 pub struct Tables(pub Admin);
 
 impl std::ops::Deref for Tables {
@@ -46,10 +46,12 @@ impl std::ops::Deref for Tables {
 }
 
 impl Tables {
-    /// Creates a table, or changes the one of this name. Everything that the wish does not name
-    /// stays.
+    /// Creates a table, or alters the existing table with this name. Unspecified settings are
+    /// unchanged.
     ///
-    /// Errors: nothing has changed, except perhaps after [`CatalogError::Unknown`].
+    /// # Errors
+    ///
+    /// Nothing has changed, except possibly after [`CatalogError::Unknown`].
     pub fn put_table<'a>(
         &'a self,
         name: &'a str,
@@ -111,7 +113,7 @@ impl Tables {
         })
     }
 
-    /// Refuses an ID whose rows a new table would hide, or could not use.
+    /// Rejects an ID whose rows a new table would hide, or could not use.
     async fn check_id(&self, id: TableId, in_memory: bool, deadline: Instant) -> Result<(), TableError> {
         if self.dropped_table(id, deadline).await?.is_some() {
             return Err(TableError::IdInUse { id, by: "a dropped table; restore or purge that first" });
@@ -139,7 +141,7 @@ impl Tables {
     /// Finds an ID for a new table.
     async fn unused_table_id(&self, used: &TableIds, deadline: Instant) -> Result<TableId, TableError> {
         let mut from = TableId(0);
-        // The steps grow, because users without a schema may have used many IDs in a row.
+        // The step size grows, because users without a schema may have used many consecutive IDs.
         for step in 0..u64::BITS {
             let id = used.unused_from(from).ok_or(TableError::NoId)?;
             if !self.has_versions(id, deadline).await? {
@@ -190,12 +192,12 @@ pub enum TableError {
         /// The name.
         name: String,
     },
-    /// The table exists, and must not, or has another ID.
+    /// The table already exists, but the request required a new table or a different ID.
     #[error("table {name} exists already, with ID {id}")]
     Exists {
         /// The table.
         name: String,
-        /// Its ID.
+        /// The ID of the existing table.
         id: TableId,
     },
     /// The table does not exist.
@@ -217,7 +219,7 @@ pub enum TableError {
     IdInUse {
         /// The ID.
         id: TableId,
-        /// What has it, and the way out.
+        /// What is using the ID, and how to resolve the conflict.
         by: &'static str,
     },
     /// Another request came first.

@@ -41,7 +41,7 @@ pub(crate) async fn post(
     Ok(response)
 }
 
-/// The list of errors in a refusal of [`change`], as JSON.
+/// The errors of a request that [`change`] rejected, as a JSON list.
 pub(crate) fn errors(problem: &Problem) -> Option<Bytes> {
     problem.members.iter().find(|(name, _)| *name == "errors").map(|(_, errors)| errors.clone())
 }
@@ -85,7 +85,7 @@ impl DrivesParser {
 
     fn object<'a>(&mut self, value: &'a Value, at: &str, known: &[&str]) -> Option<&'a Map<String, Value>> {
         let object = self.require(value.as_object(), format!("Expected JSON object at {at}"))?;
-        // An ignored `"drian"` would look like a drain that has begun.
+        // Ignoring a typo such as `"drian"` would suggest that a drain had started.
         let unknown = object.keys().filter(|name| !known.contains(&name.as_str()));
         self.errors.extend(
             unknown

@@ -14,7 +14,7 @@ pub(crate) fn ping() -> Response<Body> {
     whole(TEXT, "pong")
 }
 
-/// Always a success: a restart would not repair a process that can still answer.
+/// Always succeeds: a restart would not repair a process that can still respond.
 pub(crate) fn live() -> Response<Body> {
     whole(TEXT, "live\n")
 }
@@ -53,7 +53,8 @@ pub(crate) fn metrics(view: &View<'_>) -> Answer {
     Ok(whole("text/plain; version=0.0.4; charset=utf-8", all_metrics(view, &view.cell()?)))
 }
 
-/// All metrics of the process. Facts end, and the registry cannot forget, so they follow it.
+/// All metrics of the process. Node attributes are appended separately, because they expire and the
+/// registry cannot remove metrics.
 fn all_metrics(view: &View<'_>, cell: &Cell) -> String {
     let mut text = view.registered_metrics();
     let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));

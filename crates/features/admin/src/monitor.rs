@@ -42,8 +42,8 @@ pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
     Ok(json!({ "host": host, "lines": lines }))
 }
 
-/// Asks the peer that the parameter `host` names, or all. Returns their answers, and the members
-/// that say whose they are.
+/// Queries the peer given by the `host` parameter, or all peers. Returns their responses, and the
+/// JSON fields that identify the peers.
 async fn ask_some<T: DeserializeOwned>(
     view: &View<'_>,
     host: Option<&str>,
@@ -57,7 +57,7 @@ async fn ask_some<T: DeserializeOwned>(
     Ok((vec![relay::ask(view, host, request).await?], json!({ "host": host, "missing": [] })))
 }
 
-/// The names in the parameter `of`, each of which has to be known.
+/// Parses the names in the `of` parameter, each of which must be in `known`.
 fn chosen(raw: &str, known: &[&str]) -> Answer<Vec<String>> {
     let check = |name: &str| match known.contains(&name) {
         true => Ok(name.to_owned()),
@@ -82,8 +82,8 @@ fn estimate(value: f64) -> Value {
 #[derive(Clone, Default)]
 pub(crate) struct SharedHistory(Arc<Mutex<history::History>>);
 
-/// The job `record-series`. It ends a window whenever the wall clock shows a multiple of the step,
-/// so that the points of all peers can be added.
+/// The job `record-series`. Windows end on wall-clock multiples of the step, so that the points of
+/// all peers can be summed.
 pub(crate) struct RecordSeries {
     server: Weak<State>,
     history: SharedHistory,

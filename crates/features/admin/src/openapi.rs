@@ -17,7 +17,7 @@ pub fn document(routes: &Routes, port: Port) -> String {
         "info": {
             "title": title,
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "A distributed, transactional key-value database. docs/HTTP.md tells the whole contract.",
+            "description": "A distributed, transactional key-value database. The full reference is in docs/http/.",
             "license": { "name": "MIT OR Apache-2.0" },
         },
         "paths": paths,

@@ -10,8 +10,8 @@ use skein_server::http::params::{flag, parameter, parameters};
 use skein_server::http::problem::{Answer, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
-/// Makes a peer hand over its leaderships, or lead again. Returns at once. `/admin/status` shows
-/// the progress.
+/// Makes a peer transfer its leaderships, or allows it to lead again. Returns immediately;
+/// `/admin/status` shows the progress.
 pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Answer {
     // If `hots=0xB` were ignored, this peer would be drained instead of the other one.
     let host = relay::host_or_own(view, parameter(query, "host"))?;

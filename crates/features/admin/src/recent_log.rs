@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-/// The most lines that are kept, and again the most lines of the audit.
+/// The maximum number of lines kept. The limit applies separately to audit lines.
 const LINES_MAX: usize = 1000;
 /// The longest message or value, in bytes.
 const TEXT_BYTES_MAX: usize = 1000;
@@ -21,7 +21,7 @@ const PRIVATE_FIELD: &str = "detail";
 /// One line of the log.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct LogLine {
-    /// Microseconds since 1970. Each line has a later time than the one before.
+    /// Microseconds since the Unix epoch. Strictly increasing from line to line.
     time: u64,
     level: String,
     target: String,
@@ -45,7 +45,7 @@ impl Visit for LogLine {
     }
 }
 
-/// Audited reads may be many, so they must not displace the other lines.
+/// Audited reads can be numerous, and must not evict the other lines.
 #[derive(Debug, Default)]
 struct KeptLines {
     plain: VecDeque<LogLine>,
@@ -58,7 +58,7 @@ struct KeptLines {
 pub struct RecentLog(Arc<Mutex<KeptLines>>);
 
 impl RecentLog {
-    /// Keeps an event. Those of the levels debug and trace are left out, because they name keys.
+    /// Records an event. Debug and trace events are skipped, because they contain keys.
     pub fn record(&self, event: &Event<'_>) {
         let (level, target) = (event.metadata().level(), event.metadata().target());
         if Level::INFO < *level {
@@ -80,7 +80,7 @@ impl RecentLog {
         lines.push_back(line);
     }
 
-    /// The last lines after a time, the oldest first.
+    /// The lines logged after a timestamp, oldest first.
     pub(crate) fn lines(&self, after: u64, with_audit: bool) -> Vec<LogLine> {
         let kept = locked(&self.0);
         let all = kept.plain.iter().chain(kept.audit.iter().filter(|_| with_audit));

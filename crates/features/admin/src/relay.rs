@@ -1,8 +1,8 @@
 //! Request forwarding for `?host=`: any peer accepts a request about one peer, and proxies it to
 //! that peer.
 //!
-//! The peer that a client asks checks the client's rights, and hides what the client may not see.
-//! It then runs the request itself, or passes it on as JSON.
+//! The receiving peer checks the client's permissions, and hides what the client may not see. It
+//! then runs the request locally, or forwards it as JSON.
 
 use crate::recent_log::RecentLog;
 use crate::{drives, monitor};
@@ -21,12 +21,12 @@ use std::sync::Weak;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a request that only looks waits for one peer.
+/// The timeout of a read-only request to one peer.
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
 /// How long a request for all peers waits for the slowest.
 const ALL_WITHIN: Duration = Duration::from_secs(1);
 
-/// What one peer is asked.
+/// A request to one peer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum PeerRequest {
     Stats { categories: Vec<String> },
@@ -65,26 +65,26 @@ impl PeerRequest {
     }
 }
 
-/// A request on its way to another peer.
+/// A request forwarded to another peer.
 #[derive(Serialize, Deserialize)]
 struct Relayed {
     request: PeerRequest,
     user: String,
     from: HostId,
-    /// The version of the users and rights that allowed the request.
+    /// The version of the access list that authorised the request.
     access: u64,
 }
 
-/// A problem on its way back.
+/// An error returned for a forwarded request.
 #[derive(Serialize, Deserialize)]
 struct RelayedProblem {
     kind: String,
     detail: String,
-    /// The member `errors`, as JSON.
+    /// The `errors` field, as JSON.
     errors: Option<String>,
 }
 
-/// The host that a parameter names, or this one without the parameter.
+/// The host given by a parameter, defaulting to the local host.
 pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> {
     let Some(host) = raw.map(parse_host).transpose()?.filter(|host| *host != view.host()) else {
         return Ok(view.host());
@@ -105,7 +105,7 @@ pub(crate) fn parse_host(raw: &str) -> Answer<HostId> {
     })
 }
 
-/// Asks a peer, which may be this one.
+/// Sends a request to a peer, which may be the local peer.
 pub(crate) async fn ask<T: DeserializeOwned>(
     view: &View<'_>,
     host: HostId,
@@ -115,7 +115,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     ask_until(view, host, request, deadline).await
 }
 
-/// Asks all peers. Returns the answers, and the peers that gave none.
+/// Sends a request to all peers. Returns the responses, and the peers that did not respond.
 pub(crate) async fn ask_all<T: DeserializeOwned>(
     view: &View<'_>,
     request: &PeerRequest,
@@ -143,7 +143,8 @@ async fn ask_until<T: DeserializeOwned>(
     if host == view.host() {
         return serde_json::from_value(request.run(view).await?).map_err(unreadable);
     }
-    // Read before the check, so that the version is never newer than the rights that were checked.
+    // Read before the check, so that the version is never newer than the permissions that were
+    // checked.
     let access = view.catalog().access.version();
     if request.changes() {
         view.check(&Action::Operate)?;
@@ -159,7 +160,7 @@ async fn ask_until<T: DeserializeOwned>(
     })
 }
 
-/// Answers a request that another peer has passed on.
+/// Handles a request forwarded by another peer.
 pub(crate) async fn answer(state: Weak<State>, body: Bytes) -> Bytes {
     let answer = run_relayed(&state, &body).await.map_err(|problem| RelayedProblem {
         kind: problem.kind.name().to_owned(),

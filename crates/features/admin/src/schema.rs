@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 const SIDE_BY_SIDE: usize = 8;
 /// The check stops after it has found this many tables with rows.
 const NAMED_MAX: usize = 10;
-/// How often the change is tried when other clients change the schema at the same time.
+/// The maximum number of attempts when other clients change the schema concurrently.
 const TRIES: u32 = 5;
 /// How long a change waits for new indexes, so that those of small tables are ready.
 const BUILT_WITHIN: Duration = Duration::from_secs(1);
@@ -36,8 +36,7 @@ pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
     unless_known(headers, version, || whole(TEXT, schema.text().to_owned()))
 }
 
-/// PUT of the whole text. Without `If-Match` the server refuses a text that leaves out tables with
-/// rows.
+/// Replaces the whole schema. Without `If-Match`, rejects a schema that omits non-empty tables.
 pub(crate) async fn put(
     view: &View<'_>,
     path: &str,
@@ -55,7 +54,7 @@ pub(crate) async fn put(
         )
     })?;
     let schema = Schema::parse(text).map_err(PutSchemaError::from)?;
-    // The right may have ended while the body arrived.
+    // The permission may have been revoked while the body was being received.
     view.check(&Action::Schema)?;
     let deadline = view.deadline();
     let mut tries = 1;
@@ -81,8 +80,8 @@ pub(crate) async fn put(
     }
 }
 
-/// Refuses a schema that leaves out a table with rows. Gives the version of the current schema that
-/// it was compared with.
+/// Rejects a schema that omits a non-empty table. Returns the version of the schema with which it
+/// was compared.
 async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> Answer<u64> {
     let (present, version) = schema_and_version(view);
     let kept: HashSet<TableId> = next.tables().map(|(_, table)| table.id).collect();
@@ -125,7 +124,7 @@ fn schema_and_version(view: &View<'_>) -> (Arc<Schema>, u64) {
     (catalog.schema.clone(), catalog.schema_version)
 }
 
-/// Changes the schema, and then puts its indexes in force.
+/// Changes the schema, and then activates its indexes.
 pub(crate) async fn changing_schema<T, E>(
     view: &View<'_>,
     change: impl Future<Output = Result<T, E>>,

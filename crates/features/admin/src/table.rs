@@ -20,7 +20,7 @@ use skein_server::http::strict::repeated;
 /// Longest body, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A member of the body. Indexes have names, as in `"index": {"city": "/address/city"}`.
+/// A field of the body. Indexes have names, as in `"index": {"city": "/address/city"}`.
 #[derive(serde::Deserialize)]
 #[serde(untagged, expecting = "a setting is a string, null, or an object of these")]
 enum Setting {
@@ -28,7 +28,7 @@ enum Setting {
     Named(Fields<Option<String>>),
 }
 
-/// The fields of a JSON object. Unlike a map, it keeps those with the same name.
+/// The fields of a JSON object. Unlike a map, this preserves duplicate names.
 struct Fields<T>(Vec<(String, T)>);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Fields<T> {
@@ -52,7 +52,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
     }
 }
 
-/// Parses the body of a PUT. An empty one wishes nothing.
+/// Parses the body of a PUT. An empty body specifies no settings.
 fn spec(body: &[u8]) -> Answer<TableSpec> {
     if body.is_empty() {
         return Ok(TableSpec::default());
@@ -84,8 +84,8 @@ fn spec(body: &[u8]) -> Answer<TableSpec> {
     Ok(TableSpec { id, name, settings, exists: None })
 }
 
-/// Creates the table, or changes its settings if the schema has one of this name. With
-/// `must_exist`, which a PATCH asks for, it creates none.
+/// Creates the table, or changes its settings if it exists. With `must_exist` (used by PATCH),
+/// never creates a table.
 pub(crate) async fn put(
     view: &View<'_>,
     must_exist: bool,
@@ -129,7 +129,7 @@ pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> A
     let now = flag("now", parameter(query, "now"))?;
     let dropped = match table_names::newest_id(view, table).await {
         Ok(id) => for_deleting(view, id)?.drop_table(id, view.deadline()).await?,
-        // The request may repeat one that was interrupted.
+        // This may be a retry of an interrupted request.
         Err(unknown) if unknown.kind == Kind::TableNotFound => {
             find_dropped(view, table).await.or(Err(unknown))?
         }
@@ -145,7 +145,7 @@ pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> A
     })
 }
 
-/// Deletes all rows at one time and, with the parameter `now`, their history.
+/// Deletes all rows atomically and, with the `now` parameter, their history.
 pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
     let now = flag("now", parameter(query, "now"))?;
     let id = table_names::newest_id(view, table).await?;
@@ -153,7 +153,7 @@ pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> 
     json_answer(&event(id, view.schema().name_of(id), time))
 }
 
-/// Returns a dropped table to use. The parameter `as` gives it another name.
+/// Restores a dropped table. The `as` parameter renames it.
 pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
     let name = parameter(query, "as").map(|name| text("as", name)).transpose()?;
     let dropped = find_dropped(view, table).await?;
@@ -171,7 +171,7 @@ pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -
     }
 }
 
-/// Deletes the rows of a dropped table for good.
+/// Permanently deletes the rows of a dropped table.
 pub(crate) async fn purge(view: &View<'_>, table: &str) -> Answer {
     purged(view, &find_dropped(view, table).await?).await
 }
@@ -208,7 +208,7 @@ async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
     })
 }
 
-/// The handle for a command that deletes all rows of a table, if that accepts writes.
+/// Returns the handle for deleting all rows of a table, provided that the table accepts writes.
 fn for_deleting(view: &View<'_>, table: TableId) -> Answer<Tables> {
     let admin = view.cell()?.admin();
     view.check_writable(table).map(|()| Tables(admin))

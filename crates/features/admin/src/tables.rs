@@ -1,5 +1,5 @@
 //! `/admin/tables` lists the tables, and `/admin/tables/{table}/reclaim` frees the disk space of a
-//! table's deleted data. `skein table` parses the answers with the same types.
+//! table's deleted data. `skein table` parses the responses with the same types.
 
 use crate::Tables;
 use http::StatusCode;
@@ -17,12 +17,11 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long a list waits for the cohorts. Small tables are counted in this time.
 const QUICKLY: Duration = Duration::from_secs(1);
-/// How long the rows of all tables are counted on request.
+/// The time limit for counting the rows of all tables, when a count is requested.
 const COUNT_FOR: Duration = Duration::from_secs(30);
 
-/// Lists the tables of the schema, the dropped ones, and those without a name that have rows on
-/// this peer; or `only` one of them. Counts rows for a moment, or with the parameter `count` for
-/// longer.
+/// Lists the schema's tables, dropped tables, and unnamed tables with rows on this peer, or just
+/// the table `only`. Row counting has a short time limit, which the `count` parameter extends.
 pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&str>) -> Answer {
     let insists = flag("count", parameter(query, "count"))?;
     let schema = view.schema();
@@ -42,7 +41,8 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
         let line = tables.entry(id).or_default();
         (line.oldest, line.disk_bytes, line.history_bytes) = (oldest.0, disk_bytes, history_bytes);
     }
-    // Without the cohorts the list shows what this peer knows: dropped tables then have no name.
+    // If the cohorts are unavailable, the list shows this peer's local state, in which dropped
+    // tables have no name.
     for table in
         Tables(view.cell()?.admin()).dropped_tables(Instant::now() + QUICKLY).await.unwrap_or_default()
     {
@@ -77,7 +77,7 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
             Ok(Err(_)) | Err(_) => break,
         }
     }
-    // Some remains of such a table stay on disk until the next compaction.
+    // Remnants of a purged table stay on disk until the next compaction.
     let is_purged =
         |line: &TableLine| line.name.is_none() && line.rows == Some(0) && purged.contains(&line.id);
     match only {
@@ -86,7 +86,7 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
     }
 }
 
-/// Frees what can be freed. Answers 202 if that takes longer than a request may.
+/// Reclaims as much space as possible. Returns 202 if that takes longer than the request timeout.
 pub(crate) async fn reclaim(view: &View<'_>, table: TableId) -> Answer {
     let peers = view.cell()?.admin().reclaim(table, view.deadline()).await;
     let body = body(table, view.schema().retain(table), peers);

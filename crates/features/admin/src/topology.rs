@@ -17,10 +17,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long this peer waits for the leaders of other cohorts. A late answer is replaced by the last
-/// known state.
+/// How long this peer waits for the leaders of other cohorts. After that, it uses their last known
+/// state.
 const PATIENCE: Duration = Duration::from_millis(500);
-/// How old the leaders' answers may be. Many clients ask, and leaders seldom change.
+/// The maximum age of cached leader responses. Requests are frequent, and leaders seldom change.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
 /// Where the cell's rows and catalog are, as far as one peer knows.
@@ -38,17 +38,17 @@ pub struct TopologyBody {
     pub cohorts: Vec<Led>,
     /// Where the peers serve HTTP. Peers that have not announced an address are left out.
     pub peers: Vec<Reach>,
-    /// IDs of the tables by name, if the user has a right to them. The hash of a row uses the
-    /// table's ID.
+    /// Table IDs by name, for the tables on which the user has a permission. The hash of a row uses
+    /// the table's ID.
     pub tables: BTreeMap<String, TableId>,
 }
 
 /// One cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Led {
-    /// Its position in the atlas.
+    /// The cohort's index in the atlas.
     pub index: usize,
-    /// Its leader, if known.
+    /// The cohort's leader, if known.
     pub leader: Option<HostId>,
     /// Raft's term, or 0 if not known.
     pub term: u64,
@@ -60,9 +60,9 @@ pub struct Led {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reach {
-    /// Its host ID.
+    /// The peer's host ID.
     pub host: HostId,
-    /// Where it serves HTTP.
+    /// The peer's HTTP address.
     pub http_addr: String,
 }
 
@@ -104,7 +104,7 @@ impl TopologyBody {
     }
 }
 
-/// Answers `GET /flock`.
+/// Handles `GET /flock`.
 pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
     let conditions = Conditions::parse(headers)?;
     let status = view.cell()?.monitor().status_lately(Instant::now() + PATIENCE, AGE_MAX).await;
@@ -119,7 +119,7 @@ pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> A
             .map_err(|error| Problem::new(Kind::Internal, format!("write the flock: {error}")))?;
         whole("application/json", bytes)
     };
-    // The tag is weak, because two answers with the same tag may differ in the commit index.
+    // The ETag is weak, because two responses with the same tag may differ in the commit index.
     if let Ok(tag) = HeaderValue::try_from(format!("W/\"0x{digest:X}\"")) {
         response.headers_mut().insert(ETAG, tag);
     }

@@ -13,7 +13,7 @@ use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::reply::whole;
 use std::fmt::Write as _;
 
-/// Most tables in the list.
+/// The maximum number of tables listed.
 const TABLES_MAX: usize = 100;
 
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:46em;margin:2em auto;padding:0 1em}\

@@ -5,7 +5,7 @@ use crate::rules::protocol::{Report, Request};
 use crate::rules::schedule::Schedule;
 use skein_model::{ContentType, TxClock};
 
-/// Reads any bytes as a manifest, as a schedule, and as the report of a worker.
+/// Parses arbitrary bytes as a manifest, a schedule and a worker report.
 pub fn manifests_and_reports(bytes: &[u8]) {
     if let Ok(manifest) = AppDocument::parse(bytes) {
         let shown = serde_json::to_vec(&AppDocument::of(&manifest)).unwrap_or_default();

@@ -1,14 +1,15 @@
-//! Stored procedures, triggers and durable workflows: runs the handlers of apps beside their rows.
-//! `docs/internals/apps.md` tells how.
+//! Stored procedures, triggers and durable workflows: runs app handlers close to their rows.
+//! `docs/internals/apps.md` describes the design.
 //!
-//! The folders are floors. From the top:
+//! The modules form layers, from top to bottom:
 //!
 //! * `runtime`: calls, the dispatchers of events, workflows, runs and administration;
-//! * `workers`: the pools of workers, be they built in, external, or borrowed from another peer;
+//! * `workers`: pools of built-in workers, external workers and workers borrowed from other peers;
 //! * `rules`: manifests, schedules, queues, stored rows and the protocol of workers, without IO.
 //!
-//! Everything here is made of ordinary transactions of a [`Cell`](skein_cell::Cell). So any peer
-//! may run any call or event, also at the same time as another peer. Leaders only make it fast.
+//! Everything is built on ordinary [`Cell`](skein_cell::Cell) transactions, so any peer may run any
+//! call or event, even concurrently with another peer. Running on the leader is only an
+//! optimisation.
 #![forbid(unsafe_code)]
 
 mod api;

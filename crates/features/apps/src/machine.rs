@@ -21,20 +21,21 @@ use tokio::time::timeout;
 /// How long a worker may take to start and to load its code.
 const LOADS_WITHIN: Duration = Duration::from_millis(4500);
 
-/// Starts `PROGRAM work` for each built-in worker. `docs/internals/workers.md` has its frames.
+/// Starts `PROGRAM work` for each built-in worker. `docs/internals/workers.md` describes the
+/// framing.
 pub(crate) struct Machine {
     program: PathBuf,
-    /// The sum of the memory limits of all workers, and what it should stay below.
+    /// The sum of all workers' memory limits, and the budget for that sum.
     reserved: Arc<AtomicU64>,
     budget: u64,
-    /// The most workers of one app.
+    /// The maximum number of workers per app.
     workers_max: usize,
     client: fetch::Fetcher,
 }
 
 impl Machine {
     pub(crate) fn new(program: PathBuf, budget: u64) -> Machine {
-        // A worker waits for half of its time: for its peer, for rows, and for commits of steps.
+        // A worker spends half of its time waiting for its peer, for rows and for steps to commit.
         let workers_max = 2 * std::thread::available_parallelism().map_or(1, |cores| cores.get());
         Machine { program, reserved: Arc::default(), budget, workers_max, client: fetch::Fetcher::default() }
     }
@@ -43,7 +44,8 @@ impl Machine {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let (input, output) = (OwnedFd::from(theirs.try_clone()?), OwnedFd::from(theirs));
-        // The environment may hold secrets. In its own group, the worker outlasts a Ctrl-C.
+        // The environment may contain secrets. A separate process group lets the worker survive
+        // Ctrl-C.
         let mut command = Command::new(&self.program);
         command.arg0("skein").arg("work").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
         let child = command.stdin(input).stdout(output).stderr(Stdio::null()).spawn()?;
@@ -69,7 +71,7 @@ impl Platform for Machine {
                 self.start(limits.memory_bytes).map_err(|why| format!("cannot start a worker: {why}"))?;
             let settings = serde_json::json!({ "name": app, "memoryBytes": limits.memory_bytes, "cpuMillis": limits.cpu_millis });
             let loading = async {
-                // A worker that refuses to run says why, and does not read on.
+                // A worker that cannot run reports the reason and stops reading.
                 let _ = (process.send(settings.to_string().as_bytes()).await, process.send(&code).await);
                 process.receive().await
             };
@@ -129,7 +131,7 @@ impl Process {
         Ok(frame.into())
     }
 
-    /// Why an exchange has failed: how the process has ended, if it has.
+    /// Describes a failed exchange, using the exit status if the process has exited.
     async fn cause(&mut self, error: io::Error) -> String {
         match timeout(Duration::from_millis(100), self.child.wait()).await {
             Ok(Ok(status)) => status.to_string(),
@@ -155,7 +157,7 @@ impl Worker for Process {
     }
 
     fn is_usable(&mut self) -> bool {
-        // A worker that has sent more than it was asked for would answer the next call with that.
+        // Surplus output from a worker would be mistaken for its response to the next call.
         self.socket.buffer().is_empty()
     }
 }

@@ -45,7 +45,7 @@ fn step_deadline() -> Instant {
 
 /// A handle on the apps of a cell, as one peer runs them. Clones share it.
 ///
-/// Its callers check the rights of clients. It checks those of apps.
+/// Callers must check the permissions of clients. The runtime checks the permissions of apps.
 #[derive(Clone)]
 pub struct Apps(Arc<Runtime>);
 
@@ -62,11 +62,12 @@ struct Runtime {
     stopping: watch::Sender<bool>,
 }
 
-/// The handle that jobs have. It does not keep the runtime alive.
+/// A handle for background jobs that does not keep the runtime alive.
 struct WeakApps(Weak<Runtime>);
 
 impl WeakApps {
-    /// The runtime, or what a job does once it has stopped, or while the cell has never had an app.
+    /// Returns the runtime, or the job's next action if the runtime has stopped or the cell has
+    /// never had an app.
     fn active(&self) -> Result<Apps, Next> {
         let apps = self.0.upgrade().map(Apps).filter(|apps| !*apps.0.stopping.borrow()).ok_or(Next::Done)?;
         if apps.state().apps.version == 0 { Err(Next::Idle(Duration::MAX)) } else { Ok(apps) }
@@ -74,8 +75,8 @@ impl WeakApps {
 }
 
 impl Apps {
-    /// Starts to hand out the events of the cohorts that this peer leads, until [`Apps::stop`].
-    /// Needs a tokio runtime. In a cell without apps it only waits for the first one.
+    /// Dispatches the events of the cohorts that this peer leads, until [`Apps::stop`]. Requires a
+    /// tokio runtime. In a cell without apps, it is idle until the first deployment.
     pub fn start(cell: Cell, platform: Box<dyn Platform>) -> Apps {
         let (pools, pending_attempts, borrowed_workers, lanes, watchers, stats) = Default::default();
         let (catalog, stopping) = (cell.catalog().state(), watch::channel(false).0);
@@ -105,13 +106,13 @@ impl Apps {
         apps
     }
 
-    /// Ends all workers and tasks. The next leaders repeat the events that were running.
+    /// Stops all workers and tasks. The next leaders retry the events that were running.
     pub fn stop(&self) {
         self.0.stopping.send_replace(true);
         self.0.pools.clear();
     }
 
-    /// An app. If this peer does not know it, it asks for the newest catalog first.
+    /// Looks up an app, refreshing the catalog first if this peer does not know the name.
     pub fn app<'a>(&'a self, name: &'a str, deadline: Instant) -> BoxFuture<'a, Result<Arc<App>, AppError>> {
         Box::pin(async move {
             if let Ok(app) = self.known_app(name) {
@@ -140,7 +141,7 @@ impl Apps {
         })
     }
 
-    /// Takes a report of an external worker.
+    /// Processes a report from an external worker.
     pub fn report<'a>(&'a self, app: &'a str, call: CallId, json: Bytes) -> BoxFuture<'a, Reported> {
         Box::pin(self.0.pending_attempts.report(app, call, json))
     }
@@ -153,7 +154,7 @@ impl Apps {
         self.0.catalog.borrow().apps.apps.get(name).cloned().ok_or_else(|| AppError::no_app(name))
     }
 
-    /// The time by which events become due.
+    /// The current time on the clock that decides when events are due.
     pub fn now(&self) -> TxClock {
         self.0.cell.wall()
     }
@@ -190,7 +191,8 @@ impl Apps {
         Box::pin(self.0.cell.read(table, key, at, deadline))
     }
 
-    /// The first rows of a scan, and its time. It ends early after `bytes_max` bytes of values.
+    /// Returns the first rows of a scan and its timestamp. Stops early after `bytes_max` bytes of
+    /// values.
     fn scan(
         &self,
         request: ScanRequest,
@@ -211,7 +213,7 @@ impl Apps {
         })
     }
 
-    /// A time at which reads see all that has been committed. `None` if a cohort does not answer.
+    /// A timestamp at which reads see all committed writes. `None` if a cohort does not respond.
     async fn snapshot(&self, deadline: Instant) -> Option<TxClock> {
         self.scan(with_prefix(APP_CODE, b"none"), (0, 0), deadline).await.ok().map(|(_, time)| time)
     }
@@ -220,8 +222,8 @@ impl Apps {
         Box::pin(async move { self.0.cell.scan(request, deadline).await?.count().await })
     }
 
-    /// Runs a transaction. The inner error tells why it was refused, if that is known. What an
-    /// index does not allow is an [`AppError::Refused`], because no repetition helps.
+    /// Runs a transaction. The inner error gives the reason for a rejection, if known. An index
+    /// violation is an [`AppError::Refused`], because retrying does not help.
     fn commit(
         &self,
         mut ops: Vec<RowOp>,
@@ -270,7 +272,7 @@ impl Apps {
         })
     }
 
-    /// Pauses after so many conflicts in a row, for a random time that grows with them.
+    /// Sleeps for a random duration that grows with the number of consecutive conflicts.
     async fn back_off(&self, conflicts: u32) {
         if 1 < conflicts {
             let micros = self.0.cell.random_u64() % (500 << conflicts.min(7));
@@ -283,7 +285,7 @@ fn value_bytes(rows: &[ScanRow]) -> usize {
     rows.iter().filter_map(|row| row.value.as_ref()).map(|value| value.bytes.len()).sum()
 }
 
-/// A scan of the present rows whose keys begin with a prefix.
+/// A scan of the current rows whose keys begin with a prefix.
 fn with_prefix(table: TableId, prefix: &[u8]) -> ScanRequest {
     let keys = skein_model::KeyRange::of_prefix(prefix);
     ScanRequest { keys_only: false, ..ScanRequest::keys(table, keys.start, keys.end) }

@@ -13,21 +13,21 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use skein_model::apps::AppLimits;
 
-/// Runs one call at a time. Dropping it ends it.
+/// A worker, which runs one call at a time and terminates when dropped.
 pub trait Worker: Send {
     /// Sends a message, and waits for the next report.
     fn exchange(&mut self, message: ToWorker) -> BoxFuture<'_, Result<Bytes, WorkerError>>;
 
-    /// Whether it can take a call, as far as is known.
+    /// Whether the worker is believed to be able to accept a call.
     fn is_usable(&mut self) -> bool;
 }
 
 /// Why a worker has sent no report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerError {
-    /// It had gone before it got the call.
+    /// The worker was gone before it received the call.
     Gone,
-    /// It has ended during the call, for this reason.
+    /// The worker died during the call, for this reason.
     Died(String),
 }
 

@@ -24,7 +24,7 @@ use skein_server::route::Verb::{Delete, Post, Put};
 use skein_server::route::{ADMIN, Needs, Parameter, READ, Route, SCAN_KEY, TABLE};
 use skein_server::{Extensions, View};
 
-/// What a page of a backup counts for in the memory budget.
+/// The amount that a backup page is charged against the memory budget.
 const PAGE_RESERVED_BYTES: usize = 8 << 20;
 
 const SEE: Needs = Needs::OneOf(&[Observe, Backup]);
@@ -113,7 +113,7 @@ async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     json_answer(&serde_json::json!({ "forgotten": address }))
 }
 
-/// Answers one request of `skein backup create`.
+/// Handles one request from `skein backup create`.
 async fn source(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
     let request = message(view, headers, body).await?;
     let permit = view

@@ -1,4 +1,4 @@
-//! The cell as the source of backups. `docs/internals/backups.md` tells how they work.
+//! The cell as the source of backups. `docs/internals/backups.md` describes how they work.
 
 use crate::block;
 use crate::source::{Cut, Page, Request, Response, Settings, Source, SourceError};
@@ -23,7 +23,7 @@ const PAGE_BYTES: u64 = 2 << 20;
 const PAGE_WITHIN: Duration = Duration::from_secs(1);
 /// How many bytes are read while the previous ones are compressed.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-/// The longest life of a pin.
+/// The maximum TTL of a history pin.
 pub(crate) const PIN_LASTS_MAX: Duration = Duration::from_secs(3 * 86_400);
 
 /// A [`Cell`] as the [`Source`] of backups.
@@ -135,7 +135,8 @@ impl CellSource {
     async fn cut(&self) -> Result<Cut, RequestError> {
         let deadline = step_deadline();
         let time = self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), deadline).await?.until();
-        // Read afterwards, the catalog knows every table and every author of that time.
+        // Reading the catalog afterwards ensures that it knows every table and author as of that
+        // timestamp.
         let state = self.catalog().read_linearizable(deadline).await?;
         let stored = self.monitor().stored_tables(time, deadline).await?;
         let tables: BTreeSet<TableId> =
@@ -200,7 +201,7 @@ impl CellSource {
                 if rows.is_empty() {
                     return Ok(page);
                 }
-                // Each participant has a record. Readers ignore the repeats that remain.
+                // Each participant has a record. Readers ignore any remaining duplicates.
                 rows.dedup();
                 self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
             }
@@ -212,7 +213,7 @@ impl CellSource {
         }
     }
 
-    /// Pauses after so many bytes were read, for as long as writers need it.
+    /// Throttles after reading `bytes` bytes, to leave capacity for writers.
     async fn yield_to_writers(&self, bytes: usize, urgent: bool) {
         if !urgent {
             self.throttle(bytes, 0).await;

@@ -32,25 +32,25 @@ pub struct Job<'a> {
     pub source: &'a dyn Source,
     /// The target.
     pub target: &'a Target,
-    /// Draws numbers that never repeat.
+    /// Generates numbers that never repeat.
     pub random: &'a (dyn Fn() -> u64 + Sync),
-    /// How long a running backup waits for a cell or a target that does not answer.
+    /// How long a running backup waits for a cell or a target that does not respond.
     pub patience: Duration,
     /// See [`Progress`].
     pub progress: Progress<'a>,
 }
 
-/// What the next backup continues, and whether a full one is due.
+/// The parent of the next backup, and whether a full backup is due.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The backup that an increment continues; `None` if there is no sound one.
+    /// The backup on which an increment is based; `None` if there is no intact backup.
     pub parent: Option<Manifest>,
     /// Whether a full backup is written, too.
     pub full: bool,
 }
 
 impl Job<'_> {
-    /// Backs up the present, and keeps its history pinned meanwhile. See [`Job::back_up`].
+    /// Backs up the current state, keeping its history pinned while doing so. See [`Job::back_up`].
     pub async fn run(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let holder = (self.random)();
         // An increment needs whatever history there still is.
@@ -64,7 +64,8 @@ impl Job<'_> {
                 Err(_) => _ = pin(PIN_LASTS).await,
             }
         };
-        // If the target has failed, the next job needs the history. A pin also ends by itself.
+        // If the target has failed, the next job needs the history. The pin also expires
+        // automatically.
         if !matches!(done, Err(BackupError::Target { .. })) {
             let _ = pin(Duration::ZERO).await;
         }
@@ -93,7 +94,7 @@ impl Job<'_> {
         }
     }
 
-    /// Finds a consistent cut of the present.
+    /// Finds a consistent cut of the current state.
     pub async fn cut(&self) -> Result<Cut, BackupError> {
         match self.ask(Request::Cut).await? {
             Response::Cut(cut) => Ok(cut),
@@ -101,7 +102,7 @@ impl Job<'_> {
         }
     }
 
-    /// Finds out what [`Job::back_up`] writes. Changes nothing.
+    /// A dry run that determines what [`Job::back_up`] would write.
     pub async fn plan(&self, cut: &Cut, full: bool) -> Result<Plan, BackupError> {
         let repository = self.target.of(&cut.cell);
         let timeline = repository.timeline().await?;
@@ -123,8 +124,9 @@ impl Job<'_> {
 
     /// Backs up the cell as of a cut, and returns what was written.
     ///
-    /// That is an increment, if the target has a sound backup to continue. A full backup of the
-    /// same time follows if there is none, if the increments have outgrown theirs, or with `full`.
+    /// Writes an incremental backup if the target has an intact backup to base it on. Also writes a
+    /// full backup at the same timestamp if there is no such backup, if the increments have
+    /// outgrown their full backup, or if `full` is set.
     pub async fn back_up(&self, cut: &Cut, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let mut plan = self.plan(cut, full).await?;
         let resumed = self.complete_interrupted(cut, plan.parent.as_ref()).await?;
@@ -281,7 +283,7 @@ impl Job<'_> {
                 saved = saved.map(|saved| TableBackup { dropped: Some(dropped), ..saved });
             }
             if saved == Err(SourceError::Gone.into()) {
-                // Deletions may be forgotten, so only the whole table is right.
+                // Tombstones may have been purged, so only a copy of the whole table is correct.
                 saved = runs.add(*table, latest).await.inspect(|_| without_history += 1);
             }
             match saved {
@@ -331,13 +333,13 @@ impl Job<'_> {
         })
     }
 
-    /// Writes the manifest, with which the backup exists.
+    /// Writes the manifest, which commits the backup.
     async fn publish(&self, mut manifest: Manifest) -> Result<Manifest, BackupError> {
         let repository = self.target.of(&manifest.cut.cell);
         manifest.remembered =
             self.ask(Request::Remember(manifest.id.number, true)).await? == Response::Yes(true);
         if !manifest.runs.is_empty() {
-            // A prune takes the runs of a job that was silent for a day as abandoned.
+            // Pruning treats the runs of a job that has been inactive for a day as abandoned.
             let first = repository.run(manifest.attempts.number_of(0, manifest.id.number), 0).file;
             patiently(self.patience, || repository.size(&first)).await?;
         }
@@ -350,7 +352,7 @@ impl Job<'_> {
     }
 }
 
-/// A damaged backup counts as none, so that a full one follows.
+/// Treats a damaged backup as absent, so that a full backup follows.
 fn unless_damaged<T: Default>(result: Result<T, BackupError>) -> Result<T, BackupError> {
     if let Err(BackupError::Damaged { .. }) = result { Ok(T::default()) } else { result }
 }
@@ -359,7 +361,7 @@ fn odd_answer() -> BackupError {
     SourceError::Refused("the server's answer does not fit the request".into()).into()
 }
 
-/// How far a backup has come.
+/// The progress of a backup.
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     cut: Cut,
@@ -373,7 +375,7 @@ struct Checkpoint {
     tables: Vec<TableCopy>,
 }
 
-/// How far the copy of some versions of a table has come.
+/// The progress of copying a window of a table's versions.
 #[derive(Serialize, Deserialize)]
 struct TableCopy {
     window: Window,
@@ -423,7 +425,7 @@ impl Runs<'_> {
             tables.len() - 1
         });
         while let Some(from) = self.state.tables[at].next.clone() {
-            // The cell reads the next page while the target takes the last one.
+            // The cell reads the next page while the previous one is written to the target.
             let request = Request::Rows { table, window, from, urgent: self.state.kind == Kind::Archive };
             let (page, closed) = join(job.ask(request), self.close_from(RUN_BYTES)).await;
             let Response::Rows(Page { blocks, digest, last_key, next }) = closed.and(page)? else {
@@ -459,7 +461,8 @@ impl Runs<'_> {
         let file = self.repository.run(number, self.state.sizes.len()).file;
         patiently(self.job.patience, || self.repository.put(&file, run.clone())).await?;
         self.state.sizes.push(run.len() as u64);
-        // Checkpoints grow with the backup, so they become rarer. At most a sixteenth is repeated.
+        // Checkpoints grow with the backup, so they become rarer. At most a sixteenth of the work
+        // is redone.
         let runs = self.state.sizes.len();
         if self.state.kind != Kind::Archive && RUN_BYTES <= run.len() && self.checkpointed + runs / 16 <= runs
         {

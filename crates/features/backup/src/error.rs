@@ -5,7 +5,7 @@ use crate::source::SourceError;
 /// Why a job failed. Existing backups are unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BackupError {
-    /// The key, the format or the choice of a cell is wrong. The text names the way out.
+    /// The key, the format or the choice of cell is wrong. The message includes the remedy.
     #[error("{0}")]
     Config(String),
     /// The address of the target, or a setting for it, is wrong.
@@ -19,17 +19,17 @@ pub enum BackupError {
     /// The target has no backups, or none of the requested cell.
     #[error("{0}")]
     NoBackups(String),
-    /// The target did not answer, or refused.
+    /// The target did not respond, or rejected the request.
     #[error("the target {target} failed: {why}")]
     Target {
         /// Its address.
         target: String,
-        /// Its answer.
+        /// The error from the target.
         why: String,
         /// Whether the same request may succeed soon.
         passing: bool,
     },
-    /// A file of a backup is missing, or not as it was written.
+    /// A backup file is missing or corrupt.
     #[error("{file} is damaged: {why}")]
     Damaged {
         /// Its name within the target.
@@ -37,10 +37,10 @@ pub enum BackupError {
         /// What is wrong.
         why: String,
     },
-    /// No backup has the requested moment.
+    /// No backup covers the requested point in time.
     #[error("{0}")]
     NoSuchMoment(String),
-    /// The cell did not answer, or refused.
+    /// The cell did not respond, or rejected the request.
     #[error(transparent)]
     Source(#[from] SourceError),
     /// The target had backups of this cell, and has none now. Nothing was written.

@@ -34,7 +34,7 @@ impl Key {
         format!("{KEY_PREFIX}{}\n", BASE64_STANDARD.encode(self.0))
     }
 
-    /// Names the key without revealing it.
+    /// Identifies the key without revealing it.
     pub fn fingerprint(&self) -> String {
         format!("{:016x}", ring::digest::digest(&ring::digest::SHA256, &self.0).as_ref().get_u64())
     }
@@ -69,7 +69,8 @@ impl Framing {
         out.put_slice(&payload);
     }
 
-    /// How many bytes it takes to go on: the whole frame at the start of `bytes`, or its header.
+    /// The number of bytes needed to proceed: the length of the whole frame at the start of
+    /// `bytes`, or of its header.
     pub(crate) fn length(mut bytes: &[u8]) -> usize {
         HEADER_BYTES + bytes.try_get_u32_le().unwrap_or(0) as usize
     }

@@ -1,6 +1,6 @@
 //! Full and incremental backups with point-in-time recovery: their formats, the targets that store
-//! them, and the jobs that write, read, verify and prune them. `docs/internals/backups.md` tells
-//! how they work.
+//! them, and the jobs that write, read, verify and prune them. `docs/internals/backups.md`
+//! describes how they work.
 //!
 //! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
 //! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,

@@ -1,5 +1,5 @@
-//! Backup manifests. A backup exists if and only if its manifest does, and the manifest's name says
-//! which timestamps it can restore.
+//! Backup manifests. A backup exists if and only if its manifest does, and the manifest's name
+//! indicates which timestamps it can restore.
 
 use crate::BackupError;
 use crate::block::{Digest, decompress};
@@ -18,7 +18,8 @@ const FORMAT: u32 = 2;
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
 skein_model::named! {
-    /// What a backup holds. Of several that end at one time, a restore prefers the later kind.
+    /// The kind of a backup. If several backups end at the same timestamp, a restore prefers the
+    /// later variant.
     #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     Kind {
         /// An increment over a few seconds, which a longer one replaces later.
@@ -31,14 +32,14 @@ skein_model::named! {
 }
 
 skein_model::named! {
-    /// Which moments a backup can restore.
+    /// The points in time that a backup can restore.
     #[derive(PartialOrd, Ord)]
     Coverage {
-        /// Every moment since the backup that it continues.
+        /// Any point in time since the parent backup.
         Exact = "exact",
-        /// The rows of every such moment, but the schema changed at an unknown one.
+        /// The rows at any such point, but the schema changed at an unknown time.
         Rows = "rows",
-        /// Only its end.
+        /// Only the backup's end timestamp.
         End = "end",
     }
 }
@@ -47,13 +48,13 @@ skein_model::named! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct BackupId {
-    /// The time of the backup, a consistent cut.
+    /// The backup's timestamp, which is a consistent cut.
     pub until: TxClock,
-    /// What it holds.
+    /// The kind of backup.
     pub kind: Kind,
-    /// The time of the backup that it continues; for a full one, its own time.
+    /// The timestamp of the parent backup; for a full backup, its own timestamp.
     pub since: TxClock,
-    /// Which moments it can restore.
+    /// The points in time that the backup can restore.
     pub coverage: Coverage,
     /// A random number, which also names its runs.
     pub number: u64,
@@ -61,7 +62,7 @@ pub struct BackupId {
 
 impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Some file systems refuse colons.
+        // Some file systems reject colons.
         let (until, micros) = (moment(self.until).replace(':', "-"), self.until.0 - self.since.0);
         write!(f, "{until}_{}_{micros}_{}_{:016x}", self.kind.name(), self.coverage.name(), self.number)
     }
@@ -101,7 +102,7 @@ impl TryFrom<String> for BackupId {
 pub struct Manifest {
     /// Its name.
     pub id: BackupId,
-    /// The cell at its time.
+    /// The cell's metadata at the backup's timestamp.
     pub cut: Cut,
     /// The tables that existed then, in ascending order.
     pub tables: Vec<TableBackup>,
@@ -121,8 +122,8 @@ pub struct Manifest {
 pub(crate) struct Attempts(pub(crate) Vec<(u64, usize)>);
 
 impl Attempts {
-    /// The bits that the numbers of all attempts at one backup share. By them, a prune finds the
-    /// runs of a backup without reading its manifest.
+    /// The bits shared by the numbers of all attempts at one backup. Pruning uses them to find a
+    /// backup's runs without reading its manifest.
     pub(crate) const SHARED_BITS: u64 = (1 << 40) - 1;
 
     /// The number in the name of a run. `last` is that of the last attempt.
@@ -131,7 +132,7 @@ impl Attempts {
     }
 }
 
-/// What one backup holds of a table.
+/// One table's data in one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableBackup {
     /// The table.
@@ -154,12 +155,12 @@ pub(crate) struct Segment {
 }
 
 impl Manifest {
-    /// The size of its runs.
+    /// The total size of the backup's runs.
     pub fn stored_bytes(&self) -> u64 {
         self.runs.iter().sum()
     }
 
-    /// What it holds of a table.
+    /// The backup's data for a table.
     pub fn table(&self, id: TableId) -> Option<&TableBackup> {
         self.tables.binary_search_by_key(&id, |table| table.id).ok().map(|position| &self.tables[position])
     }

@@ -1,8 +1,8 @@
 //! Two-phase garbage collection of backups that are no longer needed, and of the files that failed
 //! jobs left behind.
 //!
-//! A prune only notes what is unneeded. A prune a day later deletes what was noted and is still
-//! unneeded. So it needs no lock against backups, restores or other prunes that run meanwhile.
+//! A prune only marks unneeded files. A prune a day later deletes the marked files that are still
+//! unneeded. Pruning therefore needs no lock against concurrent backups, restores or other prunes.
 
 use crate::manifest::Attempts;
 use crate::target::AT_ONCE;
@@ -42,7 +42,8 @@ impl Repository {
         Ok(useless.len())
     }
 
-    /// Prunes the backups. With `at_once`, unneeded backups go without the day's wait.
+    /// Prunes the backups. With `at_once`, unneeded backups are deleted without the one-day grace
+    /// period.
     ///
     /// Deletes nothing while files of the newest backup's chain are missing.
     pub async fn prune(&self, keep: Keep, now: TxClock, at_once: bool) -> Result<Pruned, BackupError> {
@@ -71,7 +72,7 @@ impl Repository {
         let staying = timeline.with_chains(timeline.all().iter().copied().filter(stays));
         let mut waiting: Vec<String> = staying.difference(&kept).map(|id| self.manifest_file(*id)).collect();
         let (mut pruned, mut gone) = (Pruned::default(), BTreeSet::new());
-        // The newest goes first, so that every remaining backup is complete at any moment.
+        // Delete the newest first, so that every remaining backup is complete at all times.
         for id in timeline.all().iter().rev().filter(|id| !staying.contains(id)) {
             self.delete(&self.manifest_file(*id)).await?;
             gone.insert(id.number & Attempts::SHARED_BITS);
@@ -98,7 +99,8 @@ impl Repository {
             }
         }
         (pruned.deleted, pruned.waiting) = (gone.len() + going.len(), waiting.len());
-        // An old note stays while one of its files waits, or their day would begin again.
+        // Keep an old note while any of its files is still waiting, or their grace period would
+        // restart.
         if !waiting.iter().any(|file| due.contains(file)) {
             going.extend(old_notes);
         }

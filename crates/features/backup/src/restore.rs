@@ -1,8 +1,8 @@
 //! Restores a backup as a new cell of one host.
 //!
-//! The cell is founded as usual, and stopped. Then a store with the restored rows takes the place
-//! of each empty one. So the rows never pass through a log. The load stores checkpoints in the
-//! directory, from which the same restore resumes after an interruption.
+//! The cell is bootstrapped as usual, and stopped. Then a store with the restored rows takes the
+//! place of each empty one, so the rows never pass through a log. The load stores checkpoints in
+//! the directory, from which the same restore resumes after an interruption.
 
 use crate::block::Digest;
 use crate::{BackupError, Progress, Snapshot};
@@ -27,10 +27,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout of one step.
+/// The timeout for one step.
 const WITHIN: Duration = Duration::from_secs(60);
-/// The bytes of rows between two checkpoints, at least. Later ones follow each sixteenth of what
-/// has been loaded.
+/// The minimum number of bytes of rows between checkpoints. Later, the interval grows to a
+/// sixteenth of the data loaded so far.
 const CHECKPOINT_BYTES: usize = 16 << 20;
 /// The file in which an unfinished restore records its progress.
 pub const CHECKPOINT_FILE: &str = "restore.checkpoint";
@@ -41,20 +41,20 @@ const CHECKPOINT_KIND: skein_files::Kind =
 /// cause, this is a [`BackupError`].
 pub type RestoreError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The shape of a restored cell.
+/// The options for a restored cell.
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreOptions {
     /// The number of its cohorts, a power of two.
     pub cohorts: usize,
-    /// Whether it gets the superseded versions, too.
+    /// Whether to restore superseded versions as well.
     pub history: bool,
-    /// Whether it gets the users, with their permissions and tokens.
+    /// Whether to restore the users, with their permissions and tokens.
     pub users: bool,
-    /// Whether it gets the backup schedule, and expects backups if the old cell did.
+    /// Whether to restore the backup schedule, and to expect backups if the old cell did.
     pub schedule: bool,
 }
 
-/// How far a restore has come. All that it covers is durable.
+/// The progress of a restore. Everything that it covers is durable.
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     /// Identifies the directory, the snapshot, the users and the options.
@@ -101,7 +101,7 @@ pub fn can_resume(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOpti
     Checkpoint::read(options).is_some_and(|it| it.task == task)
 }
 
-/// Restores a snapshot into the directory that `options` name. It has to be new, unless the restore
+/// Restores a snapshot into the directory that `options` name. It must be new, unless the restore
 /// [can resume](can_resume). The apps of the new cell are paused.
 pub fn restore<'a>(
     options: CellOptions,
@@ -188,7 +188,7 @@ async fn fill(
     Ok(Checkpoint::path(&options).map_or(Ok(()), std::fs::remove_file)?)
 }
 
-/// Founds the cell, and gives its cohorts the stores into which the rows are loaded.
+/// Bootstraps the cell, and gives its cohorts the stores into which the rows are loaded.
 async fn prepare(
     options: &CellOptions,
     snapshot: &Snapshot,
@@ -196,7 +196,7 @@ async fn prepare(
     task: String,
 ) -> Result<(Arc<dyn Drives>, Checkpoint), RestoreError> {
     let cell = open(options.clone()).await?;
-    // The old cell's times may have been this far ahead of the wall clock.
+    // The old cell's timestamps may have been this far ahead of the wall clock.
     let start = TxClock(cell.wall().0.max(snapshot.newest.0) + CEILING_LEAD_MICROS);
     let founded = found(&cell, snapshot, shape, start).await;
     let drives = cell.admin().directory();
@@ -224,7 +224,7 @@ fn has_unique_index(cell: &Cell) -> bool {
     cell.schema().configs().values().flat_map(|it| &it.indexes).any(|index| index.is_unique)
 }
 
-/// Puts triggers and unique indexes in force, before the first client can write.
+/// Activates triggers and unique indexes before any client can write.
 async fn set_up(options: CellOptions) -> Result<(), RestoreError> {
     let cell = open(options).await?;
     let marked = async {
@@ -292,7 +292,7 @@ async fn open(options: CellOptions) -> Result<Cell, RestoreError> {
 enum Pass {
     /// The outcomes of transactions, each into the store of its anchor.
     Outcomes,
-    /// The rows that have a value at this time.
+    /// The rows that have a value at this timestamp.
     Rows(TxClock),
     /// The newest version of each row, even if it is a deletion.
     Heads,
@@ -323,7 +323,7 @@ impl Pass {
     }
 }
 
-/// The oldest readable times of a restored cell.
+/// The oldest readable timestamps of a restored cell.
 fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizons, BackupError> {
     if !history {
         return Ok(Horizons { default: start, ..Horizons::default() });
@@ -335,7 +335,7 @@ fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizo
     Ok(Horizons { default: snapshot.history_since(None), tables, ..Horizons::default() })
 }
 
-/// Founds the cell and fills its catalog. Returns the stores of the cohorts, in their order.
+/// Bootstraps the cell and fills its catalog. Returns the stores of the cohorts, in their order.
 async fn found(
     cell: &Cell,
     snapshot: &Snapshot,
@@ -386,7 +386,7 @@ async fn found(
     if let Some(apps) = snapshot.apps().await? {
         cell.change_catalog(Command::Apps(AppChange::Restored(apps)), step_deadline()).await?;
     }
-    // Every cohort has to lead, and to apply an entry, before it can answer this.
+    // Every cohort must elect a leader and apply an entry before it can serve this scan.
     cell.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), step_deadline()).await?;
     Ok(cell.admin().checkpoint_stores().await?)
 }

@@ -28,9 +28,9 @@ const IDLE_EVERY: Duration = Duration::from_secs(60);
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const READ_EVERY: Duration = Duration::from_secs(7 * 86_400);
 const PIN_EVERY: Duration = Duration::from_secs(3600);
-/// The longest pause before a failed backup is repeated.
+/// The maximum pause before a failed backup is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// For how many parts of the archive the cell remembers that it wrote them.
+/// The number of archive parts that the cell remembers having written.
 const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
@@ -107,7 +107,8 @@ impl Scheduler<'_> {
         Duration::from_micros(self.cell.now().0.saturating_sub(time))
     }
 
-    /// Returns whether this peer has the lease. When it `takes` it, it continues the last report.
+    /// Returns whether this peer holds the lease. When it acquires the lease (`takes`), it
+    /// continues from the last report.
     async fn renew_lease(&self, takes: bool) -> Result<bool, RequestError> {
         if !self.cell.state().backups.expected.contains(&self.expected) {
             return Ok(false);
@@ -203,7 +204,7 @@ impl Scheduler<'_> {
             if let Some(newest) = newest.filter(|_| !self.schedule().paused) {
                 let archived = self.archive_once(&newest, &mut remembered).await;
                 if let Err(BackupError::Damaged { .. } | BackupError::Foreign(_)) = archived {
-                    // The target has changed, so it has to be examined again.
+                    // The target has changed, so it must be examined again.
                     *locked(&self.newest) = None;
                 }
                 locked(&self.status).archive_trouble = trouble("archive", archived);

@@ -18,17 +18,17 @@ use std::time::Duration;
 
 /// How much the readers of all backups of a chain fetch ahead, together.
 const FETCHED_BYTES: usize = 8 << 20;
-/// How long a reader waits for a target that does not answer.
+/// How long a reader waits for a target that does not respond.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A cell at one moment.
+/// A cell's state at one point in time.
 pub struct Snapshot {
     pub(crate) repository: Repository,
     /// The newest backup first. The last one is full.
     pub(crate) chain: Vec<Manifest>,
-    /// The moment.
+    /// The snapshot's timestamp.
     pub at: TxClock,
-    /// The latest moment of all backups of the cell.
+    /// The latest timestamp of any of the cell's backups.
     pub newest: TxClock,
     /// The users and the schedule of the newest readable backup, so that going back in time revives
     /// no revoked token.
@@ -36,7 +36,7 @@ pub struct Snapshot {
 }
 
 impl Repository {
-    /// The cell at a moment, or at the time of its newest backup. Checks that all files are there.
+    /// The cell at a timestamp, or as of its newest backup. Checks that all files are present.
     pub async fn snapshot(&self, at: Option<TxClock>) -> Result<Snapshot, BackupError> {
         let timeline = self.timeline().await?;
         let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
@@ -67,7 +67,7 @@ impl Repository {
 }
 
 impl Snapshot {
-    /// The cell without its rows, as of the first backup from that moment on.
+    /// The cell's metadata, from the first backup at or after the snapshot's timestamp.
     pub fn cut(&self) -> &Cut {
         &self.chain[0].cut
     }
@@ -86,7 +86,7 @@ impl Snapshot {
         tables
     }
 
-    /// The schemas of the backups before and after that moment.
+    /// The schemas of the backups before and after the snapshot's timestamp.
     fn schemas(&self) -> Result<[Schema; 2], BackupError> {
         let after = &self.chain[0];
         let before = self.chain.get(1).filter(|_| self.at < after.id.until).unwrap_or(after);
@@ -97,7 +97,8 @@ impl Snapshot {
         Ok([parse(before)?, parse(after)?])
     }
 
-    /// The schema of the last backup up to that moment, with the tables that the next one adds.
+    /// The schema of the last backup up to the snapshot's timestamp, plus the tables that the next
+    /// backup adds.
     pub fn schema(&self) -> Result<Schema, BackupError> {
         let [mut schema, after] = self.schemas()?;
         let mut settings = after.settings();
@@ -112,7 +113,7 @@ impl Snapshot {
         Ok(schema)
     }
 
-    /// The table that had this name at that moment, or that has this ID.
+    /// The table that had this name at the snapshot's timestamp, or that has this ID.
     pub fn table(&self, name: &str) -> Result<TableId, BackupError> {
         let named =
             self.schemas()?.map(|schema| schema.table(name).map(|table| table.id).or(name.parse().ok()));
@@ -130,8 +131,8 @@ impl Snapshot {
         }))
     }
 
-    /// The time from which on the chain has every version of a table. With `None`, of a table that
-    /// all its backups continue.
+    /// The timestamp from which the chain has every version of a table. `None` stands for a table
+    /// that every backup in the chain continues.
     pub fn history_since(&self, table: Option<TableId>) -> TxClock {
         let begins = |backup: &Manifest| match backup.id.coverage {
             Coverage::End => Some(backup.id.until),
@@ -142,7 +143,8 @@ impl Snapshot {
 
     /// Reads a range of a table, of [`CATALOG_KEYS`], or of the outcomes of transactions.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
-        // The keys have no history, so they come from the last backup up to that moment.
+        // The keys have no history, so they come from the last backup up to the snapshot's
+        // timestamp.
         let is_of_use = |backup: &&Manifest| {
             table != CATALOG_KEYS || backup.id.kind != Kind::Archive && backup.id.until <= self.at
         };
@@ -161,13 +163,14 @@ impl Snapshot {
     }
 }
 
-/// The rows of a table at one moment, in the order of their keys.
+/// The rows of a table at one timestamp, in key order.
 pub struct TableReader {
-    /// For each backup that has more: its reader, and its next versions up to that moment.
+    /// For each backup with data remaining: its reader, and its next versions up to the snapshot's
+    /// timestamp.
     layers: Vec<(TableBackupReader, VecDeque<ScanRow>)>,
     at: TxClock,
     range: KeyRange,
-    /// The key and the time of the last version that was merged.
+    /// The key and timestamp of the last merged version.
     last: Option<(Bytes, TxClock)>,
 }
 
@@ -186,8 +189,8 @@ impl TableReader {
         Ok(None)
     }
 
-    /// The next versions up to that moment, those of a row newest first, and with deletions. Each
-    /// comes with the time of its successor, if it has one. `None` at the end.
+    /// The next versions up to the snapshot's timestamp, including deletions, newest first within
+    /// each row. Each is paired with the timestamp of its successor, if any. `None` at the end.
     pub async fn next_versions(&mut self) -> Result<Option<Vec<(ScanRow, Option<TxClock>)>>, BackupError> {
         fn place(version: &ScanRow) -> (&Bytes, Reverse<TxClock>) {
             (&version.key, Reverse(version.time))
@@ -213,7 +216,7 @@ impl TableReader {
             for (_, versions) in &mut self.layers {
                 rows.extend(versions.drain(..versions.partition_point(|it| place(it) <= (&key, time))));
             }
-            // Of several copies of a version, the one with the latest extension of its TTL counts.
+            // If there are several copies of a version, the one with the latest TTL extension wins.
             let end = |row: &ScanRow| Reverse(row.info.ends(row.time));
             rows.sort_by(|a, b| place(a).cmp(&place(b)).then_with(|| end(a).cmp(&end(b))));
             let mut found = Vec::with_capacity(rows.len());
@@ -231,7 +234,7 @@ impl TableReader {
     }
 }
 
-/// Reads what one backup holds of a table, block by block.
+/// Reads one table's data from one backup, block by block.
 pub(crate) struct TableBackupReader {
     repository: Repository,
     id: BackupId,

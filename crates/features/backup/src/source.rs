@@ -14,14 +14,14 @@ use std::time::Duration;
 
 /// A cell that can be backed up.
 pub trait Source: Sync {
-    /// Answers a request. Every request can be repeated.
+    /// Handles a request. Every request is safe to retry.
     fn request(&self, request: Request) -> BoxFuture<'_, Result<Response, SourceError>>;
 }
 
 /// A request to a cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Finds a consistent cut of the present.
+    /// Finds a consistent cut of the current state.
     Cut,
     /// Reads the next versions of a table.
     Rows {
@@ -29,7 +29,7 @@ pub enum Request {
         table: TableId,
         /// The versions.
         window: Window,
-        /// The first key, and the latest time of its versions.
+        /// The first key, and the latest timestamp of its versions.
         from: (Bytes, TxClock),
         /// Whether to read at full speed, even if that slows writers down.
         urgent: bool,
@@ -38,9 +38,9 @@ pub enum Request {
     Pin {
         /// Who needs the history.
         holder: u64,
-        /// From when on.
+        /// The oldest timestamp to keep readable.
         time: TxClock,
-        /// For how long. Zero removes the pin.
+        /// The TTL of the pin. Zero removes the pin.
         lasting: Duration,
     },
     /// Records that this cell writes the backup with this number, or with `false` forgets it.
@@ -49,27 +49,27 @@ pub enum Request {
     Remembers(u64),
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// To [`Request::Cut`].
+    /// The response to [`Request::Cut`].
     Cut(Cut),
-    /// To [`Request::Rows`].
+    /// The response to [`Request::Rows`].
     Rows(Page),
-    /// To all others: whether it is done, or true.
+    /// The response to any other request: whether it succeeded, or the result of the query.
     Yes(bool),
 }
 
-/// A cell at one time, without its rows.
+/// A cell's metadata at one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
     /// The name of the cell's folder in a target.
     pub cell: String,
-    /// The time. Every write that was acknowledged before the request lies at or before it.
+    /// The timestamp. Every write acknowledged before the request is at or before it.
     pub time: TxClock,
     /// The text of the schema.
     pub schema: String,
-    /// The number of its changes.
+    /// The number of schema changes.
     pub schema_version: u64,
     /// The tables to back up, in ascending order.
     pub tables: Vec<TableId>,
@@ -99,7 +99,7 @@ pub struct Settings {
     pub targets: BTreeSet<String>,
 }
 
-/// Some megabytes of versions.
+/// A page of a few megabytes of versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// The versions; see [`crate::block`].
@@ -112,7 +112,7 @@ pub struct Page {
     pub next: Option<(Bytes, TxClock)>,
 }
 
-/// The rows that a range of keys shall have, for a restore into a running cell.
+/// The desired rows of a key range, for a restore into a running cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
     /// The first key.
@@ -125,19 +125,19 @@ pub struct Replacement {
     pub chunk: Option<SavedChunk>,
 }
 
-/// Why a cell gave no answer.
+/// Why a request to a cell failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SourceError {
     /// The table no longer has that history.
     #[error("a table was purged, or lost its history, while the backup ran; run it again")]
     Gone,
-    /// The table was dropped at this time. Its earlier history can be read.
+    /// The table was dropped at this timestamp. Its earlier history can be read.
     #[error("a table is dropped")]
     Dropped(TxClock),
     /// The request may succeed soon.
     #[error("{0}")]
     Unavailable(String),
-    /// Repeating the request would not help.
+    /// Retrying the request would not help.
     #[error("{0}")]
     Refused(String),
 }

@@ -37,7 +37,7 @@ pub struct Target {
     store: Arc<dyn ObjectStore>,
     address: String,
     key: Option<Key>,
-    /// The disk on which a directory lies.
+    /// The device that holds the directory.
     device: Option<u64>,
 }
 
@@ -192,7 +192,7 @@ fn device(path: &str) -> Option<u64> {
     std::fs::metadata(path).ok().map(|found| std::os::unix::fs::MetadataExt::dev(&found))
 }
 
-/// Refuses settings from which no request can be made. `object_store` panics on them.
+/// Rejects settings that cannot produce a valid request, because `object_store` panics on them.
 fn check_s3(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> Result<(), String> {
     let is_name = |text: &str| {
         !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
@@ -239,7 +239,7 @@ impl Repository {
         Ok(Timeline::with_damage(self.ids_in("backups").await?, self.ids_in("damaged").await?))
     }
 
-    /// The backups after which the files of a folder are named.
+    /// The backup IDs in the names of a folder's files.
     pub(crate) async fn ids_in(&self, folder: &str) -> Result<BTreeSet<BackupId>, BackupError> {
         Ok(self
             .list(folder)
@@ -365,7 +365,8 @@ impl Repository {
         // The disk may have been mounted after the target was opened.
         let has_backups = || device(&format!("{address}/{}/backups", self.cell)).is_some();
         if opened_on.is_some() && *opened_on != device(address) && !has_backups() {
-            // Otherwise the directory would be made again, on whatever disk lies below it.
+            // Otherwise the directory would be recreated on whichever disk is under the mount
+            // point.
             let why = "the directory is gone, or on another disk; mount it again".to_owned();
             return Err(BackupError::Target { target: self.target.address.clone(), why, passing: false });
         }
@@ -385,7 +386,7 @@ impl Repository {
     }
 }
 
-/// Repeats a request for up to `patience` while its error may pass.
+/// Retries a request for up to `patience` while its error is transient.
 pub(crate) async fn patiently<T, F>(
     patience: std::time::Duration,
     request: impl Fn() -> F,

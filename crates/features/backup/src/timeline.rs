@@ -9,14 +9,14 @@ use skein_model::schedule::Keep;
 use std::collections::{BTreeMap, BTreeSet};
 
 const DAY_MICROS: u64 = 86_400_000_000;
-/// This many of the newest backups stay in any case.
+/// The number of most recent backups that are always kept.
 const KEPT_MIN: usize = 3;
 
 /// The backups of one cell.
 #[derive(Debug, Clone, Default)]
 pub struct Timeline {
     all: BTreeSet<BackupId>,
-    /// Those in which a check has found damage.
+    /// The backups in which verification has found damage.
     damaged: BTreeSet<BackupId>,
     /// For each time at which a complete chain ends, the best backup to restore it from.
     ends: BTreeMap<TxClock, BackupId>,
@@ -28,7 +28,8 @@ impl Timeline {
         Timeline::with_damage(all, BTreeSet::new())
     }
 
-    /// The same, if some of them are damaged. These restore nothing, and nothing continues them.
+    /// Like `of`, but with some backups marked as damaged. These can neither be restored nor serve
+    /// as a parent.
     pub(crate) fn with_damage(all: BTreeSet<BackupId>, damaged: BTreeSet<BackupId>) -> Timeline {
         let mut timeline = Timeline { damaged: &all & &damaged, ..Timeline::default() };
         for id in &all {
@@ -39,12 +40,12 @@ impl Timeline {
         Timeline { all, ..timeline }
     }
 
-    /// All backups, the oldest first.
+    /// All backups, oldest first.
     pub fn all(&self) -> &BTreeSet<BackupId> {
         &self.all
     }
 
-    /// The full backups and the increments, the oldest first.
+    /// The full backups and the increments, oldest first.
     pub fn without_archive(&self) -> impl DoubleEndedIterator<Item = BackupId> {
         self.all.iter().copied().filter(|id| id.kind != Kind::Archive)
     }
@@ -59,12 +60,12 @@ impl Timeline {
         self.all.last().map(|last| *self.ends.get(&last.until).unwrap_or(last))
     }
 
-    /// Whether this backup and all that it continues exist, and have no known damage.
+    /// Whether this backup and all its ancestors exist and have no known damage.
     pub fn is_complete(&self, id: &BackupId) -> bool {
         !self.damaged.contains(id) && (id.kind == Kind::Full || self.ends.contains_key(&id.since))
     }
 
-    /// A backup and those that it continues, the newest first.
+    /// A backup and its ancestors, newest first.
     pub(crate) fn chain(&self, id: BackupId) -> impl Iterator<Item = BackupId> {
         std::iter::successors(Some(id), |id| {
             self.ends.get(&id.since).copied().filter(|_| id.kind != Kind::Full)
@@ -97,18 +98,18 @@ impl Timeline {
         self.all.iter().copied().filter(|id| id.kind != Kind::Archive || !is_covered(id)).collect()
     }
 
-    /// The spans in which every moment can be restored, each with its first and its last moment.
+    /// The point-in-time recovery windows, each with its first and last timestamp.
     pub fn spans(&self) -> Vec<(TxClock, TxClock)> {
         let first = |id: &BackupId| if id.coverage == Coverage::End { id.until } else { id.since };
         joined(self.all.iter().filter(|id| self.is_complete(id)).map(|id| (first(id), id.until)).collect())
     }
 
-    /// The backup whose chain restores a moment.
+    /// The backup whose chain can restore a timestamp.
     pub(crate) fn covering(&self, at: TxClock) -> Result<BackupId, BackupError> {
         let covers =
             |id: &BackupId| id.until == at || id.coverage != Coverage::End && id.since <= at && at < id.until;
         let candidates = self.in_use().into_iter().filter(|id| covers(id) && self.is_complete(id));
-        // The nearest end has the most fitting schema.
+        // The backup that ends closest to the timestamp has the most accurate schema.
         candidates.min_by_key(|id| (id.until, std::cmp::Reverse(id.kind))).ok_or_else(|| {
             let spans = self.spans();
             let before = spans.iter().map(|span| span.1).rfind(|last| *last < at);
@@ -122,7 +123,7 @@ impl Timeline {
         })
     }
 
-    /// The backups that have to stay.
+    /// The backups that must be kept.
     pub(crate) fn kept(&self, keep: Keep) -> BTreeSet<BackupId> {
         let newest_first = || self.without_archive().rev().filter(|id| self.is_complete(id));
         let last_of_each = |period: fn(TxClock) -> String, periods: usize| {

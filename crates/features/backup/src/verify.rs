@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum Depth {
     /// The manifests, the chains, and the size of each file.
     Sizes,
-    /// As [`Depth::Read`] from the newest full backup on, and as [`Depth::Sizes`] before.
+    /// Like [`Depth::Read`] from the newest full backup onwards, and like [`Depth::Sizes`] before
+    /// it.
     ReadNewest,
     /// Every byte. Increments are also compared with the full backup that follows them, which was
     /// read from the cell independently.
@@ -60,7 +61,7 @@ impl Repository {
             };
             match check.await {
                 Err(fault @ BackupError::Damaged { .. }) => _ = faults.insert(*id, fault),
-                // The key fits the others.
+                // The key decrypts the other backups.
                 Err(fault @ BackupError::Config(_)) if any_readable => _ = faults.insert(*id, fault),
                 checked => checked?,
             }
@@ -86,7 +87,7 @@ impl Repository {
         Ok(Verified { backups: ids.len(), faults, sound, is_newest_sound, unrecorded })
     }
 
-    /// The manifests of a backup's chain, the newest first, if all their files are there.
+    /// The manifests of a backup's chain, newest first, if all their files are there.
     pub(crate) async fn sound_chain(
         &self,
         timeline: &Timeline,
@@ -140,8 +141,8 @@ impl Repository {
         Ok(())
     }
 
-    /// Compares the rows of an increment's chain with those of a full backup of the same time. This
-    /// reveals changes that an increment has missed. Known `faults` are not reported again.
+    /// Compares the rows of an increment's chain with those of a full backup at the same timestamp,
+    /// which reveals changes that an increment missed. Known `faults` are not reported again.
     async fn compare_with_full(
         &self,
         timeline: &Timeline,

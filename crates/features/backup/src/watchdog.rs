@@ -20,10 +20,10 @@ const LATE_AFTER: Duration = Duration::from_secs(60);
 /// A peer whose last report is older has lost the target's lease.
 pub(crate) const LEASE: Duration = Duration::from_secs(10);
 const PERIOD: Duration = Duration::from_secs(1);
-/// Larger cells look less often, so that all peers together make at most 100 reads a second.
+/// Larger cells poll less often, so that all peers together make at most 100 reads a second.
 const PERIOD_PER_PEER: Duration = Duration::from_millis(10);
 
-/// What the peer that works on a target reports. Times are microseconds since 1970.
+/// The report of the peer that writes to a target. Timestamps are microseconds since 1970.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupStatus {
@@ -33,7 +33,7 @@ pub struct BackupStatus {
     pub host: String,
     /// When it last reported.
     pub reported: u64,
-    /// The target has all writes up to this time.
+    /// The target has all writes up to this timestamp.
     pub restorable: Option<u64>,
     /// The time of the last increment or full backup.
     pub backed_up: Option<u64>,

@@ -31,10 +31,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What a request of a link counts for in the memory budget until the size of its answer is known.
+/// The amount that a link's request is charged against the memory budget until the size of its
+/// response is known.
 const LINK_RESERVED_BYTES: usize = 256 << 10;
 
-/// The least time that a request gets if it waits for other cells or for all cohorts.
+/// The minimum timeout for a request that waits for other cells or for all cohorts.
 const PATIENCE: Duration = Duration::from_secs(30);
 const BINARY: &str = "application/octet-stream";
 
@@ -226,9 +227,9 @@ async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &
         memory.try_reserve_for_answer(LINK_RESERVED_BYTES).ok_or_else(Problem::no_memory_for_answer)?;
     view.check(&Action::Copy(name))?;
     let answer = for_user(view)?.answer_link(name, request).await;
-    // The user may have lost the right while it waited for changes.
+    // The user may have lost the permission while the request waited for changes.
     view.check(&Action::Copy(name))?;
-    // An answer cannot split a transaction, so the largest ones must fit, too.
+    // A response cannot split a transaction, so the largest ones must fit, too.
     let counted = answer.len().min(memory.limit() / 4);
     if !permit.try_grow(counted.saturating_sub(LINK_RESERVED_BYTES)) {
         return Err(Problem::no_memory_for_answer());

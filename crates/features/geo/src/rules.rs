@@ -1,6 +1,6 @@
-//! The protocol logic of groups, which replicate tables between cells, without I/O. The code says
-//! `geo`, because a group is a Raft group everywhere else. `docs/internals/groups.md` tells how
-//! they work.
+//! The I/O-free protocol logic of replication groups, which replicate tables between cells. The
+//! code uses the name `geo`, because "group" means a Raft group everywhere else.
+//! `docs/internals/groups.md` describes how they work.
 
 mod bounded;
 pub(crate) mod compare;

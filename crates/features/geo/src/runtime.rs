@@ -1,5 +1,5 @@
 //! The runtime of replication between cells, which runs this cell as a member of its groups.
-//! `docs/internals/groups.md` tells how they work.
+//! `docs/internals/groups.md` describes how they work.
 
 mod checking;
 mod copies;
@@ -43,19 +43,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Why something about a group has no result.
+/// Why an operation on a replication group failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GeoError {
     /// This cell is in no such group.
     #[error("this cell is in no group {0}; skein group apply adds it to one")]
     NoGroup(String),
-    /// The request does not fit the group's state. Nothing changed.
+    /// The request is not valid in the group's current state. Nothing changed.
     #[error("{0}")]
     Refused(String),
-    /// The change has begun and goes on by itself, but is not complete yet.
+    /// The change has begun and continues in the background, but is not complete yet.
     #[error("{0}")]
     Unfinished(String),
-    /// Another cell gave no answer, or refused.
+    /// Another cell did not respond, or rejected the request.
     #[error("{cell}: {why}")]
     Link {
         /// Its name.
@@ -63,13 +63,13 @@ pub enum GeoError {
         /// The reason.
         why: String,
     },
-    /// The group or its progress changed meanwhile. The step can be repeated at once.
+    /// The group or its progress changed meanwhile. The step can be retried at once.
     #[error("the group changed meanwhile; try again")]
     Changed,
     /// Rows of this cell could not be read or written.
     #[error(transparent)]
     Rows(#[from] RequestError),
-    /// The catalog could not be read or changed, or has refused the change.
+    /// The catalog could not be read or changed, or has rejected the change.
     #[error(transparent)]
     Catalog(#[from] CatalogError),
 }
@@ -110,7 +110,8 @@ impl Geo {
         Geo { values: Values::new(cell), links, receipts, history }
     }
 
-    /// The same with another handle on the cell, such as one that acts on behalf of a user.
+    /// Returns a copy that uses a different handle on the cell, such as one that acts on behalf of
+    /// a user.
     pub fn with(&self, cell: Cell) -> Geo {
         Geo { values: Values::new(cell), ..self.clone() }
     }
@@ -131,8 +132,9 @@ impl Geo {
         self.state().home()
     }
 
-    /// Adds this cell to a group, or replaces the group's document. Returns when all cohorts obey
-    /// it. With `if_number`, only while the group has had that many documents.
+    /// Adds this cell to a replication group, or replaces the group's document. Returns once all
+    /// cohorts enforce it. With `if_number`, succeeds only if the group's document has that
+    /// version.
     pub fn put_group<'a>(
         &'a self,
         name: &'a str,
@@ -148,8 +150,9 @@ impl Geo {
         })
     }
 
-    /// Takes this cell out of a group. Its rows stay, and it accepts writes of all of them.
-    /// Returns the group; `None` if only the cell of the restored backup was in it.
+    /// Removes this cell from a replication group. The cell keeps its rows and accepts writes to
+    /// all of them. Returns the group, or `None` if only the cell from whose backup this one was
+    /// restored was a member.
     pub fn remove_group<'a>(
         &'a self,
         name: &'a str,
@@ -204,7 +207,7 @@ impl Geo {
         }
     }
 
-    /// Waits until all cohorts obey the last change of a group.
+    /// Waits until all cohorts enforce the last change to a group.
     async fn settled_group(&self, name: &str, deadline: Instant) -> Result<Arc<GeoGroup>, GeoError> {
         self.group_when(name, |group| group.fenced_at.is_some(), deadline).await?.ok_or_else(|| {
             GeoError::Unfinished(format!(
@@ -215,7 +218,8 @@ impl Geo {
 
     /// Asks another cell of a group. `seen` is the digest of a lineage that this cell has merged.
     ///
-    /// Fails with [`GeoError::Changed`] if the answer has brought news of sites or writers.
+    /// Fails with [`GeoError::Changed`] if the response contained new information about sites or
+    /// writers.
     async fn ask_cell(
         &self,
         group: &GeoGroup,
@@ -261,7 +265,7 @@ impl Geo {
         }
     }
 
-    /// A consistent cut of the present.
+    /// A consistent cut of the current state.
     async fn present_cut(&self) -> Result<TxClock, RequestError> {
         Ok(self.scan(ScanRequest::keys(GEO_PROGRESS, Bytes::new(), None), step_deadline()).await?.until())
     }
@@ -310,7 +314,7 @@ impl Geo {
         self.try_commit(ops).await?.map_err(|_| GeoError::Changed)
     }
 
-    /// Like [`Geo::commit`], and tells why a transaction was refused.
+    /// Like [`Geo::commit`], but also returns the reason if the transaction was rejected.
     async fn try_commit(&self, ops: Vec<RowOp>) -> Result<Result<TxClock, Refusal>, GeoError> {
         match self.write_ops(ops, step_deadline()).await {
             Ok(TxOutcome::Committed(time)) => Ok(Ok(time)),

@@ -32,10 +32,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The first byte of an encoded session.
 const FORMAT: u8 = 2;
-/// What a transfer of chunks counts for in the memory budget.
+/// The amount that a chunk transfer is charged against the memory budget.
 const TRANSFER_BYTES: usize = 4 * CHUNK_BYTES;
 
-/// Starts the jobs, and has a server pass on its requests about large values and indexes.
+/// Starts the jobs, and registers the request handlers for large values and indexes with a server.
 pub fn install(cell: &Cell, server: &mut Extensions) {
     crate::start(cell);
     server.values = Some(Box::new(Handlers));
@@ -101,13 +101,13 @@ impl StoredBytes {
         (self.size / CHUNK_BYTES as u64) as u32
     }
 
-    /// With a further chunk. All earlier ones have to be whole.
+    /// Accounts for one more chunk. All earlier chunks must be full.
     fn with(self, chunk: &[u8]) -> StoredBytes {
         let digest = self.digest ^ xxh3_64_with_seed(chunk, self.next_number().into());
         StoredBytes { size: self.size + chunk.len() as u64, digest }
     }
 
-    /// Without its last chunk, which is not whole.
+    /// Excludes the last chunk, which is partial.
     fn without(self, chunk: &[u8]) -> StoredBytes {
         let size = self.size - chunk.len() as u64;
         StoredBytes { size, ..StoredBytes { size, ..self }.with(chunk) }
@@ -142,7 +142,7 @@ pub(crate) async fn put(
     options.commit(view, headers, &row, value, vec![upload.closing()]).await
 }
 
-/// The whole body if it fits into a row. Otherwise the error has what was read to find that out.
+/// Returns the whole body if it fits in a row. Otherwise, the error holds the bytes read so far.
 async fn receive_small(pieces: &mut Pieces<'_>) -> Answer<Result<Bytes, Bytes>> {
     match pieces.declared() {
         Some(size) if LARGE_BYTES_MAX < size => Err(too_large()),
@@ -166,8 +166,8 @@ async fn receive_large(
     Ok((upload, stored))
 }
 
-/// Adds `first` and then the rest of a body to the whole chunks that are stored. `session` gives
-/// the session to store together with each chunk, or refuses the chunk.
+/// Appends `first` and then the rest of the body to the full chunks already stored. `session`
+/// returns the session to store with each chunk, or rejects the chunk.
 async fn store<'a>(
     view: &View<'_>,
     upload: &mut Upload,
@@ -195,7 +195,7 @@ async fn store<'a>(
     Ok(stored)
 }
 
-/// A whole chunk, or the last bytes.
+/// Returns a full chunk, or the remaining bytes at the end of the body.
 async fn next_chunk(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> Answer<Bytes> {
     let start = if first.len() <= CHUNK_BYTES { std::mem::take(first) } else { first.split_to(CHUNK_BYTES) };
     match pieces {
@@ -222,8 +222,8 @@ fn too_large() -> Box<Problem> {
     .closing()
 }
 
-/// Makes the write stand for its request, which has this content besides these options. Each
-/// request stores chunks of its own, so its operations would not show a repetition.
+/// Identifies the write by its request, that is, by this content and these options. Each request
+/// stores its own chunks, so a retry could not be recognised from its operations.
 fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serialize) -> WriteOptions {
     let request =
         (row.table, &row.key, options.condition, &options.expect, options.ttl, options.creates, content);
@@ -231,7 +231,8 @@ fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serializ
     options
 }
 
-/// The recorded answer, if the request's ID is decided. The options have to stand for it.
+/// The recorded response, if the request's ID already has an outcome. The options must identify the
+/// request (see `standing_for`).
 async fn repeated(
     options: &WriteOptions,
     view: &View<'_>,
@@ -242,15 +243,15 @@ async fn repeated(
     if Box::pin(view.transaction_status(id)).await??.is_none() {
         return Ok(None);
     }
-    // This write cannot happen. The cohort answers with its record.
+    // This write can never be applied, so the cohort returns its recorded outcome.
     let (mut options, nothing) =
         (options.clone(), Value { content_type: ContentType::binary(), bytes: Bytes::new() });
     options.expect.push(Expect::VersionIn(Vec::new()));
     options.commit(view, headers, row, nothing, Vec::new()).await.map(Some)
 }
 
-/// Refuses a write whose conditions do not hold, before its body is sent. The commit checks
-/// them again. The outcome for a client's ID has to be recorded, so only the commit gives it.
+/// Rejects a write whose conditions do not hold, before its body is sent. The commit checks them
+/// again. With a client-supplied ID the outcome must be recorded, so only the commit can decide it.
 async fn check_early(options: &WriteOptions, view: &View<'_>, row: &RowName) -> Answer<()> {
     if options.id.is_some() || (options.expect.is_empty() && options.condition.is_none() && !options.creates)
     {

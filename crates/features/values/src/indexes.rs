@@ -14,8 +14,9 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 impl Values {
-    /// Starts a query. The inner error is the state of an index that is not ready; `None` if its
-    /// build has not begun. Fails with [`RequestError::Gone`] for a time before it was ready.
+    /// Starts a query. The inner error is the state of an index that is not ready, or `None` if its
+    /// build has not begun. Fails with [`RequestError::Gone`] for a timestamp before the index was
+    /// ready.
     pub fn query_index(
         &self,
         query: IndexQuery,
@@ -40,7 +41,7 @@ impl Values {
         })
     }
 
-    /// The present states of a table's indexes. One whose build has not begun is missing.
+    /// The current states of a table's indexes, omitting any index whose build has not begun.
     pub async fn index_states(
         &self,
         table: TableId,

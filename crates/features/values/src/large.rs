@@ -21,9 +21,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long an upload that can be resumed stays after its last chunk.
+/// How long a resumable upload is retained after its last chunk.
 const RESUMABLE_SECONDS: u32 = 86_400;
-/// The same for other uploads, in case their peer cannot cancel them.
+/// How long other uploads are retained, in case their peer cannot cancel them.
 const PLAIN_SECONDS: u32 = 600;
 /// How long a chunk waits for a cohort that is too busy, and the pause between two attempts.
 const BUSY_MAX: Duration = Duration::from_secs(60);
@@ -43,10 +43,10 @@ pub struct Upload {
     is_resumable: bool,
 }
 
-/// Why an upload has not changed.
+/// Why an update to an upload failed.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// Its chunks are no longer as this handle knows them.
+    /// The upload's chunks have changed since this handle last saw them.
     #[error("the upload has expired, or another request has continued or cancelled it")]
     Overtaken,
     /// A request to its cohort has failed.
@@ -115,8 +115,8 @@ impl Values {
         Ok(Upload { cell: self.clone(), row, id, record, version, is_resumable: true })
     }
 
-    /// Like [`Values::find_upload`], and stops the garbage collection of the upload's chunks, which
-    /// would otherwise overtake the handle.
+    /// Like [`Values::find_upload`], but also stops garbage collection of the upload's chunks,
+    /// which would otherwise invalidate the handle.
     async fn reopen_upload(&self, row: LargeRow, id: UploadId) -> Result<Upload, UploadError> {
         let gives_up = Instant::now() + BUSY_MAX;
         loop {
@@ -131,7 +131,7 @@ impl Values {
         }
     }
 
-    /// Reads the bytes of a manifest, which the row had at a time.
+    /// Reads the bytes described by the manifest that the row had at the given timestamp.
     pub fn download(
         &self,
         table: TableId,
@@ -148,7 +148,7 @@ impl Values {
         })
     }
 
-    /// A chunk of a row's value, also if it is deleted and the history still has it.
+    /// Reads a chunk of a row's value, even a deleted chunk if it is still in the history.
     pub async fn stored_chunk(
         &self,
         row: &LargeRow,
@@ -163,9 +163,9 @@ impl Values {
         read.value.map(|value| value.bytes).ok_or(RequestError::Gone { oldest: read.read_time })
     }
 
-    /// Makes sure that the large values that some operations write have their chunks, and adds the
-    /// operations that keep them. Fails with [`RequestError::Gone`] if a chunk is missing even from
-    /// the history.
+    /// Ensures that the chunks exist for all large values that `ops` write, and adds the operations
+    /// that retain them. Fails with [`RequestError::Gone`] if a chunk is missing even from the
+    /// history.
     pub fn recover_chunks<'a>(&'a self, ops: &'a mut Vec<RowOp>) -> BoxFuture<'a, Result<(), UploadError>> {
         Box::pin(async move {
             for op in ops.iter() {
@@ -181,8 +181,8 @@ impl Values {
         })
     }
 
-    /// Like [`Values::recover_chunks`], with another source of the missing chunks. What it has
-    /// written stays for a day, so a repetition continues.
+    /// Like [`Values::recover_chunks`], but with a different source for the missing chunks. Written
+    /// chunks are retained for a day, so a retry resumes where this call stopped.
     pub async fn gather_chunks<'a, E: From<UploadError> + From<RequestError>>(
         &self,
         ops: &mut Vec<RowOp>,
@@ -225,7 +225,8 @@ impl Values {
         }
     }
 
-    /// Keeps the chunks of a row's present value for so many seconds, whatever becomes of the row.
+    /// Retains the chunks of a row's current value for the given number of seconds, regardless of
+    /// later changes to the row.
     pub async fn keep_chunks(
         &self,
         table: TableId,
@@ -244,7 +245,7 @@ impl Values {
 }
 
 impl Upload {
-    /// What the user has to be allowed for as long as the upload continues.
+    /// The permission that the user must hold throughout the upload.
     pub(crate) fn permission(&self) -> Action<'_> {
         Action::Write(TableRef::Table(self.row.table), &self.row.key)
     }
@@ -254,8 +255,8 @@ impl Upload {
         self.id
     }
 
-    /// Writes a chunk with its number, replacing an earlier one. Also writes the value of a session
-    /// with its name. Then pauses for as long as other writers need it.
+    /// Writes a numbered chunk, replacing any earlier one, and the value of the named session. Then
+    /// throttles as needed to leave capacity for other writers.
     pub fn put(
         &mut self,
         chunk: Option<(u32, Bytes)>,
@@ -286,8 +287,8 @@ impl Upload {
         self.cell.stored_chunk(&self.row, self.id, number).await
     }
 
-    /// The operation that ends it, for the transaction that writes the row. Afterwards only the
-    /// chunks stay that the row refers to.
+    /// The operation that closes the upload, to be included in the transaction that writes the row.
+    /// Afterwards, only the chunks that the row refers to are retained.
     pub fn closing(&self) -> RowOp {
         match self.record.open_seconds {
             0 if self.version.is_some() => self.guarded(WriteOp::Hold),
@@ -305,7 +306,7 @@ impl Upload {
         RowOp { ttl: Some(Ttl::fixed(RESUMABLE_SECONDS)), ..op }
     }
 
-    /// Ends it without a value, and deletes the session with this name.
+    /// Cancels the upload without writing a value, and deletes the named session.
     pub async fn cancel(mut self, session: &[u8]) -> Result<(), UploadError> {
         let ops = vec![self.session(session, None)];
         self.commit(UploadRecord { open_seconds: 0, ..self.record.clone() }, ops).await
@@ -323,7 +324,8 @@ impl Upload {
         self.guarded(if is_over { WriteOp::Delete } else { WriteOp::Update(codec::to_value(record)) })
     }
 
-    /// Replaces the record, together with other operations. Holds the row unless they do.
+    /// Replaces the record atomically with other operations. Adds a hold on the row unless they
+    /// already hold it.
     async fn commit(&mut self, record: UploadRecord, mut ops: Vec<RowOp>) -> Result<(), UploadError> {
         ops.insert(0, self.record_op(&record));
         if ops.iter().all(|op| op.table != self.row.table) {

@@ -4,7 +4,7 @@
 
 use std::process::ExitCode;
 
-// The sandbox has to suit the allocator of the real program.
+// The sandbox must work with the production allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -38,7 +38,7 @@ fn escape() -> ExitCode {
     for (name, error) in attempts {
         println!("{name} {:?}", error.and_then(|it| it.raw_os_error()));
     }
-    // The sandbox refuses `close`, too.
+    // The sandbox also blocks `close`.
     std::mem::forget(inherited);
     ExitCode::SUCCESS
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-/// The most bytes in a frame, without its length.
+/// The maximum frame size in bytes, excluding the length prefix.
 pub const BYTES_MAX: usize = 48 << 20;
 
 /// Reads the next frame from stdin.
@@ -19,13 +19,13 @@ pub fn read() -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// Puts the length before a message.
+/// Prefixes a message with its length.
 pub fn framed(message: &[u8]) -> Vec<u8> {
     [&(message.len() as u32).to_le_bytes(), message].concat()
 }
 
-/// Answers the first frame with an error, and waits until the host closes stdin. If the worker
-/// left at once, the host could fail to write the code, and would never read the reason.
+/// Responds to the first frame with an error, and waits until the host closes stdin. If the worker
+/// exited immediately, the host could fail to write the code, and would never read the error.
 pub fn turn_away(error: &str) {
     if read().is_ok() {
         let frame = framed(serde_json::json!({ "error": error }).to_string().as_bytes());

@@ -1,7 +1,7 @@
 //! Truncates, drops, restores and purges tables.
 //!
-//! The rows and the schema change one after the other. The order is chosen so that a command that
-//! was interrupted can be repeated.
+//! The rows and the schema are changed in separate steps, ordered so that an interrupted command
+//! can be retried.
 
 use super::Tables;
 use crate::ddl::TableError;
@@ -16,8 +16,8 @@ use skein_model::{
 use tokio::time::Instant;
 
 impl Tables {
-    /// Deletes all rows of a table at one time, and returns that time. With `purge`, their history
-    /// goes, too, and their disk space is free within seconds.
+    /// Deletes all rows of a table atomically, and returns the commit timestamp. With `purge`, also
+    /// deletes their history, which frees the disk space within seconds.
     pub fn empty_table(
         &self,
         table: TableId,
@@ -62,7 +62,7 @@ impl Tables {
         })
     }
 
-    /// Returns a dropped table to use, under its old name unless there is a `name`.
+    /// Restores a dropped table, as `name` if given and otherwise under its old name.
     pub fn restore_table<'a>(
         &'a self,
         table: &'a DroppedTable,
@@ -79,7 +79,7 @@ impl Tables {
         })
     }
 
-    /// Puts a dropped table into the schema, unless it is there. Always makes a new version of it.
+    /// Adds a dropped table to the schema if it is missing. Always creates a new schema version.
     async fn return_name(
         &self,
         table: &DroppedTable,
@@ -109,7 +109,7 @@ impl Tables {
         }
     }
 
-    /// Deletes the rows of a dropped table for good.
+    /// Permanently deletes the rows of a dropped table.
     pub fn purge_table<'a>(
         &'a self,
         table: &'a DroppedTable,
@@ -129,7 +129,8 @@ impl Tables {
     ) -> BoxFuture<'_, Result<Vec<DroppedTable>, RequestError>> {
         Box::pin(async move {
             let slices = self.slices(deadline).await?.len() as i64;
-            // Each cohort is read by itself, because a common time needs room on the disk.
+            // Read each cohort separately, because a common read timestamp requires free disk
+            // space.
             let read = |slice| async move {
                 let request = ScanRequest {
                     slice,
@@ -146,8 +147,8 @@ impl Tables {
         })
     }
 
-    /// The transaction for an event that fits the table's present state, for callers that have to
-    /// know its ID. It leaves the schema alone. `None` if the event does not fit.
+    /// Builds the transaction for a table event, for callers that need its ID. Does not change the
+    /// schema. Returns `None` if the event is invalid in the table's current state.
     pub async fn table_event(
         &self,
         id: TxId,
@@ -161,7 +162,7 @@ impl Tables {
         Ok(fits.then(|| dropped.unwrap_or_else(|| self.record_of(table)).transaction(id, event, slices)))
     }
 
-    /// Returns the time of the event; `None` if the table is not in the expected state.
+    /// Returns the event's timestamp, or `None` if the table is not in the expected state.
     async fn commit_event(
         &self,
         table: &DroppedTable,

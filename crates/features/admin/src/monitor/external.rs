@@ -16,7 +16,7 @@ use tokio::time::Instant;
 const CATEGORIES_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 16 << 10;
-/// The deepest nesting. Peers relay the object inside of other JSON, whose depth is limited.
+/// The maximum nesting depth. Peers relay the object inside other JSON, whose depth is limited.
 const DEPTH_MAX: usize = 16;
 
 /// The object of each category, and when it expires.

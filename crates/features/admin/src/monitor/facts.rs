@@ -45,7 +45,8 @@ pub(crate) fn delete(view: &View<'_>, name: &str) -> Answer {
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// Reads JSON, or else plain text. An empty body is refused: it is what a failed sensor sends.
+/// Parses JSON, falling back to plain text. Rejects an empty body, which is what a failed sensor
+/// sends.
 fn parse(body: &[u8]) -> Option<FactValue> {
     let text = std::str::from_utf8(body).ok()?.trim();
     if text.is_empty() || text.starts_with(['{', '[', '"']) {

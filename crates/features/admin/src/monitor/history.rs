@@ -8,24 +8,24 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The time that one point of the last hour covers.
 pub(crate) const STEP_SECONDS: u64 = 10;
-/// One point of the last day covers so many of them.
+/// The number of steps covered by one point of the 24-hour series.
 const STEPS_PER_COARSE: u64 = 12;
 const HOUR_POINTS: usize = 360;
 const DAY_POINTS: usize = 720;
-/// The first cohorts have a series each.
+/// Only this many cohorts, counted from the first, have their own series.
 const COHORTS_MAX: usize = 32;
-/// The name of a cohort's series is this, a dot and its position.
+/// The prefix of a cohort's series name. A dot and the cohort's index follow.
 pub(crate) const COHORT: &str = "cohort";
 
 type Selects = fn(&Sample) -> bool;
 
-/// How a point follows from a metric.
+/// How a point is derived from a metric.
 enum Source {
     /// The sum of a gauge's samples.
     Level(&'static str),
     /// The growth of a counter per second.
     Rate(&'static str, Selects),
-    /// A quantile of the values that a histogram has got meanwhile.
+    /// A quantile of the values that a histogram recorded during the window.
     Quantile(&'static str, Selects, f64),
 }
 use Source::{Level, Quantile, Rate};
@@ -41,7 +41,7 @@ enum Combine {
 use Combine::{Max, Min, Sum};
 
 impl Combine {
-    /// `None` without values.
+    /// Returns `None` if there are no values.
     fn of(self, values: impl Iterator<Item = f32>) -> Option<f32> {
         values.reduce(|a, b| match self {
             Sum => a + b,
@@ -223,7 +223,7 @@ impl Chart {
     pub(crate) fn merged(mut charts: Vec<Chart>) -> Chart {
         charts.retain(|chart| chart.start < chart.end);
         let Some(latest) = charts.iter().map(|chart| chart.end).max() else { return Chart::default() };
-        // A peer that is just about to add its last point would leave a dent in the sum.
+        // A peer that has not yet added its last point would cause a dip in the sum.
         let end = latest - u64::from(charts.iter().any(|chart| chart.end + 1 == latest));
         let start = charts.iter().map(|chart| chart.start).min().unwrap_or(end);
         let start = start.max(end.saturating_sub(DAY_POINTS as u64));

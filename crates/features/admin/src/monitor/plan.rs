@@ -17,12 +17,13 @@ use skein_server::route::Verb;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The most peers that a request may name. The work of spreading grows steeply with them.
+/// Maximum peers per request. The cost of placement grows steeply with the number of peers.
 const PEERS_MAX: usize = 256;
-/// The most replicas that a request may ask for, for the same reason.
+/// Maximum replicas per request, which also bounds the cost of placement.
 const REPLICAS_MAX: usize = 9;
 
-/// A plan runs to its end even if its client has gone. So the process makes one at a time.
+/// Planning runs to completion even if the client disconnects, so only one plan is computed at a
+/// time.
 static PLANNING: Semaphore = Semaphore::const_new(1);
 
 #[derive(Deserialize)]
@@ -53,7 +54,7 @@ pub(crate) async fn plan(
         return Err(Problem::overloaded(detail, Duration::from_secs(1)));
     };
     let status = view.cell()?.monitor().status(view.deadline()).await;
-    // Spreading many cohorts takes a while.
+    // Placing many cohorts is slow.
     let planning = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         planned(&status, body)
@@ -101,7 +102,7 @@ pub(crate) async fn cancel(view: &View<'_>) -> Answer<Value> {
     Ok(json!({ "cancelled": cancelled, "message": cancellation.message }))
 }
 
-/// Shows, sets or removes the schedule of balancing.
+/// Shows, sets or removes the rebalancing schedule.
 pub(crate) async fn balance(
     view: &View<'_>,
     verb: Verb,

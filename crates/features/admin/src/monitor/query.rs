@@ -9,7 +9,7 @@ use skein_server::http::problem::{Answer, Problem};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use std::time::Duration;
 
-/// After this time a query answers without the peers that are silent.
+/// After this timeout, a query returns without the peers that have not responded.
 const WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) async fn post(

@@ -12,7 +12,7 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// The value of a label, or an empty text.
+    /// The value of a label, or an empty string.
     pub(crate) fn label(&self, name: &str) -> &str {
         self.labels.get(name).map_or("", String::as_str)
     }
@@ -43,7 +43,7 @@ impl Samples {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The buckets of a histogram's selected samples together, in ascending order.
+    /// The summed buckets of a histogram's selected samples, in ascending order.
     pub(crate) fn buckets(&self, name: &str, selects: impl Fn(&Sample) -> bool) -> Buckets {
         let mut sums: BTreeMap<&str, f64> = BTreeMap::new();
         for sample in self.of(&format!("{name}_bucket")).iter().filter(|it| selects(it)) {
@@ -85,7 +85,7 @@ impl Samples {
     }
 }
 
-/// A number for JSON, without a point if it is whole.
+/// Converts to a JSON number, omitting the decimal point for integers.
 pub(crate) fn number(value: f64) -> Value {
     if value.fract() == 0.0 && value.abs() < 9e15 { (value as i64).into() } else { value.into() }
 }

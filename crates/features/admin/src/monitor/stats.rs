@@ -17,8 +17,8 @@ use skein_server::http::params::parameters;
 use skein_server::http::problem::{Answer, Problem};
 use skein_server::monitor::slow::{SLOW_REQUESTS_MAX, SlowRequest};
 
-/// The name and meaning of each category, and how the names of its metrics begin. A metric belongs
-/// to the first category that fits.
+/// The name, description and metric name prefixes of each category. A metric belongs to the first
+/// matching category.
 #[rustfmt::skip]
 const CATEGORIES: [(&str, &str, &[&str]); 13] = [
     ("load", "Requests, connections, transactions and scans.", &["http_", "forwards", "follower_", "entr", "batches_", "transactions_", "scan_", "chunks_"]),

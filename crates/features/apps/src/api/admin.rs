@@ -124,7 +124,7 @@ async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &m
     let if_version = version_wanted(headers, "the app", known.map_or(0, |app| app.version.number))?;
     let limit = BodyLimit { what: "The code of an app", bytes_max: VALUE_BYTES_MAX };
     let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    // curl names no useful type, and no module begins with a brace.
+    // curl sends no useful content type, and no module begins with a brace.
     let upload = if bytes.trim_ascii_start().starts_with(b"{") {
         Upload::Manifest(bytes)
     } else {

@@ -81,7 +81,7 @@ pub(super) async fn call(
     let problem = match permissions::replies(view, app, run, until).await {
         Ok(Some(replies)) => return gathered(view, replies, headers),
         Err(problem) if is_result(problem.kind) => problem,
-        // The request is durable, so no other error may say that it has failed.
+        // The request is already durable, so other errors must not report it as failed.
         _ if is_queued => return Ok(accepted(app, run)),
         _ => Problem::new(
             Kind::OutcomeUnknown,
@@ -102,7 +102,7 @@ fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode
     })
 }
 
-/// The time in `Prefer: wait=5`.
+/// The duration in `Prefer: wait=5`.
 fn preferred_wait(headers: &RequestHeaders<'_>) -> Answer<Option<Duration>> {
     let mut all = headers.prefer.iter().filter_map(|it| it.to_str().ok()).flat_map(|it| it.split(','));
     all.find_map(|it| it.trim().strip_prefix("wait=")).map(wait_of).transpose()
@@ -116,7 +116,7 @@ fn wait_of(seconds: &str) -> Answer<Duration> {
 }
 
 async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer<Value> {
-    // The row of an event has more than its data.
+    // An event's row also needs room for metadata.
     let limit = BodyLimit { what: "The data of a call", bytes_max: VALUE_BYTES_MAX - (64 << 10) };
     let content_type = content_type(headers.content_type)?;
     let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -124,7 +124,7 @@ async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut Reque
     checked_value(content_type, if is_absent { Bytes::from_static(b"null") } else { bytes })
 }
 
-/// The parameters of a URL as an object of texts.
+/// Converts query parameters to an object with string values.
 fn parameters_as_data(query: Option<&str>) -> Answer<Value> {
     let mut decoded = BTreeMap::new();
     for (name, value) in pairs(query) {
@@ -137,7 +137,7 @@ fn parameters_as_data(query: Option<&str>) -> Answer<Value> {
 }
 
 fn location(app: &str, run: RunId) -> HeaderValue {
-    // The name has come in a path, and belongs to an app.
+    // The name came from a URL path, and is a valid app name.
     HeaderValue::try_from(format!("/{app}@?run={run}")).unwrap_or(HeaderValue::from_static("/"))
 }
 
@@ -147,8 +147,9 @@ fn accepted(app: &str, run: RunId) -> http::Response<skein_server::http::body::B
     response
 }
 
-/// No reply is 204, and one is itself. Several are one body if they are bytes of one type, and
-/// otherwise a JSON array. A client that accepts NDJSON always gets one line for each.
+/// Returns 204 if there are no replies, and a single reply unchanged. Multiple replies are
+/// concatenated if they are bytes of one content type, and otherwise form a JSON array. A client
+/// that accepts NDJSON always gets one line per reply.
 fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'_>) -> Answer {
     let as_json = |reply: &Value| match &reply.content_type {
         ContentType::Json => reply.bytes.to_vec(),
@@ -187,7 +188,7 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
         }
     };
     let mut response = whole("", "");
-    // The call has taken effect, so a lack of memory must not refuse it any more.
+    // The call has taken effect, so it must not be rejected for lack of memory now.
     put_value(&mut response, counted(view.config().memory, value.clone()).unwrap_or(value));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)

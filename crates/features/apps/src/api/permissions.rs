@@ -9,12 +9,12 @@ use skein_server::http::problem::Answer;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The runtime, for a user with this right.
+/// Returns the runtime if the user has this permission.
 pub(super) fn apps<'a>(view: &View<'a>, right: &Action<'_>) -> Answer<&'a Apps> {
     view.check(right).and_then(|()| view.shared())
 }
 
-/// The runtime, for a worker of an app: the app's own user, or an administrator.
+/// Returns the runtime if the user may act as a worker: the app's own user, or an administrator.
 pub(super) fn apps_for_worker<'a>(view: &View<'a>, app: &str) -> Answer<&'a Apps> {
     let user = view.present_user()?;
     if user.number().is_some() && user.name() == app { view.shared() } else { apps(view, &Action::Access) }
@@ -33,12 +33,13 @@ pub(super) async fn call_app(view: &View<'_>, request: CallRequest, deadline: In
     Ok(apps.call(request, deadline).await?)
 }
 
-/// The user whose runs this one may see; `None` for all.
+/// The user whose runs the caller may see, or `None` if it may see all runs.
 pub(super) fn owner_of_runs<'a>(view: &View<'a>) -> Option<&'a str> {
     view.check(&Action::Access).is_err().then(|| view.user().name())
 }
 
-/// The replies of a run; `None` if it is not over by `until`, or when the server stops.
+/// The replies of a run, or `None` if the run has not finished by `until` or the server is
+/// stopping.
 pub(super) async fn replies(
     view: &View<'_>,
     app: &str,
@@ -50,12 +51,12 @@ pub(super) async fn replies(
         replies = apps(view, &Action::Call(app))?.replies(app, run, owner_of_runs(view), until) => replies,
         () = view.stopped() => Ok(None),
     };
-    // The user may have lost the right while it waited.
+    // The permission may have been revoked during the wait.
     view.check(&Action::Call(app))?;
     Ok(replies?)
 }
 
-/// Uploads an app. Its workers may send the manifest that is in force, which changes nothing.
+/// Deploys an app. Its workers may resend the active manifest, which changes nothing.
 pub(super) async fn put_app(
     view: &View<'_>,
     name: &str,

@@ -1,8 +1,8 @@
 //! The outbound HTTP client of workflows, protected against server-side request forgery (SSRF) by
 //! the app's allowlist of hosts.
 //!
-//! The name is looked up once, and the connection goes to an address that was checked. So a name
-//! cannot lead to this machine or its network, unless the app names that very address, too.
+//! The host name is resolved once, and the connection uses an address that has been checked. A name
+//! therefore cannot reach this machine or its network unless the app also lists that address.
 
 use crate::{Fetch, Fetched};
 use bytes::Bytes;
@@ -26,7 +26,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 pub(super) struct Fetcher(OnceLock<Result<Connector, String>>);
 
 impl Fetcher {
-    /// Follows no redirect: the workflow gets it as the response.
+    /// Does not follow redirects: the workflow receives the redirect response.
     pub(super) async fn fetch(&self, request: Fetch) -> Result<Fetched, String> {
         let url: String = request.url.split('?').next().unwrap_or_default().chars().take(200).collect();
         let fetched = tokio::time::timeout(WITHIN, self.send(request)).await;

@@ -3,19 +3,19 @@
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
 
-/// Why a request about an app has no result. Nothing was written, unless the variant says so.
+/// An error in a request to an app. Nothing was written, unless the variant states otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum AppError {
     /// There is no such app, handler or run.
     #[error("{0}")]
     NotFound(String),
-    /// The code or its manifest is wrong, so that no repetition helps.
+    /// The code or its manifest is invalid. Retrying does not help.
     #[error("{0}")]
     Invalid(String),
-    /// The request does not fit the handler.
+    /// The request is not valid for the handler.
     #[error("{0}")]
     BadRequest(String),
-    /// The handler has refused.
+    /// The handler rejected the call.
     #[error("{detail}")]
     Refused {
         /// The HTTP status, from 400 to 499.
@@ -34,10 +34,10 @@ pub enum AppError {
     /// An event of the run has failed, or the run was stopped. Its other events may have written.
     #[error("{0}")]
     RunFailed(String),
-    /// Too many events wait already.
+    /// Too many events are already queued.
     #[error("{0}")]
     QueueFull(String),
-    /// The time was over before the handler had ended.
+    /// The deadline passed before the handler finished.
     #[error("{0}")]
     TimedOut(String),
     /// The call may or may not have been committed.
@@ -66,7 +66,7 @@ impl AppError {
         AppError::NotFound(format!("there is no app {name:?}; skein app list shows the apps"))
     }
 
-    /// Whether waiting may help, so that an event's attempt does not count.
+    /// Whether the error may be transient, in which case the event's attempt is not counted.
     pub(crate) fn passes(&self) -> bool {
         use RequestError::*;
         match self {

@@ -7,7 +7,7 @@ use skein_model::apps::{App, AppLimits, AppState, AppVersion, Handler, Manifest,
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The longest document. Every peer keeps several versions of each app in its catalog.
+/// The maximum document size. Every peer keeps several versions of each app in its catalog.
 const DOCUMENT_BYTES_MAX: usize = 16 << 10;
 const NAME_BYTES_MAX: usize = 64;
 const BATCH_MAX: u16 = 1000;
@@ -16,7 +16,7 @@ const BATCH_MAX: u16 = 1000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppDocument {
-    /// The table whose rows the keys of calls name.
+    /// The table to which the keys of calls refer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
     on: BTreeMap<String, Sources>,
@@ -41,7 +41,7 @@ struct Allowed {
 }
 
 impl AppDocument {
-    /// Reads and checks a document. The error is for its author.
+    /// Parses and validates a document. The error message is meant for the app's author.
     pub fn parse(json: &[u8]) -> Result<Manifest, String> {
         if DOCUMENT_BYTES_MAX < json.len() {
             return Err(format!(
@@ -142,7 +142,7 @@ fn add_source(handler: &mut Handler, source: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// What starts a handler besides calls, as a document writes it.
+/// The handler's triggers other than calls, in manifest syntax.
 pub(crate) fn sources(handler: &Handler) -> Vec<String> {
     let batch = handler.batch.map(|size| format!(" batch {size}")).unwrap_or_default();
     let tables = handler.tables.iter().map(|table| format!("table {table}{batch}"));
@@ -165,7 +165,7 @@ pub(crate) struct Listener {
     pub(crate) queue: QueueId,
 }
 
-/// Refuses a caller that could pass its data off as the change of a row, or as a tick.
+/// Rejects a call whose data could be mistaken for a row change or a schedule tick.
 pub(crate) fn check_callable(app: &App, name: &str) -> Result<(), AppError> {
     let handler = app.version.manifest.handlers.get(name);
     if handler.is_some_and(|it| !it.tables.is_empty() || it.schedule.is_some()) {
@@ -178,8 +178,8 @@ pub(crate) fn check_callable(app: &App, name: &str) -> Result<(), AppError> {
     Ok(())
 }
 
-/// The handlers that get what is sent to `app@name`: the handler of that name if there is one, and
-/// otherwise all that are on this event.
+/// The recipients of an event sent to `app@name`: the handler with that name if it exists, and
+/// otherwise all handlers subscribed to the event.
 pub(crate) fn addressed(state: &AppState, app: &Arc<App>, name: &str) -> Vec<Listener> {
     match app.queues.get(name).filter(|_| app.version.manifest.handlers.contains_key(name)) {
         Some(queue) => vec![Listener { app: app.clone(), queue: *queue }],
@@ -187,8 +187,8 @@ pub(crate) fn addressed(state: &AppState, app: &Arc<App>, name: &str) -> Vec<Lis
     }
 }
 
-/// The handlers that get an event that an app emits: all that are on it, and the app's handler of
-/// that name unless it is on something else.
+/// The recipients of an event that an app emits: all subscribed handlers, and the app's handler of
+/// that name unless it subscribes to something else.
 pub(crate) fn listeners(state: &AppState, emitter: &App, name: &str) -> Vec<Listener> {
     let (event, mut found) = (format!("{}@{name}", emitter.name), Vec::new());
     for app in state.apps.values() {

@@ -12,15 +12,15 @@ use skein_model::{ContentType, TxClock, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The longest report. The largest transaction fits into it as base64.
+/// The maximum report size, which is enough for the largest transaction in base64.
 pub const REPORT_BYTES_MAX: usize = 48 << 20;
 /// The size of an event's data, and of a handler's replies. Their row also needs room for a key and
 /// a failure.
 pub(crate) const DATA_BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
-/// The most items of a list in a report.
+/// The maximum length of a list in a report.
 const ITEMS_MAX: usize = 50_000;
 const HEADERS_BYTES_MAX: usize = 64 << 10;
-/// The answer that ends an attempt.
+/// The response that ends an attempt.
 pub(crate) const STOP: Bytes = Bytes::from_static(br#"{"stop":true}"#);
 
 /// What a worker is asked to run.
@@ -30,13 +30,14 @@ pub struct Call {
     pub handler: String,
     /// The key of the call or event.
     pub key: Option<Bytes>,
-    /// Its time, which is the same in every repetition.
+    /// The call's timestamp, which is the same on every retry.
     pub time: TxClock,
-    /// Names it, and is the same in every repetition.
+    /// Identifies the call, and is the same on every retry.
     pub seed: u128,
     /// The handler's argument.
     pub data: Value,
-    /// Answers to questions that a built-in worker is expected to ask, as a JSON object.
+    /// Prefetched responses to the requests that a built-in worker is expected to make, as a JSON
+    /// object.
     pub ahead: Option<Bytes>,
 }
 
@@ -45,7 +46,7 @@ pub struct Call {
 pub enum ToWorker {
     /// Begins an attempt.
     Call(Call),
-    /// The JSON that answers a question.
+    /// The JSON response to a worker's request.
     Answer(Bytes),
 }
 
@@ -81,7 +82,7 @@ impl Object {
 
     pub(crate) fn with(self, name: &str, value: &(impl Serialize + ?Sized)) -> Object {
         let mut object = self.raw(name, b"");
-        // Writing to memory does not fail, and all maps here have texts as keys.
+        // Writing to memory cannot fail, and all maps here have string keys.
         let _ = serde_json::to_writer(&mut object.0, value);
         object
     }
@@ -122,7 +123,7 @@ pub(crate) fn json(bytes: Bytes) -> Value {
     Value { content_type: ContentType::Json, bytes }
 }
 
-/// What a worker sends.
+/// A message from a worker.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Report {
@@ -152,7 +153,7 @@ pub(crate) struct Report {
     pub(crate) exit: bool,
 }
 
-/// An object within a report. Each place uses some of the members.
+/// An object within a report. Each context uses a subset of the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct Item {
@@ -191,11 +192,11 @@ pub(crate) enum Request {
     Scan(ScanQuestion),
     Id(String),
     Flow(FlowQuestion),
-    /// The call is over. It may have a last reply.
+    /// The call has finished, possibly with a final reply.
     End(Result<Option<Value>, AppError>),
 }
 
-/// A question that only a workflow may ask.
+/// A request that only a workflow may make.
 #[derive(Debug)]
 pub(crate) enum FlowQuestion {
     Step(String),
@@ -234,7 +235,7 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Ve
 }
 
 impl Report {
-    /// Accepts any bytes. The error is for the author of the worker.
+    /// Parses untrusted bytes. The error message is meant for the worker's author.
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
         let is_object = json.trim_ascii_start().starts_with(b"{");
         let report = is_object.then(|| serde_json::from_slice::<Report>(json).map_err(|why| why.to_string()));
@@ -257,12 +258,12 @@ impl Report {
         items.into_iter().chain(texts).chain([self.scan.is_some(), self.finish]).filter(|it| *it).count()
     }
 
-    /// Whether the worker waits for an answer.
+    /// Whether the worker is waiting for a response.
     pub(crate) fn is_question(&self) -> bool {
         self.questions() != 0
     }
 
-    /// Takes the question or the result out of the report.
+    /// Takes the request or the result out of the report.
     pub(crate) fn request(&mut self) -> Request {
         let flow = (self.step.take().map(FlowQuestion::Step))
             .or(self.done.take().map(FlowQuestion::Done))
@@ -282,7 +283,7 @@ impl Report {
     }
 }
 
-/// Shortens a text of a worker to what logs and errors can carry.
+/// Truncates a worker's message for use in logs and errors.
 pub(crate) fn clipped(mut text: String) -> String {
     const BYTES_MAX: usize = 2000;
     if BYTES_MAX < text.len() {
@@ -342,7 +343,7 @@ impl Item {
     }
 }
 
-/// Refuses data that does not fit into the row of an event.
+/// Rejects data that does not fit in an event's row.
 pub(crate) fn check_data(data: &Value) -> Result<(), AppError> {
     if DATA_BYTES_MAX < data.bytes.len() {
         return Err(AppError::TooLarge(format!("the data of an event has at most {DATA_BYTES_MAX} bytes")));
@@ -367,7 +368,7 @@ fn typed(name: Option<&str>, bytes: Bytes) -> Result<Value, AppError> {
     }
 }
 
-/// Reads a delay such as `10m`. The error is for its author.
+/// Parses a delay such as `10m`. The error message is meant for the user.
 pub fn parse_delay(text: &str) -> Result<Duration, String> {
     const TEN_YEARS: Duration = Duration::from_secs(3653 * 86_400);
     let delay = skein_model::duration::parse(text).ok().filter(|delay| *delay <= TEN_YEARS);
@@ -376,10 +377,10 @@ pub fn parse_delay(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A request of a workflow to another server.
+/// An outbound HTTP request made by a workflow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
-    /// Where to.
+    /// The target URL.
     pub url: String,
     /// The method.
     pub method: String,
@@ -403,7 +404,7 @@ pub struct Fetched {
 }
 
 impl Fetched {
-    /// The answer to the worker.
+    /// Encodes the response for the worker.
     pub(crate) fn into_json(self) -> Bytes {
         let head = Object::new().with("status", &self.status).with("headers", &self.headers);
         let says_json = self.headers.get("content-type").is_some_and(|it| it.contains("json"));

@@ -9,21 +9,23 @@ use skein_model::TxClock;
 use skein_model::apps::EventKey;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most events in memory. Lanes that wait hold up the others only if they have this many.
+/// The maximum number of events in memory. Paused lanes block other lanes only when they hold this
+/// many events.
 const EVENTS_MAX: usize = 100_000;
 /// The table is read again when fewer lanes are ready.
 const READY_MIN: usize = 2048;
 /// New events stay in the table when more lanes are ready.
 const READY_MAX: usize = 8192;
 
-/// What has become of an event that was handed out.
+/// The outcome of a dispatched event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handled {
-    /// Its row is gone.
+    /// The event's row no longer exists.
     Gone,
-    /// Its lane waits until this time of the wall clock.
+    /// The event's lane is paused until this wall-clock time.
     Later(TxClock),
-    /// It is due by the cohort's clock, but not by the wall clock. Its lane continues without it.
+    /// The event is due by the cohort's clock, but not by the wall clock. Its lane continues
+    /// without it.
     NotDue,
 }
 
@@ -31,14 +33,14 @@ pub(crate) enum Handled {
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     events: BTreeSet<(u32, EventKey)>,
-    /// The first event of each lane that neither runs nor waits.
+    /// The first event of each lane that is neither running nor paused.
     ready: BTreeSet<EventKey>,
-    /// The lanes that run or wait, and whether they run.
+    /// The lanes that are running (true) or paused (false).
     busy: BTreeMap<u32, bool>,
     timers: BTreeSet<(TxClock, u32)>,
     /// The events that were [`Handled::NotDue`].
     early: BTreeSet<EventKey>,
-    /// The number of lists that were handed out and are not finished.
+    /// The number of dispatched batches that have not finished.
     running: usize,
     unread: Option<EventKey>,
     /// The approximate number of events from `unread` on.
@@ -46,12 +48,12 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// A queue whose table has this first event.
+    /// Creates a queue whose first stored event is `first`.
     pub(crate) fn starting_at(first: EventKey) -> Queue {
         Queue { unread: Some(first), unread_count: 1, ..Queue::default() }
     }
 
-    /// Takes note of an event that was written.
+    /// Records a newly written event.
     pub(crate) fn arrived(&mut self, key: EventKey, now: TxClock) {
         if self.events.contains(&(key.hash, key)) || self.early.contains(&key) {
             return;
@@ -64,12 +66,12 @@ impl Queue {
         self.unread_count += 1;
     }
 
-    /// The key from which the table has to be read now.
+    /// The key from which to read the table, if a read is needed now.
     pub(crate) fn wants(&self, now: TxClock) -> Option<EventKey> {
         self.unread.filter(|unread| unread.due <= now && self.has_room())
     }
 
-    /// Takes note that an event which was not due has been moved to another key.
+    /// Records that an event that was not yet due has moved to another key.
     pub(crate) fn moved(&mut self, key: EventKey) {
         if !self.early.remove(&key) && self.unread.is_some_and(|unread| unread <= key) {
             self.unread_count = self.unread_count.saturating_sub(1);
@@ -84,8 +86,8 @@ impl Queue {
         self.ready.len() < READY_MIN && self.in_memory() < EVENTS_MAX
     }
 
-    /// Takes the next keys of the table, in their order. Events that arrived during the read have
-    /// to be reported before any is started.
+    /// Adds the next keys read from the table, in order. Events that arrived during the read must
+    /// be reported before any event is started.
     pub(crate) fn loaded(&mut self, keys: &[EventKey], is_all: bool, now: TxClock) {
         let due = keys.partition_point(|key| key.due <= now);
         let due = if is_all { due } else { due.min(keys.len().saturating_sub(1)) };
@@ -96,7 +98,7 @@ impl Queue {
             if is_all { seen } else { self.unread_count.saturating_sub(due as u64).max(seen) };
     }
 
-    /// Takes the result of a count of all events in the table.
+    /// Records the total number of events in the table.
     pub(crate) fn counted(&mut self, events: u64) {
         if self.unread.is_some() {
             self.unread_count = events.saturating_sub(self.in_memory() as u64);
@@ -122,12 +124,12 @@ impl Queue {
         self.ready.extend(first);
     }
 
-    /// Ends the pauses of all lanes.
+    /// Resumes all paused lanes.
     pub(crate) fn wake(&mut self) {
         std::mem::take(&mut self.timers).into_iter().for_each(|(_, hash)| self.release(hash));
     }
 
-    /// Hands out up to `size` events in their order, unless `at_once` lists are running.
+    /// Dispatches up to `size` events in order, unless `at_once` batches are already running.
     pub(crate) fn start(&mut self, now: TxClock, size: usize, at_once: usize) -> Option<Vec<EventKey>> {
         while let Some((time, hash)) = self.timers.first().copied().filter(|(time, _)| *time <= now) {
             self.timers.remove(&(time, hash));
@@ -150,7 +152,7 @@ impl Queue {
         Some(keys).filter(|keys| !keys.is_empty())
     }
 
-    /// Takes back all events of a list.
+    /// Records the outcomes of all events in a batch.
     pub(crate) fn finished(&mut self, events: &[(EventKey, Handled)]) {
         self.running -= 1;
         for (key, handled) in events {
@@ -173,14 +175,14 @@ impl Queue {
         }
     }
 
-    /// When there is something to do although nothing has happened.
+    /// The time of the next timer-driven wake-up.
     pub(crate) fn wakes_at(&self) -> Option<TxClock> {
         let unread = self.unread.filter(|_| self.has_room()).map(|key| key.due);
         let early = self.early.first().map(|key| key.due);
         unread.into_iter().chain(early).chain(self.timers.first().map(|(time, _)| *time)).min()
     }
 
-    /// The approximate number of all events, also of those that run or are due later.
+    /// The approximate number of events, including those that are running or due later.
     pub(crate) fn waiting(&self) -> u64 {
         self.in_memory() as u64 + self.unread_count
     }

@@ -1,4 +1,4 @@
-//! The storage format of events and runs. `docs/FORMAT.md` shows the layout of their rows.
+//! The storage format of events and runs. `docs/format/` describes the layout of their rows.
 
 use super::error::AppError;
 use super::protocol::json;
@@ -63,7 +63,7 @@ impl Due {
         }
     }
 
-    /// The time at which it is due if it is sent `now`. That is not before `now`.
+    /// The due time of an event sent at `now`. Never earlier than `now`.
     pub(crate) fn time(self, now: TxClock) -> TxClock {
         match self {
             Due::At(time) => time.max(now),
@@ -72,7 +72,7 @@ impl Due {
     }
 }
 
-/// The SHA-256 of some texts, each of which counts by itself.
+/// The SHA-256 hash of a list of byte strings. The boundaries between them affect the hash.
 pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
     for part in parts {
@@ -87,7 +87,7 @@ pub(crate) fn number_of(parts: &[&[u8]]) -> u128 {
     digest(parts)[..16].iter().fold(0, |number, byte| number << 8 | u128::from(*byte))
 }
 
-/// What a handler gets.
+/// The input of a handler.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Input {
     Data(Value),
@@ -102,7 +102,7 @@ pub(crate) enum Input {
 pub(crate) struct Event {
     pub(crate) input: Input,
     pub(crate) key: Option<Bytes>,
-    /// Its first key, which names it for good.
+    /// The event's original key, which is its permanent identity.
     pub(crate) first: EventKey,
     pub(crate) time: TxClock,
     pub(crate) place: Option<RunPlace>,
@@ -112,22 +112,22 @@ pub(crate) struct Event {
     pub(crate) attempts: u8,
     /// The due time of its key if it has a delay, or the end of the pause after a failed attempt.
     pub(crate) not_before: TxClock,
-    /// Why the last attempt has failed.
+    /// The error from the last attempt.
     pub(crate) error: String,
-    /// The app's version at that time. A deployment ends the pause.
+    /// The app's version at the last failure. A new deployment cancels the retry delay.
     pub(crate) failed_version: u64,
     /// The client or the other app that has sent it.
     pub(crate) caller: Option<Caller>,
     pub(crate) flow: FlowState,
 }
 
-/// How far a workflow has come.
+/// The progress of a workflow.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlowState {
     /// The version of the app with which it began, without the other handlers. The catalog may have
     /// dropped that version since.
     pub(crate) version: Option<Arc<AppVersion>>,
-    /// The name of each finished step, and the answer to the worker.
+    /// The name of each finished step, and the response given to the worker.
     pub(crate) steps: Vec<(String, Bytes)>,
     /// The number of events that it has emitted.
     pub(crate) emitted: u32,
@@ -157,13 +157,13 @@ impl Event {
         }
     }
 
-    /// The event of a write at a time.
+    /// The event for a write committed at `time`.
     pub(crate) fn of_change(first: EventKey, change: RowChange, time: TxClock) -> Event {
         let key = Some(change.key.clone());
         Event { time, ..Event::new(first, Input::Change(change), key) }
     }
 
-    /// Reads the version of an event's row that has this time.
+    /// Decodes the version of an event's row with the timestamp `time`.
     pub(crate) fn decode(key: EventKey, time: TxClock, value: &Value) -> Result<Event, AppError> {
         match RowChange::of_event(&value.bytes) {
             Some(change) => Ok(Event::of_change(key, change, time)),
@@ -192,8 +192,8 @@ pub(crate) fn number_placeholders(ops: &mut [RowOp]) {
     }
 }
 
-/// Names a call or an event with all that it has emitted. Its last four bytes are the hash of its
-/// rows. Its text has 32 hexadecimal digits.
+/// Identifies a run: a call or event together with everything that it emits. The last four bytes
+/// are the hash of the run's rows. The text form has 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub(crate) u128);
 
@@ -213,7 +213,8 @@ impl RunId {
         place(APP_RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
     }
 
-    /// Has the remaining events dropped. The head then stays, because they may be due in years.
+    /// Causes the remaining events to be dropped. The head row is kept, because they may not be due
+    /// for years.
     pub(crate) fn stop(self, why: &str) -> RowOp {
         self.change_head(serde_json::json!({ "stopped": why }))
     }
@@ -227,7 +228,7 @@ impl RunId {
         RowOp { or_skip: true, ..self.patch_head(Patch::Merge(fields.to_string().into())) }
     }
 
-    /// Patches the head. Refused if it has been deleted.
+    /// Patches the head row. The patch is rejected if the row has been deleted.
     fn patch_head(self, patch: Patch) -> RowOp {
         RowOp { expect: vec![Expect::Live], ..RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch)) }
     }
@@ -246,7 +247,7 @@ impl RunId {
         Ok(RunId(u128::from_be_bytes(*run)))
     }
 
-    /// Reads the text of an ID.
+    /// Parses the text form of an ID.
     pub fn parse(text: &str) -> Option<RunId> {
         u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32).map(RunId)
     }
@@ -258,25 +259,25 @@ impl std::fmt::Display for RunId {
     }
 }
 
-/// What an event or a call has come to.
+/// The outcome of an event or a call.
 pub(crate) type Ending = Result<Vec<Value>, AppError>;
 
-/// The place of an event in its run.
+/// The position of an event in its run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RunPlace {
     pub(crate) run: RunId,
     /// Equals [`RunHead::ends`] for as long as the event belongs to the run.
     pub(crate) ends: TxClock,
-    /// The most events of the run.
+    /// The maximum number of events in the run.
     pub(crate) limit: u32,
-    /// Its position among its siblings, from 1, after those of its ancestors.
+    /// The 1-based sibling positions of the event's ancestors, followed by its own.
     pub(crate) path: Vec<u32>,
     /// Whether a client or a workflow can ask how the run has ended.
     pub(crate) has_caller: bool,
 }
 
-/// The first row of a run. It is JSON, so that a leader can add to `events` without a conflict.
-/// The run is over when it has that many further rows.
+/// The first row of a run. It is JSON, so that a leader can increment `events` without a conflict.
+/// The run is complete when it has that many additional rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunHead {
@@ -284,10 +285,10 @@ pub(crate) struct RunHead {
     pub(crate) app: String,
     /// The caller. Empty if an event has begun the run.
     pub(crate) user: String,
-    /// Tells a repeated call from another one with the same transaction ID.
+    /// Distinguishes a retry from a different call with the same transaction ID.
     pub(crate) fingerprint: u64,
-    /// When the run expires, by the clock of the peer that began it. It tells the run from a later
-    /// one with the same ID. Zero once the run has expired.
+    /// The run's expiry time, by the clock of the peer that started it. Distinguishes the run from
+    /// a later run with the same ID. Zero once the run has expired.
     pub(crate) ends: u64,
     /// Why the remaining events are dropped.
     pub(crate) stopped: Option<String>,
@@ -303,12 +304,12 @@ impl RunPlace {
     /// How long the rows of a run stay after its first events are due.
     pub(crate) const KEPT: Duration = Duration::from_secs(9 * 86_400);
 
-    /// The place above the first events of a run.
+    /// The root position, which is the parent of a run's first events.
     pub(crate) fn root(run: RunId, ends: TxClock, limit: u32) -> RunPlace {
         RunPlace { run, ends, limit, path: Vec::new(), has_caller: true }
     }
 
-    /// The place of the event that is emitted after `earlier` others.
+    /// The position of the child event that follows `earlier` siblings.
     pub(crate) fn child(&self, earlier: u32) -> RunPlace {
         RunPlace { path: [&self.path[..], &[earlier + 1]].concat(), ..*self }
     }
@@ -320,7 +321,7 @@ impl RunPlace {
         [head, self.run.expire(now, between(now, self.ends))]
     }
 
-    /// Counts more events. It is refused beyond the limit.
+    /// Increases the event count. The operation is rejected if it would exceed the limit.
     pub(crate) fn grow(&self, events: usize) -> RowOp {
         let max = Some(self.limit.into());
         self.run.patch_head(Patch::Add {
@@ -332,7 +333,7 @@ impl RunPlace {
         })
     }
 
-    /// Writes what the event at this place has come to.
+    /// Writes the outcome of the event at this position.
     pub(crate) fn end(&self, ending: &Ending) -> RowOp {
         RowOp::new(APP_RUNS, self.run.key(&self.path), WriteOp::Update(encode(ending)))
     }

@@ -20,7 +20,7 @@ pub(crate) enum Schedule {
 }
 
 impl Schedule {
-    /// Reads `every 1h`, `daily 03:00` or five fields of cron.
+    /// Parses `every 1h`, `daily 03:00` or a five-field cron expression.
     pub(crate) fn parse(text: &str) -> Result<Schedule, String> {
         match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
             ["every", period] => {
@@ -94,7 +94,7 @@ fn field(text: &str, allowed: RangeInclusive<u64>) -> Result<u64, String> {
     })
 }
 
-/// The month and the day of the month, both from 1, of a day since 1970.
+/// Converts days since the Unix epoch to a month and a day of the month, both 1-based.
 fn month_and_day(day: u64) -> (u64, u64) {
     let date = std::time::UNIX_EPOCH + std::time::Duration::from_secs(day.min(2_900_000) * 86_400);
     let date = humantime::format_rfc3339_seconds(date).to_string();

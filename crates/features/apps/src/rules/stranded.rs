@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// The clocks of healthy peers differ by less than this.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(5);
-/// The most events in memory. The others are found again later.
+/// The maximum number of events in memory. A later search finds the rest.
 const FOUND_MAX: usize = 100_000;
 
 /// The next step for the stranded events of a slice.
@@ -39,12 +39,12 @@ pub(crate) struct Stranded {
 }
 
 impl Stranded {
-    /// Has the keys searched from this one on, unless a search is under way.
+    /// Starts a search from this key, unless a search is in progress.
     pub(crate) fn search_from(&mut self, key: EventKey) {
         self.unsearched.get_or_insert(key);
     }
 
-    /// Takes note of an event that exists at the wall clock time `wall`.
+    /// Records an event that exists at the wall-clock time `wall`.
     pub(crate) fn see(&mut self, key: EventKey, wall: TxClock, now: Instant) {
         let delay = between(key.since, key.due);
         if later(wall, TOLERANCE) < key.since
@@ -58,7 +58,7 @@ impl Stranded {
         }
     }
 
-    /// Takes the next keys of the table. There are no further ones if `keys` is empty.
+    /// Processes the next keys of the table. An empty `keys` marks the end.
     pub(crate) fn searched(&mut self, keys: &[EventKey], wall: TxClock, now: Instant) {
         keys.iter().for_each(|key| self.see(*key, wall, now));
         self.unsearched = keys.last().map(|last| {

@@ -1,7 +1,7 @@
 //! Deployment, rollback and removal of apps.
 //!
-//! The catalog decides which version is in force. Then one transaction *settles* the change: it
-//! tells all cohorts of the triggers, and creates the first ticks of new schedules.
+//! The catalog determines which version is active. One transaction then *settles* the change: it
+//! installs the triggers on all cohorts, and creates the first ticks of new schedules.
 
 use super::pools::code_key;
 use super::{Apps, WeakApps, step_deadline, with_prefix};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 /// The pause before a change is settled again, or by a peer that did not make it.
 const SETTLE_AFTER: Duration = Duration::from_millis(200);
 
-/// What a user uploads.
+/// The content of a deployment.
 #[derive(Debug, Clone)]
 pub enum Upload {
     /// JavaScript or WebAssembly.
@@ -36,10 +36,10 @@ pub enum Upload {
 /// Why an app was not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// The upload is wrong, or rows could not be written.
+    /// The deployment is invalid, or rows could not be written.
     #[error(transparent)]
     App(#[from] AppError),
-    /// The catalog could not be changed, or has refused.
+    /// The catalog change failed or was rejected.
     #[error(transparent)]
     Catalog(#[from] CatalogError),
 }
@@ -55,10 +55,10 @@ fn binary(bytes: Bytes) -> WriteOp {
 }
 
 impl Apps {
-    /// Puts an upload in force, unless it equals the present version. With `if_number`, only while
-    /// that is the app's version. Returns when all cohorts know its triggers.
+    /// Deploys a new version, unless it equals the current version. With `if_number`, the app must
+    /// be at that version. Returns once all cohorts have the new triggers.
     ///
-    /// `cell` names the user for the audit.
+    /// `cell` identifies the user for the audit log.
     pub fn put<'a>(
         &'a self,
         cell: &'a Cell,
@@ -119,7 +119,8 @@ impl Apps {
         })
     }
 
-    /// Puts an earlier version in force again, as a new one. `None` stands for the previous one.
+    /// Redeploys an earlier version under a new version number. `None` selects the previous
+    /// version.
     pub fn roll_back<'a>(
         &'a self,
         cell: &'a Cell,
@@ -185,7 +186,7 @@ impl Apps {
         })
     }
 
-    /// The code of the version in force; `None` if the app has external workers.
+    /// The code of the active version, or `None` if the app has external workers.
     pub fn code<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Option<Bytes>, AppError>> {
         Box::pin(async move {
             let Some(code) = &app.version.code else { return Ok(None) };
@@ -237,7 +238,7 @@ impl Apps {
         })
     }
 
-    /// Settles the present state, and tries again for a while.
+    /// Settles the current state, retrying for a limited time.
     async fn settled(&self, cell: &Cell) -> Result<(), AdminError> {
         let (wanted, until) = (self.state().apps.version, step_deadline());
         loop {
@@ -263,7 +264,8 @@ impl Apps {
         if state.version <= state.settled {
             return Ok(());
         }
-        // The copy tells which schedules have their ticks. Its condition lets one peer create them.
+        // The stored copy records which schedules already have ticks. The conditional write ensures
+        // that only one peer creates them.
         let read = self.read(APP_CODE, STATE_KEY.into(), None, step_deadline()).await?;
         let copy: Option<AppState> =
             read.value.as_ref().and_then(|value| postcard::from_bytes(&value.bytes).ok());
@@ -289,12 +291,12 @@ impl Apps {
     }
 }
 
-/// Without the newest catalog, this peer cannot tell whether a change is in force everywhere.
+/// Without the latest catalog, this peer cannot confirm that a change has taken effect everywhere.
 fn unconfirmed(error: impl std::fmt::Display) -> AppError {
     AppError::Unknown(format!("the app has changed, but its triggers may not be in force yet: {error}"))
 }
 
-/// The job `settle-deployments`, which completes the changes whose own peer has not.
+/// The job `settle-deployments`, which completes changes that the originating peer left unfinished.
 pub(super) struct SettleDeployments(pub(super) WeakApps);
 
 impl Job for SettleDeployments {

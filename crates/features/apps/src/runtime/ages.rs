@@ -1,4 +1,4 @@
-//! A replicated stopwatch, which tells the age of rows without any wall clock.
+//! A replicated stopwatch, which measures the age of rows without relying on a wall clock.
 //!
 //! One row holds the time that the stopwatch has run, and the timestamps that the cell had reached
 //! at earlier readings. A peer that has seen one version of the row for a while, by its monotonic

@@ -24,23 +24,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The most events in a chain.
+/// The maximum length of a chain of events.
 const DEPTH_MAX: u8 = 64;
-/// The most rows of a scan that names no limit.
+/// The default row limit of a scan.
 const SCAN_ROWS: usize = 1000;
-/// A larger row is not sent ahead again, because the next call may not need it.
+/// Larger rows are not prefetched again, because the next call may not need them.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
-/// How much longer than its processor time a built-in worker may take before it is ended.
+/// How far a built-in worker may overrun its CPU time limit before it is killed.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Why an attempt has no result.
 #[derive(Debug)]
 pub(super) enum Stop {
-    /// A row has changed, or the worker had gone before it began. The attempt does not count.
+    /// A row changed, or the worker was gone before the attempt began. The attempt is not counted.
     Again,
     /// The worker has died.
     Died(String),
-    /// The handler has failed or refused, or the cell could not serve it.
+    /// The handler failed or rejected the call, or the cell could not serve it.
     Error(AppError),
 }
 
@@ -74,13 +74,13 @@ pub(super) struct Scope {
     pub(super) app: Arc<App>,
     pub(super) version: Arc<AppVersion>,
     pub(super) user: Principal,
-    /// The time of all reads; `None` for the present.
+    /// The timestamp of all reads, or `None` to read the current state.
     pub(super) snapshot: Option<TxClock>,
     pub(super) may_write: bool,
     /// The hash of the row that the call is about.
     pub(super) home: Option<u32>,
     pub(super) depth: u8,
-    /// When the attempt has taken too long.
+    /// The attempt's deadline.
     pub(super) deadline: Instant,
 }
 
@@ -109,8 +109,8 @@ impl Scope {
         })
     }
 
-    /// Takes the app's present permissions, because an attempt may last for hours. Fails if the app
-    /// has been paused or has lost its user.
+    /// Refreshes the app's permissions, because an attempt may last for hours. Fails if the app has
+    /// been paused or has lost its user.
     fn renew(&mut self, state: Arc<CatalogState>) -> Result<(), AppError> {
         if state.version != self.state.version {
             let app = state.apps.apps.get(&self.app.name).unwrap_or(&self.app).clone();
@@ -141,7 +141,7 @@ impl Scope {
         Ok((self.table(&item.table)?, item.key()?.ok_or_else(|| failed("a row needs a key"))?))
     }
 
-    /// Checks that rows may be read now, and logs the read if the schema wants that.
+    /// Checks that rows may be read now, and logs the read if the schema requires it.
     fn begin_read(&self, table: TableId, keys: impl FnOnce() -> KeyRange) -> Result<(), Stop> {
         if self.state.geo.version == 0 && !self.state.schema.audits_reads(table) {
             return Ok(());
@@ -163,7 +163,7 @@ impl Scope {
         }
     }
 
-    /// This app as the sender of an event, if that is addressed to another app.
+    /// Identifies this app as the sender, if the event is addressed to another app.
     pub(super) fn caller_of(&self, event: &str) -> Option<Caller> {
         Caller::of(&self.user, event.split_once('@').filter(|(app, _)| *app != self.app.name)?.0)
     }
@@ -203,9 +203,9 @@ pub(super) struct Attempt<'a> {
     handler: String,
     key: Option<Bytes>,
     seed: u128,
-    /// What the handler has asked for.
+    /// The reads that the handler has requested.
     asked: UsualReads,
-    /// The number of keys that it has drawn.
+    /// The number of keys that the handler has generated.
     pub(super) drawn: u64,
 }
 
@@ -219,7 +219,7 @@ impl<'a> Attempt<'a> {
         (self.draft, self.scope)
     }
 
-    /// Runs a handler that is one transaction.
+    /// Runs a single-transaction handler.
     pub(super) async fn run(&mut self, lease: Lease, mut call: Call) -> Result<(), Stop> {
         let pool = lease.pool().clone();
         let usual_reads = pool.usual_reads(&call.handler);
@@ -236,8 +236,8 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Answers what the handler has asked in earlier calls, which saves round trips to the worker.
-    /// The row counts as read even if this call ignores it. That can only cause a conflict.
+    /// Prefetches what the handler requested in earlier calls, to save round trips to the worker.
+    /// The row joins the read set even if this call ignores it, which at worst causes a conflict.
     async fn answer_ahead(&mut self, usual_reads: &UsualReads) -> Result<Option<Bytes>, Stop> {
         if *usual_reads == UsualReads::default() {
             return Ok(None);
@@ -250,7 +250,7 @@ impl<'a> Attempt<'a> {
         {
             match self.get(name, (table, key)).await {
                 Ok(row) => ahead = ahead.with("table", name).raw("row", &row),
-                // The handler gets this error if it asks.
+                // The handler receives this error if it makes the request.
                 Err(Stop::Error(AppError::Failed(_))) => {}
                 Err(stop) => return Err(stop),
             }
@@ -263,19 +263,19 @@ impl<'a> Attempt<'a> {
         Ok(Some(ahead.end()))
     }
 
-    /// Runs a handler until it ends, or asks what only a workflow may ask.
+    /// Runs a handler until it finishes or makes a workflow-only request.
     pub(super) async fn begin(&mut self, lease: Lease, call: Call) -> Result<Option<FlowQuestion>, Stop> {
         (self.lease, self.handler, self.seed) = (Some(lease), call.handler.clone(), call.seed);
         self.running = Some(self.apps.0.stats.handler(&self.scope.app, &call.handler).begin());
         self.converse(ToWorker::Call(call)).await
     }
 
-    /// Answers a workflow, and goes on as [`Attempt::begin`] does.
+    /// Responds to a workflow's request, and continues as [`Attempt::begin`] does.
     pub(super) async fn answer(&mut self, json: Bytes) -> Result<Option<FlowQuestion>, Stop> {
         self.converse(ToWorker::Answer(json)).await
     }
 
-    /// Frees a worker that waits for an answer.
+    /// Releases a worker that is waiting for a response.
     pub(super) async fn dismiss(&mut self) {
         self.running = None;
         if let Some(lease) = self.lease.take() {
@@ -356,7 +356,7 @@ impl<'a> Attempt<'a> {
         self.check_scans()
     }
 
-    /// Refuses a transaction whose writes rest on a scan, unless the handler knows the risk.
+    /// Rejects a transaction whose writes depend on a scan, unless the handler allows phantoms.
     pub(super) fn check_scans(&self) -> Result<(), Stop> {
         if self.draft.has_strict_scan && self.draft.has_effects() {
             return Err(failed(
@@ -435,7 +435,7 @@ impl<'a> Attempt<'a> {
             _ => return Err(failed("a write is a put or a create with a value, or a delete without one")),
         };
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
-        // A write replaces an earlier one of the same commit, so it inherits that one's TTL here.
+        // A write replaces an earlier write in the same commit, so it must inherit the TTL here.
         let ttl = match self.draft.writes.get(&row).or(self.earlier.writes.get(&row)).filter(|_| ttl.keeps) {
             Some(RowOp { op: WriteOp::Delete, .. }) => TtlRule { keeps: false, ..ttl },
             Some(earlier) => TtlRule { ttl: earlier.ttl, keeps: earlier.keeps_ttl },
@@ -445,7 +445,7 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    /// Reads a row for the transaction, whatever the rights of the app.
+    /// Reads a row for the transaction, regardless of the app's permissions.
     pub(super) async fn read(&mut self, row: &Row) -> Result<Option<Value>, Stop> {
         if let Some(written) = self.draft.written(row).or_else(|| self.earlier.written(row)) {
             return Ok(written);
@@ -503,7 +503,7 @@ impl<'a> Attempt<'a> {
         self.draft.scans += 1;
         self.draft.has_strict_scan |= phantoms.as_deref() != Some("allowed");
         if !self.earlier.reads.is_empty() || !self.earlier.writes.is_empty() {
-            // No commit can vouch for a whole range, so a call that scans does not share one.
+            // A commit cannot validate a whole range, so a call that scans never shares a commit.
             return Err(Stop::Again);
         }
         let is_within = |row: &&Row| row.0 == table && keys.contains(&row.1);

@@ -28,21 +28,21 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// No further call joins a commit after this time, or beyond these numbers of rows and bytes.
+/// No more calls join a commit after this time, or beyond these row and byte limits.
 const SHARED_WITHIN: Duration = Duration::from_millis(5);
 const SHARED_ROWS_MAX: usize = 1000;
 const SHARED_BYTES_MAX: usize = 1 << 20;
-/// The least time that a commit gets.
+/// The minimum timeout of a commit.
 const COMMIT_WITHIN: Duration = Duration::from_secs(1);
-/// How long the reply to a forwarded call is kept, in case its peer has to ask again.
+/// How long the reply to a forwarded call is kept, in case the forwarding peer retries.
 const FORWARDED_KEPT: Duration = Duration::from_secs(600);
 
 /// How a client wants a handler to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CallMode {
-    /// Now, and only reading, perhaps at a time in the past.
+    /// Immediately and read-only, optionally at a past timestamp.
     Read(Option<TxClock>),
-    /// Now, if the handler is one transaction. Otherwise as an event.
+    /// Immediately if the handler is a single transaction, and otherwise as an event.
     Now,
     /// As an event.
     Queued {
@@ -53,14 +53,14 @@ pub enum CallMode {
     },
 }
 
-/// A request of a client to `app@name`.
+/// A client's request to `app@name`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallRequest {
     /// The app.
     pub app: String,
-    /// A handler, or an event that handlers are on.
+    /// The name of a handler, or of an event to which handlers subscribe.
     pub name: String,
-    /// Names a row of the app's table.
+    /// The key of a row in the app's table.
     pub key: Option<Bytes>,
     /// The handler's argument.
     pub data: Value,
@@ -68,38 +68,41 @@ pub struct CallRequest {
     pub user: String,
     /// The same user, for checks at the leader and when a queued call runs.
     pub caller: Option<Caller>,
-    /// The version of the access list that has allowed the request.
+    /// The version of the access list that authorised the request.
     pub access_version: u64,
-    /// Whether that user may start triggers and schedules by hand, and read the past in any app.
+    /// Whether the user may run triggers and schedules manually, and make time-travel reads in any
+    /// app.
     pub is_admin: bool,
-    /// A request that is repeated with the same ID takes effect once.
+    /// The idempotency key: a request that is retried with the same ID takes effect only once.
     pub id: Option<TxId>,
-    /// How it runs.
+    /// How the handler runs.
     pub mode: CallMode,
 }
 
-/// What has become of a [`CallRequest`].
+/// The outcome of a [`CallRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Called {
-    /// It is done.
+    /// The call has completed with these replies.
     Replied(Vec<Value>),
-    /// It is durable, and [`Apps::replies`] tells the rest.
+    /// The call is durable, and [`Apps::replies`] returns its result.
     Began(RunId),
-    /// It is durable, and has no record.
+    /// The call is durable, but its replies are not recorded.
     Queued,
 }
 
-/// A request on its way.
+/// A request in flight.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct RoutedCall {
     request: CallRequest,
     run: RunId,
     time: TxClock,
-    /// A client can choose the ID of its run, and must not choose random numbers with it.
+    /// A client can choose its run's ID, but must not be able to control the random numbers that
+    /// way.
     seed: u128,
-    /// Whether another peer may run it, too. A row of its run then lets only one of them commit.
+    /// Whether another peer may also run the call. A row of its run then ensures that only one peer
+    /// commits.
     is_forwarded: bool,
-    /// Whether another peer may be running it. Then even a failure has to be committed.
+    /// Whether another peer may be running the call. If so, even a failure must be committed.
     is_ambiguous: bool,
 }
 
@@ -120,7 +123,7 @@ impl RoutedCall {
         }
     }
 
-    /// The answer if the call's run has this head already.
+    /// The response to a call whose run already has this head row.
     fn repeats(&self, head: &Value) -> Result<Called, AppError> {
         let is_same = RunHead::decode(head)?.fingerprint == self.head(0).fingerprint;
         if is_same { Ok(Called::Began(self.run)) } else { Err(AppError::IdReused) }
@@ -131,13 +134,13 @@ struct PendingCall {
     call: RoutedCall,
     arrived: Instant,
     deadline: Instant,
-    /// Whether a worker has died during it.
+    /// Whether a worker died while running this call.
     has_killed: bool,
-    /// Whether it needs a commit of its own, because a shared one was refused.
+    /// Whether the call needs its own commit, because a shared commit was rejected.
     runs_alone: bool,
-    /// Why an index has refused its commit. This answer has yet to be recorded.
+    /// The index violation that prevented the commit. This result has not been recorded yet.
     refusal: Option<AppError>,
-    /// The answer of an attempt that was not committed.
+    /// The result of an attempt that was not committed.
     stale: Option<Result<Called, AppError>>,
     answer: oneshot::Sender<Result<Called, AppError>>,
 }
@@ -161,7 +164,7 @@ struct Turn {
 }
 
 impl Apps {
-    /// Runs a call, or stores an event. It goes on if the future is dropped.
+    /// Runs a call, or stores an event. Dropping the future does not cancel the work.
     pub fn call(&self, request: CallRequest, deadline: Instant) -> BoxFuture<'_, Result<Called, AppError>> {
         Box::pin(async move {
             let app = self.app(&request.app, deadline).await?;
@@ -341,7 +344,7 @@ impl Apps {
         }
     }
 
-    /// Runs a call, and all that join its lane.
+    /// Runs a call, and all calls that join its lane.
     async fn run_lane(self, lane: Option<LaneName>, first: PendingCall) {
         let (mut waiting, mut conflicts, mut wants_snapshot) = (VecDeque::from([first]), 0, false);
         loop {
@@ -402,7 +405,7 @@ impl Apps {
         }
     }
 
-    /// Returns whether the answers of a turn are valid.
+    /// Commits a turn, and returns whether its results are valid.
     async fn commit_turn(&self, turn: Turn, has_snapshot: bool, deadline: Instant) -> Result<bool, AppError> {
         let Turn { draft, own_ops, author, has_effects, .. } = turn;
         if !has_effects && !has_snapshot && !self.is_consistent(&draft, deadline).await? {
@@ -411,7 +414,7 @@ impl Apps {
         if draft.writes.is_empty() && own_ops.is_empty() {
             return Ok(true);
         }
-        // Without effects, only the record of the answer is written.
+        // If there are no effects, only the record of the result is written.
         let is_needed = |op: &RowOp| has_effects || op.table == APP_RUNS;
         let ops = draft.into_ops().into_iter().filter(is_needed).chain(own_ops).collect();
         Ok(self.commit(ops, author, deadline).await?.is_ok())
@@ -451,7 +454,7 @@ impl Apps {
         turn
     }
 
-    /// Runs a call. The answer is valid once the turn is committed. An error is valid at once.
+    /// Runs a call. The result is valid once the turn commits, but an error is valid immediately.
     async fn add_to_turn(
         &self,
         turn: &mut Turn,
@@ -507,7 +510,7 @@ impl Apps {
         Ok(answer)
     }
 
-    /// Waits for a worker, and has it run the handler.
+    /// Waits for a worker, and runs the handler on it.
     async fn run_call(
         &self,
         attempt: &mut Attempt<'_>,

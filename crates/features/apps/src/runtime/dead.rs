@@ -16,12 +16,12 @@ use skein_model::{Expect, RowOp, TxClock, WriteOp, row_hash};
 /// The rows and bytes that are read at once.
 const PAGE: (usize, usize) = (1000, 4 << 20);
 
-/// How far a replay has come.
+/// The progress of a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replayed {
     /// The number of rows that have become events.
     pub rows: usize,
-    /// The key from which to go on; `None` at the end.
+    /// The key from which to resume, or `None` at the end.
     pub next: Option<Bytes>,
 }
 
@@ -34,7 +34,7 @@ fn event_of(row: &ScanRow) -> Result<Event, AppError> {
 }
 
 impl Apps {
-    /// The first thousand dead events of each handler of an app.
+    /// The first 1,000 dead letters of each of an app's handlers.
     pub fn dead<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Vec<DeadEvent>, AppError>> {
         Box::pin(async move {
             let mut dead = Vec::new();
@@ -61,8 +61,8 @@ impl Apps {
         })
     }
 
-    /// Takes one dead event of an app off the list, or all. With `retries`, they run again with the
-    /// version in force, outside of their runs. Returns their number.
+    /// Removes one or all of an app's dead letters, and returns their number. With `retries`, they
+    /// run again under the active version, detached from their runs.
     pub fn clear_dead<'a>(
         &'a self,
         app: &'a App,
@@ -80,7 +80,8 @@ impl Apps {
                     let Some(last) = rows.last() else { break };
                     request.key = [&last.key[..], &[0]].concat().into();
                     let mut ops = Vec::new();
-                    // An event that is retried and dies again meanwhile stays dead.
+                    // An event that is retried and fails again during this pass remains a dead
+                    // letter.
                     let rows: Vec<_> = rows
                         .iter()
                         .filter(|row| id.map_or(row.time <= began, |id| id == id_of(row)))
@@ -90,7 +91,8 @@ impl Apps {
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
                         let mut event =
                             Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
-                        // The administrator who picks a single event vouches for its sender.
+                        // Selecting a single event counts as the administrator's approval of its
+                        // sender.
                         (event.flow.version, event.caller) = (None, event.caller.filter(|_| id.is_none()));
                         ops.extend(
                             EventKey::of_row(DEAD_LETTERS, &row.key)
@@ -115,7 +117,8 @@ impl Apps {
         })
     }
 
-    /// Sends the next rows of a table that were last written after a time to a trigger on it.
+    /// Replays the next page of a table's rows to one of its triggers. Only rows last written after
+    /// the given timestamp are included.
     pub fn replay<'a>(
         &'a self,
         app: &'a App,

@@ -1,7 +1,7 @@
 //! The event dispatcher, which schedules the queued events of the slices that this peer leads.
 //!
-//! A dispatcher reads the first event of each queue when it begins, and then hears of new events
-//! from its replica. It keeps nothing durable. Two dispatchers of one slice do no harm.
+//! At startup, a dispatcher reads the first event of each queue. Afterwards, its replica notifies
+//! it of new events. It has no durable state, and running two dispatchers for one slice is safe.
 
 use super::stats::Depth;
 use super::{Apps, WeakApps, step_deadline, with_prefix};
@@ -26,13 +26,14 @@ const LOOK: Duration = Duration::from_millis(100);
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// The number of keys that are read at once.
 const KEYS_AT_ONCE: usize = 2048;
-/// The most events of one handler that run at once in a slice, and the most lists of changes.
+/// The maximum numbers of concurrent events and of concurrent change batches, per handler and
+/// slice.
 const EVENTS_AT_ONCE: usize = 256;
 const LISTS_AT_ONCE: usize = 2;
 
 /// The result of a task of a dispatcher.
 enum Done {
-    /// With the version of the apps at which the task began.
+    /// Event outcomes, with the version of the apps at which the task began.
     Handled(QueueId, u32, Vec<(EventKey, Handled)>),
     Counted(QueueId, u64),
     /// The results of a [`Step`].
@@ -46,9 +47,9 @@ struct Dispatcher {
     slice: Slice,
     queues: BTreeMap<QueueId, Queue>,
     tasks: JoinSet<Done>,
-    /// The time of the latest write or scan that it knows of.
+    /// The timestamp of the latest known write or scan.
     written: TxClock,
-    /// When it last looked for the oldest events.
+    /// When the dispatcher last looked for the oldest events.
     surveyed: Option<Instant>,
     stranded: Stranded,
     /// Whether a step for the stranded events is running.
@@ -168,8 +169,8 @@ impl Dispatcher {
         }
     }
 
-    /// The time of its queues. The events of triggers are due at a time of the cohort, which may be
-    /// ahead of the wall clock. Events that have to wait check the wall clock themselves.
+    /// The current time for the queues. Trigger events are due at a cohort timestamp, which may be
+    /// ahead of the wall clock. Delayed events check the wall clock themselves.
     fn now(&self) -> TxClock {
         self.apps.now().max(self.written)
     }
@@ -178,7 +179,7 @@ impl Dispatcher {
         self.tasks.spawn(task);
     }
 
-    /// A scan of the keys from one on, in one queue or in all.
+    /// A scan of the keys starting at `from`, in one queue or in all queues.
     fn request(&self, from: EventKey, queue: Option<QueueId>) -> ScanRequest {
         let end = queue.and_then(|queue| with_prefix(APP_EVENTS, &queue.0.to_be_bytes()).end);
         ScanRequest { slice: self.slice, ..ScanRequest::keys(APP_EVENTS, from.prefix().into(), end) }
@@ -195,7 +196,7 @@ impl Dispatcher {
         Ok(event_keys(&rows))
     }
 
-    /// Reads further events for the queues that need them.
+    /// Reads more events for the queues that need them.
     async fn load(&mut self) {
         let now = self.now();
         for from in self.queues.values().filter_map(|queue| queue.wants(now)).collect::<Vec<_>>() {
@@ -265,13 +266,13 @@ impl Dispatcher {
         }));
     }
 
-    /// Starts all events that can run, and publishes the lengths of the queues. Returns how long
-    /// there is nothing to do.
+    /// Starts all runnable events, and publishes the queue lengths. Returns how long the dispatcher
+    /// can sleep.
     fn start(&mut self) -> Duration {
         let (now, state, mut started) = (self.apps.now(), self.apps.state(), Vec::new());
         let version = state.apps.version;
         if std::mem::replace(&mut self.version, version) != version {
-            // The deployment may have fixed the failures after which lanes wait.
+            // The deployment may have fixed the failures that paused the lanes.
             self.queues.values_mut().for_each(Queue::wake);
         }
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.waiting() != 0) {
@@ -280,7 +281,7 @@ impl Dispatcher {
                 Some((app, name)) => {
                     app.version.manifest.handlers.get(name).and_then(|handler| handler.batch)
                 }
-                // The events of a removed app are dropped, and that is cheaper in lists.
+                // The events of a removed app are dropped, which is cheaper in batches.
                 None => Some(1000),
             };
             let at_once = match batch {

@@ -1,8 +1,8 @@
 //! Optimistic concurrency control for handlers: the read set and the buffered writes of an
 //! uncommitted transaction.
 //!
-//! Reads see the present and take no locks. The commit requires that each row is still as it was
-//! read, so the transaction is strictly serializable at the time of its commit.
+//! Reads see the current state and take no locks. The commit requires each row to be unchanged
+//! since it was read, so the transaction is strictly serializable at its commit timestamp.
 
 use super::Apps;
 use crate::rules::error::AppError;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 pub(super) type Row = (TableId, Bytes);
 
-/// The time of a row's version, and whether it is a value.
+/// The timestamp of a row's version, and whether that version has a value.
 pub(super) type Seen = (TxClock, bool);
 
 /// An event that is sent if the transaction commits.
@@ -28,7 +28,7 @@ pub(super) type Seen = (TxClock, bool);
 pub(super) struct Emitted {
     pub(super) to: Listener,
     pub(super) key: Option<Bytes>,
-    /// `None` stands for the time of the commit.
+    /// `None` means the commit timestamp.
     pub(super) due: Option<Due>,
     pub(super) data: Value,
     pub(super) caller: Option<Caller>,
@@ -45,14 +45,14 @@ pub(super) struct Draft {
     pub(super) read_bytes: usize,
     /// The number of scans.
     pub(super) scans: usize,
-    /// Whether a scan has not allowed phantoms.
+    /// Whether any scan disallowed phantoms.
     pub(super) has_strict_scan: bool,
     /// The number of rows in `reads` that scans have returned.
     pub(super) scanned: usize,
 }
 
 impl Draft {
-    /// What the transaction has made of a row, if it has written it.
+    /// The transaction's buffered write to a row, if any.
     pub(super) fn written(&self, row: &Row) -> Option<Option<Value>> {
         match &self.writes.get(row)?.op {
             WriteOp::Update(value) => Some(Some(value.clone())),
@@ -72,7 +72,8 @@ impl Draft {
         !self.writes.is_empty() || !self.emits.is_empty()
     }
 
-    /// Forgets the effects. What was read still has to hold, because it has led to the answer.
+    /// Discards the effects. The read set must still be validated, because the result depends on
+    /// it.
     pub(super) fn discard_effects(&mut self) {
         self.writes.clear();
         self.emits.clear();
@@ -126,7 +127,8 @@ impl Draft {
 }
 
 impl Apps {
-    /// Whether all that a transaction without a snapshot has read was true at one moment.
+    /// Whether the reads of a transaction without a snapshot were all valid at a single point in
+    /// time.
     pub(super) async fn is_consistent(&self, draft: &Draft, deadline: Instant) -> Result<bool, AppError> {
         if draft.scans + draft.reads.len() - draft.scanned <= 1 {
             return Ok(true);
@@ -153,13 +155,14 @@ impl Apps {
         row_hash(table.map_or(TableId(0), |table| table.id), key)
     }
 
-    /// A hash of its own lane in the same cohort.
+    /// A hash for a separate lane in the same cohort.
     pub(super) fn beside(&self, hash: u32) -> u32 {
         (self.0.cell.random_u64() as u32) << 16 | hash & 0xffff
     }
 
-    /// The operations that create events. `parent` is the place above them, with the number of
-    /// events that it has emitted before. Events without a key lie in the cohort of `home`.
+    /// The operations that create events. `parent` is their parent's position in the run, with the
+    /// number of events that it has already emitted. Events without a key go to the cohort of
+    /// `home`.
     pub(super) fn event_ops(
         &self,
         emits: Vec<Emitted>,

@@ -26,15 +26,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// After this many failed attempts an event is dead.
+/// After this many failed attempts, an event becomes a dead letter.
 const ATTEMPTS_MAX: u8 = 8;
-/// The pause after the first failure, and the longest one. It grows fourfold each time.
+/// The initial and maximum retry delay. The delay grows fourfold after each failure.
 const RETRY: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::from_secs(300);
 /// The pause when the cell cannot serve an event.
 const PAUSE: Duration = Duration::from_millis(300);
 /// After this many conflicts an event lets others run.
 const CONFLICTS_MAX: u32 = 8;
-/// After this time without a worker, an event checks whether it still has to run.
+/// After this long without a worker, an event checks whether it still needs to run.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// A commit gets this much more time for each row, which may have unique values to claim.
 const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
@@ -48,7 +48,7 @@ fn pause_after(attempts: u8) -> Duration {
 #[derive(Debug, Clone)]
 pub(super) struct StoredEvent {
     pub(super) key: EventKey,
-    /// The time of the row's version.
+    /// The timestamp of the row's version.
     pub(super) time: TxClock,
     pub(super) event: Event,
 }
@@ -68,15 +68,15 @@ fn deletion(key: EventKey) -> RowOp {
     RowOp::new(APP_EVENTS, key.in_table(APP_EVENTS), WriteOp::Delete)
 }
 
-/// What a commit makes of an event.
+/// The effect of a commit on an event.
 pub(super) enum EventOutcome {
-    /// It is stored again.
+    /// The event is stored again.
     Requeue,
-    /// It is stored again, to run after this delay. That frees its lane.
+    /// The event is stored again, to run after this delay. This frees its lane.
     Delay(Duration),
-    /// It is over.
+    /// The event has finished.
     Complete(Ending),
-    /// It has failed for good.
+    /// The event has failed permanently.
     DeadLetter(AppError),
 }
 
@@ -86,21 +86,21 @@ pub(super) struct Owner {
     pub(super) name: String,
 }
 
-/// What an event keeps from one attempt to the next, on this peer only.
+/// State that an event keeps between attempts, on this peer only.
 #[derive(Default)]
 struct Carried {
     lease: Option<Lease>,
     fetches: Fetches,
-    /// Whether the next attempt is no repetition after a conflict.
+    /// False if the next attempt is a retry after a conflict.
     has_waited: bool,
     /// Whether the last attempt had no effects.
     has_only_read: bool,
-    /// Whether the next attempt reads one moment, so that busy rows cannot hold it up.
+    /// Whether the next attempt reads a snapshot, so that frequently written rows cannot starve it.
     wants_snapshot: bool,
 }
 
 impl Apps {
-    /// Runs events of one queue in their order. No read before `written` is sure to find them.
+    /// Runs events of one queue in order. A read at a timestamp before `written` may miss them.
     pub(super) async fn handle(self, keys: Vec<EventKey>, written: TxClock) -> Vec<(EventKey, Handled)> {
         let all = |handled| keys.iter().map(|key| (*key, handled)).collect();
         if 1 < keys.len() {
@@ -110,7 +110,7 @@ impl Apps {
                 Err(Stop::Error(error)) if error.passes() => {
                     return all(Handled::Later(later(self.now(), PAUSE)));
                 }
-                // One at a time, a bad event fails alone.
+                // Run the events individually, so that a bad event does not fail the others.
                 Ok(false) | Err(_) => {}
             }
         }
@@ -169,7 +169,7 @@ impl Apps {
     }
 
     /// Makes a [stranded](crate::rules::stranded) event due now, or replaces a tick with the next
-    /// one by the present clock. Returns false if that has to be tried again.
+    /// tick by the current clock. Returns false if the step must be retried.
     pub(super) async fn release(&self, key: EventKey, written: TxClock) -> Result<bool, AppError> {
         let Some(stored) = self.read_event(key, written).await? else { return Ok(true) };
         let (now, owner) = (self.now(), self.owner(key.queue).await?);
@@ -184,7 +184,7 @@ impl Apps {
         Ok(self.commit(vec![stored.deletion(), replacement], None, step_deadline()).await?.is_ok())
     }
 
-    /// The handler that has a queue. `None` if its app was removed.
+    /// The handler that owns a queue, or `None` if its app was removed.
     pub(super) async fn owner(&self, queue: QueueId) -> Result<Option<Owner>, RequestError> {
         let known = || {
             self.state()
@@ -304,7 +304,7 @@ impl Apps {
                     self.0.stats.ended(self, &owner.app, &owner.name, began.elapsed(), None);
                     Ok(Ok(Handled::Gone))
                 }
-                // The handler may have failed over rows that did not fit together.
+                // The handler may have failed because it read inconsistent rows.
                 Err(Stop::Error(error))
                     if !error.passes()
                         && attempt.scope.snapshot.is_none()
@@ -338,7 +338,7 @@ impl Apps {
         Ok(handled)
     }
 
-    /// Waits for a worker. `None` after a while, or as soon as the app has another version.
+    /// Waits for a worker. Returns `None` on timeout, or as soon as the app's version changes.
     async fn await_worker(&self, app: &App, pool: &Arc<Pool>) -> Option<Result<Lease, String>> {
         let mut catalog = self.0.catalog.clone();
         let replaced = catalog.wait_for(|state| {
@@ -387,7 +387,7 @@ impl Apps {
             (AppError::Refused { status, detail, .. }, Some(false)) => EventOutcome::Complete(Err(
                 AppError::RunFailed(format!("{name} has refused with {status}: {detail}")),
             )),
-            // No repetition helps with these.
+            // Retrying does not help with these errors.
             (
                 AppError::Refused { .. }
                 | AppError::TooLarge(_)
@@ -414,7 +414,7 @@ impl Apps {
         Ok(if stays { Handled::Later(not_before) } else { Handled::Gone })
     }
 
-    /// Runs changes as one list. `false` if they have to run one at a time.
+    /// Runs changes as one batch. Returns `false` if they must run individually.
     async fn run_batch(&self, keys: &[EventKey], written: TxClock) -> Result<bool, Stop> {
         let Some(owner) = self.owner(keys[0].queue).await? else {
             let dropped =
@@ -457,7 +457,7 @@ impl Apps {
         Ok(true)
     }
 
-    /// What the worker gets for one event, or for several changes.
+    /// Builds the worker's call for one event, or for a batch of changes.
     async fn call_for(&self, owner: &Owner, scope: &Scope, events: &[StoredEvent]) -> Result<Call, Stop> {
         let (event, mut changes) = (&events[0].event, Vec::new());
         let takes_lists = scope.version.manifest.handlers[&owner.name].batch.is_some();
@@ -502,7 +502,7 @@ impl Apps {
         Ok(shown.end())
     }
 
-    /// Commits the fate of an event together with the effects of its handler.
+    /// Commits an event's outcome together with the effects of its handler.
     pub(super) async fn commit_event(
         &self,
         owner: &Owner,
@@ -513,7 +513,7 @@ impl Apps {
         self.commit_event_with(owner, stored, effects, event_outcome, Vec::new()).await
     }
 
-    /// Like [`Apps::commit_event`], with further operations. After an error `stored` is unchanged.
+    /// Like [`Apps::commit_event`], with additional operations. On error, `stored` is unchanged.
     pub(super) async fn commit_event_with(
         &self,
         owner: &Owner,
@@ -558,7 +558,8 @@ impl Apps {
         };
         let ended = ending.zip(event.place.as_ref());
         ops.extend(ended.as_ref().map(|(ending, place)| place.end(ending)));
-        // With the event's row first, its cohort is the anchor, and no client seems to wait.
+        // Putting the event's row first makes its cohort the anchor, and the commit is not treated
+        // as one that a client is waiting for.
         ops.insert(
             0,
             if let EventOutcome::Requeue = event_outcome {
@@ -611,8 +612,7 @@ impl Apps {
         ops
     }
 
-    /// The operations that give the delayed ones of some events a run of their own, so that no
-    /// caller waits for them.
+    /// The operations that move delayed events to a separate run, so that no caller waits for them.
     pub(super) fn detach_delayed(
         &self,
         app: &App,

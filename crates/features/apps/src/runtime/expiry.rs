@@ -1,8 +1,8 @@
 //! Garbage collection of run records and dead letters, by their age.
 //!
-//! A TTL would not do, because it follows the wall clock. If that jumped ahead, the record of a
-//! call would expire, and a retry of the call would run it again. So the wall clock only selects
-//! candidates here, and the [stopwatch](super::ages) decides.
+//! A TTL is unsuitable, because it follows the wall clock. If the clock jumped ahead, a call's
+//! record would expire, and a retry would run the call again. The wall clock therefore only selects
+//! candidates, and the [stopwatch](super::ages) decides.
 
 use super::runs::rows_of;
 use super::{Apps, WeakApps, step_deadline};
@@ -48,7 +48,7 @@ impl Job for ExpireRuns {
 }
 
 impl Apps {
-    /// One pass over a slice. The next pass repeats a transaction that has met a conflict.
+    /// Makes one pass over a slice. The next pass retries transactions that hit a conflict.
     async fn delete_expired(&self, led: LedSlice) -> Result<(), AppError> {
         let (stopwatch, _) = self.stopwatch().await?;
         let due = self.now().0.to_be_bytes().to_vec().into();
@@ -82,8 +82,8 @@ impl Apps {
         Ok(())
     }
 
-    /// The operations for a run whose row in [`APP_RUN_EXPIRY`] is old enough. They have to be in
-    /// one transaction.
+    /// The operations for a run whose row in [`APP_RUN_EXPIRY`] is old enough. They must be
+    /// committed in one transaction.
     async fn expire_run(&self, expiry: &ScanRow) -> Result<Vec<RowOp>, AppError> {
         let (run, mut ops) = (RunId::of_expiry(&expiry.key)?, vec![deletion(APP_RUN_EXPIRY, expiry)]);
         let request = ScanRequest { keys_only: true, ..rows_of(run) };
@@ -92,7 +92,7 @@ impl Apps {
             ops.extend([run.detach(), run.expire(self.now(), DETACHED_KEPT)]);
             return Ok(ops);
         }
-        // The head goes last, so that a new run with the same ID finds no old replies.
+        // Delete the head last, so that a new run with the same ID finds no old replies.
         loop {
             let (rows, _) = self.scan(request.clone(), (PAGE, usize::MAX), step_deadline()).await?;
             let deletions = |skipped| rows.iter().skip(skipped).map(|row| deletion(APP_RUNS, row));

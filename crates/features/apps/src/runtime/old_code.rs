@@ -19,7 +19,7 @@ const PERIOD: Duration = Duration::from_secs(30 * 60);
 /// The job `delete-old-code`.
 pub(super) struct DeleteOldCode {
     apps: WeakApps,
-    /// The keys of the code that the catalog did not name in the last pass.
+    /// The keys of code that the catalog did not reference in the last pass.
     unlisted: BTreeSet<Bytes>,
 }
 

@@ -22,24 +22,24 @@ use tokio::time::{Instant, timeout};
 const LEND_WITHIN: Duration = Duration::from_secs(1);
 /// A worker that its borrower has not used for this long is taken back.
 const LOAN_LASTS: Duration = Duration::from_secs(30);
-/// How long the figures of a peer may take.
+/// The timeout for fetching a peer's statistics.
 const FIGURES_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum PeerRequest {
-    /// Answered by `Result<Called, AppError>`.
+    /// The response is `Result<Called, AppError>`.
     Call(Box<RoutedCall>, Duration),
     /// The peer has external workers of an app.
     Announce(String, HostId),
-    /// Asks for such a worker. Answered by the ID of a loan, if there is one.
+    /// Borrows an external worker. The response is the ID of the loan, if any.
     Borrow(String),
-    /// Answered by `Result<Bytes, WorkerError>`.
+    /// The response is `Result<Bytes, WorkerError>`.
     Exchange(u64, ToWorker, Duration),
     /// Ends a loan.
     Return(u64),
-    /// Answered by [`PeerFigures`].
+    /// The response is [`PeerFigures`].
     Figures(String),
-    /// Asks for the log of an app after a time. Answered by a list of [`LogLine`].
+    /// Requests an app's log after a timestamp. The response is a list of [`LogLine`].
     Log(String, u64),
 }
 
@@ -59,7 +59,7 @@ fn encode(message: &impl Serialize) -> Bytes {
     postcard::to_stdvec(message).unwrap_or_default().into()
 }
 
-/// Answers another peer. An empty answer says that nothing was done.
+/// Handles a request from another peer. An empty response means that nothing was done.
 pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
     let (Some(apps), Ok(request)) = (apps, postcard::from_bytes(&request)) else { return Bytes::new() };
     if *apps.0.stopping.borrow() {
@@ -98,7 +98,7 @@ pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
 }
 
 impl Apps {
-    /// The error tells whether the request may have been carried out.
+    /// The error indicates whether the request may have been executed.
     async fn ask<T: DeserializeOwned>(
         &self,
         host: HostId,
@@ -115,7 +115,7 @@ impl Apps {
         }
     }
 
-    /// Sends a request whose answer does not matter.
+    /// Sends a request and ignores the response.
     fn tell(&self, host: HostId, request: PeerRequest) {
         let apps = self.clone();
         self.spawn(Box::pin(async move {
@@ -123,14 +123,14 @@ impl Apps {
         }));
     }
 
-    /// Has a leader run a call. The outer error tells whether it may have done so.
+    /// Forwards a call to a leader. The outer error indicates whether the call may have run.
     pub(super) async fn forward(
         &self,
         leader: HostId,
         call: RoutedCall,
         deadline: Instant,
     ) -> Result<Result<Called, AppError>, bool> {
-        // Leaves time for the answer to arrive, even if it is an error.
+        // Leave time for the response to arrive, even if it is an error.
         let within = deadline.saturating_duration_since(Instant::now()) / 16 * 15;
         self.ask(leader, &PeerRequest::Call(Box::new(call), within), deadline).await
     }
@@ -152,7 +152,7 @@ impl Apps {
         Some(Box::new(BorrowedWorker { apps: self.clone(), host, loan: loan?, within, has_begun: false }))
     }
 
-    /// Asks all members of the cell. `None` for those that do not answer.
+    /// Sends a request to all peers of the cell. Yields `None` for peers that do not respond.
     async fn ask_all<T: DeserializeOwned>(&self, request: PeerRequest) -> Vec<(HostId, Option<T>)> {
         let (request, deadline) = (&request, Instant::now() + FIGURES_WITHIN);
         let hosts: Vec<HostId> = self.state().members.keys().copied().collect();
@@ -166,8 +166,8 @@ impl Apps {
         self.ask_all(PeerRequest::Figures(app.to_owned())).await
     }
 
-    /// The lines that an app has logged after a time, on the peers that answer. Each peer keeps the
-    /// latest thousand.
+    /// The lines that an app has logged after a timestamp, from all peers that respond. Each peer
+    /// keeps the latest 1,000 lines.
     pub fn log<'a>(&'a self, app: &'a str, after: u64) -> BoxFuture<'a, Result<Vec<LogLine>, AppError>> {
         Box::pin(async move {
             self.app(app, step_deadline()).await?;

@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A built-in worker ends after this time without work.
+/// The idle timeout of a built-in worker.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// The interval at which a pool is tidied, and its external workers are announced.
+/// How often a pool is cleaned up and its external workers are announced.
 const ROUND: Duration = Duration::from_secs(1);
-/// How long an announcement counts.
+/// How long an announcement remains valid.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(3);
 /// The pause after a worker could not be started.
 const LAUNCH_PAUSE: Duration = Duration::from_millis(200);
@@ -51,7 +51,7 @@ pub(super) fn code_key(code: &Code) -> Bytes {
 }
 
 impl Apps {
-    /// The pool for a version of an app; for its external workers if there is no code.
+    /// The pool for a version of an app, or for its external workers if there is no code.
     pub(super) fn pool(&self, app: &str, version: Option<&AppVersion>) -> Arc<Pool> {
         let code = version.and_then(|version| Some((version.code?, version.manifest.limits)));
         let mut pools = locked(&self.0.pools.pools);
@@ -63,7 +63,7 @@ impl Apps {
         pool.clone()
     }
 
-    /// Takes note that a peer has external workers of an app.
+    /// Records that a peer has external workers for an app.
     pub(super) fn announced(&self, app: String, host: HostId) {
         let pool = self.pool(&app, None);
         let now = Instant::now();
@@ -77,7 +77,7 @@ impl Apps {
         loop {
             if tidied.is_none_or(|at| ROUND <= at.elapsed()) {
                 tidied = Some(Instant::now());
-                // The workers of a replaced version are hardly needed again.
+                // The workers of a replaced version are rarely needed again.
                 let is_current =
                     self.known_app(app).is_ok_and(|it| it.version.code.map(|it| it.id) == name.1);
                 pool.tidy(if is_current || code.is_none() { IDLE_MAX } else { 2 * ROUND });
@@ -116,7 +116,8 @@ impl Apps {
 
     async fn launch(&self, app: &str, pool: &Arc<Pool>, code: Code, limits: AppLimits) -> Result<(), String> {
         let Ok(read) = self.read(APP_CODE, code_key(&code), None, step_deadline()).await else {
-            // Without the cohort of the code, the waiters wait until their own deadlines.
+            // If the cohort that stores the code is unavailable, waiters wait until their own
+            // deadlines.
             sleep(LAUNCH_PAUSE).await;
             return Ok(());
         };
@@ -125,7 +126,7 @@ impl Apps {
         Ok(())
     }
 
-    /// Borrows from all peers that have announced workers, for as long as something waits.
+    /// Borrows from all peers that have announced workers, while there are waiters.
     fn borrow_for(&self, app: &str, pool: &Arc<Pool>) {
         let mut lenders = locked(&self.0.pools.lenders);
         lenders.retain(|_, (heard, borrows)| *borrows || heard.elapsed() < ANNOUNCED_FOR);

@@ -14,12 +14,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The shortest and the longest pause between two looks at a run whose events end on other peers.
+/// The minimum and maximum polling interval for a run whose events finish on other peers.
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_millis(250);
 /// The rows of a larger run are counted before they are read.
 const FEW_EVENTS: u64 = 32;
 
-/// The runs that something on this peer waits for.
+/// The runs that have waiters on this peer.
 #[derive(Default)]
 pub(super) struct RunWatchers(Mutex<BTreeMap<RunId, watch::Sender<()>>>);
 
@@ -38,8 +38,8 @@ impl RunWatchers {
 }
 
 impl Apps {
-    /// The replies of a run of an app, in the order in which its events were emitted. `None` if it
-    /// is not over by `until`. With a `user`, only that user's runs are found.
+    /// The replies of a run, in the order in which its events were emitted. Returns `None` if the
+    /// run has not finished by `until`. With a `user`, only that user's runs are visible.
     pub fn replies<'a>(
         &'a self,
         app: &'a str,
@@ -53,7 +53,7 @@ impl Apps {
         })
     }
 
-    /// Has the remaining events of a run dropped. Returns `false` if it is over already.
+    /// Cancels a run's remaining events. Returns `false` if the run has already finished.
     pub fn cancel<'a>(
         &'a self,
         app: &'a str,
@@ -91,7 +91,7 @@ impl Apps {
         }
     }
 
-    /// What a run has come to; `None` if it is not over by `until`.
+    /// The outcome of a run, or `None` if it has not finished by `until`.
     pub(super) async fn await_run(&self, run: RunId, until: Instant) -> Result<Option<Ending>, AppError> {
         let mut news = locked(&self.0.watchers.0).entry(run).or_default().subscribe();
         let mut backoff = Backoff::new(LOOK.start, LOOK.end);
@@ -104,7 +104,7 @@ impl Apps {
             if until <= now {
                 return Ok(None);
             }
-            // Looking at a large run takes a while, and leaves most of the time to its events.
+            // Polling a large run is slow, so leave most of the time to its events.
             if LOOK.start < now - began {
                 sleep_until(until.min(now + (now - began) * 3)).await;
             }
@@ -139,7 +139,7 @@ impl Apps {
         let endings = values.map(|value| decode::<Ending>(&value.bytes)).collect::<Result<Vec<_>, _>>()?;
         let has_others = 1 < endings.len();
         Ok(Some(match endings.into_iter().collect::<Result<Vec<_>, _>>() {
-            // A plain refusal would say that nothing was written.
+            // A plain rejection would imply that nothing was written.
             Err(AppError::Refused { status, detail, .. }) if has_others => {
                 Err(AppError::RunFailed(format!("one of its handlers has refused with {status}: {detail}")))
             }
@@ -148,7 +148,7 @@ impl Apps {
     }
 }
 
-/// A scan of the rows of a run. It names the smallest slice, so that only their cohort is asked.
+/// A scan of a run's rows. It selects the smallest slice, so that only their cohort is queried.
 pub(super) fn rows_of(run: RunId) -> ScanRequest {
     const SLICES: u32 = 1 << 31;
     let slice = Slice::try_from((run.hash() % SLICES, SLICES)).unwrap_or(Slice::ALL);

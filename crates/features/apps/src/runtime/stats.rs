@@ -22,19 +22,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Rates are those of the last complete window and the present one.
+/// Rates cover the last complete window and the current window.
 const WINDOW: Duration = Duration::from_secs(5);
 const LINES_KEPT: usize = 1000;
 /// An event that has been due for this long raises an alert.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
-/// Dead events are looked for in every so many rounds of a second.
+/// The number of one-second rounds between checks for dead letters.
 const DEAD_EVERY: u32 = 10;
 
 /// The events of one handler in one slice.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Depth {
     pub(super) waiting: u64,
-    /// The earliest time at which one is due.
+    /// The earliest due time.
     pub(super) oldest: Option<TxClock>,
 }
 
@@ -51,12 +51,12 @@ impl Depth {
     }
 }
 
-/// What a handler has done for a while. In [`PeerFigures`], the numbers are those of one second.
+/// A handler's activity during a window. In [`PeerFigures`], the numbers are per second.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Activity {
     done: f64,
     failed: f64,
-    /// How many took 2^(n/4) µs, by n.
+    /// A latency histogram: bucket n counts durations of 2^(n/4) µs.
     durations: BTreeMap<u8, f64>,
     emitted: BTreeMap<QueueId, f64>,
 }
@@ -83,7 +83,7 @@ impl Activity {
 
 pub(super) struct HandlerStats {
     running: AtomicU64,
-    /// The start of the present window, that window, and the one before it.
+    /// The start of the current window, followed by the current and the previous window.
     windows: Mutex<(Instant, Activity, Activity)>,
     done: Counter,
     failed: Counter,
@@ -133,7 +133,7 @@ impl HandlerStats {
     }
 }
 
-/// The part of one peer in the status of an app.
+/// One peer's contribution to the status of an app.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct PeerFigures {
     workers: u64,
@@ -204,7 +204,7 @@ impl Stats {
         let (now, host, mut logs) = (apps.now().0, apps.0.cell.host().to_string(), locked(&self.logs));
         let log = logs.entry(app.to_owned()).or_default();
         for text in lines.into_iter().rev().take(LINES_KEPT).rev() {
-            // Each line has a time of its own, so that a reader can continue after it.
+            // Each line has a unique timestamp, so that a reader can resume after it.
             let time = log.back().map_or(now, |last| now.max(last.time + 1));
             log.push_back(LogLine {
                 time,
@@ -260,7 +260,7 @@ impl Apps {
         }
     }
 
-    /// The present state of an app on all peers.
+    /// The current state of an app across all peers.
     pub fn status<'a>(&'a self, app: &'a str) -> BoxFuture<'a, Result<AppStatus, AppError>> {
         Box::pin(async move {
             let (app, state) = (self.app(app, step_deadline()).await?, self.state());
@@ -303,7 +303,7 @@ impl Apps {
         })
     }
 
-    /// The alerts that concern no single peer. The leader of the first slice raises them.
+    /// The cell-wide alerts, which the leader of the first slice raises.
     async fn alerts_of_cell(&self) -> Result<BTreeMap<String, String>, AppError> {
         let (mut alerts, state, mut from) = (BTreeMap::new(), self.state(), QueueId(0));
         if !self.leads_first_slice() {

@@ -1,6 +1,6 @@
-//! Durable execution of workflows, by checkpointing and replay. Each finished step is committed
-//! into the row of the event. A workflow that has to wait gives up its worker, and later runs again
-//! from its beginning, past the finished steps.
+//! Durable execution of workflows, by checkpointing and replay. Each finished step is committed to
+//! the event's row. A workflow that must wait releases its worker, and is later replayed from the
+//! beginning, skipping the finished steps.
 
 use super::Apps;
 use super::attempt::{Attempt, Stop, failed};
@@ -17,15 +17,15 @@ use skein_model::limits::VALUE_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The most steps of a workflow. Each one writes the results of all earlier ones again.
+/// The maximum number of steps in a workflow. Each step rewrites the results of all earlier steps.
 const STEPS_MAX: usize = 1000;
-/// The most requests of one step.
+/// The maximum number of HTTP requests per step.
 const FETCHES_MAX: usize = 32;
-/// The shortest and the longest time for which a workflow waits before it looks at a run again.
+/// The minimum and maximum interval at which a workflow polls a run.
 const LOOK: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(60);
 const NOTHING: Bytes = Bytes::from_static(b"{}");
 
-/// The responses that the open step of a workflow has got so far.
+/// The responses that a workflow's current step has received so far.
 #[derive(Default)]
 pub(super) struct Fetches {
     step: usize,
@@ -41,16 +41,16 @@ impl Fetches {
     }
 }
 
-/// Where an attempt stands among the steps.
+/// An attempt's position in the sequence of steps.
 #[derive(Default)]
 struct Position {
-    /// The number of steps that it has passed.
+    /// The number of steps passed.
     passed: usize,
-    /// The step that it carries out, and the number of its requests.
+    /// The step being executed, and the number of its requests.
     open: Option<(String, usize)>,
 }
 
-/// What follows a question.
+/// The action to take after a workflow's request.
 enum Next {
     Answer(Bytes),
     /// The workflow has given up its worker.
@@ -58,8 +58,8 @@ enum Next {
 }
 
 impl Apps {
-    /// Runs a workflow until it ends or has to wait. `None` if it has ended, which the caller
-    /// commits.
+    /// Runs a workflow until it finishes or must wait. Returns `None` if it has finished, in which
+    /// case the caller commits the result.
     pub(super) async fn run_workflow(
         &self,
         owner: &Owner,
@@ -136,13 +136,13 @@ impl Apps {
         match question {
             FlowQuestion::Step(_) => {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
-                // Keys that are drawn in different steps differ, also after a repetition.
+                // Keys generated in different steps are distinct, even after a replay.
                 (position.open, attempt.drawn) = (Some((name, 0)), (position.passed as u64) << 32);
                 return Ok(Next::Answer(NOTHING));
             }
             FlowQuestion::Fetch(item) => {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
-                // The request has effects outside of the cell, so the code is fixed before it.
+                // The request has effects outside the cell, so pin the code version first.
                 if stored.event.flow.version.is_none() {
                     check_size(event)?;
                     attempt.dismiss().await;
@@ -211,7 +211,7 @@ impl Apps {
         })
     }
 
-    /// Answers from an earlier attempt, or sends the request and has the workflow repeated.
+    /// Returns the response from an earlier attempt, or sends the request and replays the workflow.
     async fn fetch(
         &self,
         attempt: &mut Attempt<'_>,
@@ -295,7 +295,7 @@ pub(super) fn diverged(found: &str, recorded: &str) -> AppError {
     )))
 }
 
-/// Refuses an event whose row would have no room for a failure.
+/// Rejects an event whose row would have no room to record a failure.
 fn check_size(event: &Event) -> Result<(), AppError> {
     const BYTES_MAX: usize = VALUE_BYTES_MAX - (16 << 10);
     if BYTES_MAX < encode(event).bytes.len() {

@@ -12,23 +12,23 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Names an attempt in the requests of an external worker.
+/// Identifies an attempt in an external worker's requests.
 pub type CallId = u128;
 
-/// What has become of a report.
+/// The outcome of a report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reported {
-    /// It was a question, and this JSON is the answer.
+    /// The report was a request, and this JSON is the response.
     Answer(Bytes),
-    /// It has ended the attempt.
+    /// The report ended the attempt.
     Ended,
-    /// It is malformed, and the attempt has failed.
+    /// The report is malformed, and the attempt has failed.
     Malformed(String),
-    /// The attempt is over, or never was on this peer.
+    /// The attempt has finished, or never ran on this peer.
     Unknown,
 }
 
-/// Takes a report, and the way back to the request that brought it.
+/// Receives a report, with a channel for responding to the HTTP request that carried it.
 type Inbox = oneshot::Sender<(Bytes, oneshot::Sender<ToWorker>)>;
 
 /// The attempts that wait for a report, by app and ID.
@@ -67,7 +67,7 @@ impl PendingAttempts {
         }
     }
 
-    /// Passes a report to its attempt, and waits for the answer if it is a question.
+    /// Passes a report to its attempt, and waits for the response if one is expected.
     pub(crate) async fn report(&self, app: &str, id: CallId, json: Bytes) -> Reported {
         let Some(inbox) = locked(&self.0).remove(&(app.into(), id)) else { return Reported::Unknown };
         let is_question = Report::parse(&json).map(|report| report.is_question());

@@ -19,13 +19,13 @@ const STOPS_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) enum WorkerKind {
     /// A process of this peer.
     BuiltIn,
-    /// A request to this peer. It takes one call.
+    /// A long poll at this peer. It handles one call.
     External,
-    /// A request to another peer, which wants it back unless it is used at once.
+    /// A long poll at another peer, to which it must be returned unless it is used immediately.
     Borrowed,
 }
 
-/// What waits for a worker.
+/// The kind of task that is waiting for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiter {
     Call,
@@ -33,19 +33,20 @@ pub(crate) enum Waiter {
     Peer,
 }
 
-/// The order in which waiters get workers. Calls get more, because their clients wait.
+/// The order in which waiters get workers. Calls get a larger share, because their clients are
+/// waiting.
 const TURNS: [Waiter; 5] = [Waiter::Call, Waiter::Event, Waiter::Call, Waiter::Peer, Waiter::Call];
 
-/// The questions that a handler usually asks.
+/// The requests that a handler usually makes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct UsualReads {
-    /// Whether it reads the row that the call's key names.
+    /// Whether the handler reads the row identified by the call's key.
     pub(crate) reads_own_row: bool,
-    /// The table for which it draws its first key.
+    /// The table for which the handler generates its first key.
     pub(crate) draws_for: Option<String>,
 }
 
-/// A worker that counts for its pool until it is dropped.
+/// A worker that counts towards its pool's size until it is dropped.
 struct Member {
     worker: Box<dyn Worker>,
     kind: WorkerKind,
@@ -56,7 +57,7 @@ struct Member {
 struct Counts {
     /// The workers of this peer, free or not.
     workers: AtomicUsize,
-    /// Whether no further worker can be had, so that waiters need not ask for one.
+    /// Whether the pool cannot grow, so that waiters need not request another worker.
     is_full: AtomicBool,
     /// Whether an external worker has come since this was last reset.
     was_offered: AtomicBool,
@@ -74,8 +75,8 @@ impl Drop for Member {
 
 #[derive(Default)]
 struct PoolState {
-    /// The free workers, each with the moment since when. The last one is used first, so that
-    /// needless ones stay free until they are ended.
+    /// The idle workers, with the time at which each became idle. They are reused in LIFO order, so
+    /// that surplus workers stay idle until they are stopped.
     free: Vec<(Member, Instant)>,
     waiting: [VecDeque<oneshot::Sender<Result<Lease, String>>>; 3],
     turn: usize,
@@ -190,8 +191,8 @@ impl Pool {
         self.counts.was_offered.swap(false, Ordering::Relaxed)
     }
 
-    /// Ends the workers that have gone or were free for this long, and forgets waiters that have
-    /// given up.
+    /// Removes workers that are gone or have been idle for `free_for`, and waiters that have given
+    /// up.
     pub(crate) fn tidy(&self, free_for: Duration) {
         let mut state = locked(&self.state);
         state.free.retain_mut(|(member, since)| member.worker.is_usable() && since.elapsed() < free_for);
@@ -199,7 +200,8 @@ impl Pool {
     }
 }
 
-/// The sole use of a worker. Dropping it returns the worker, or ends it in the middle of a call.
+/// Exclusive use of a worker. Dropping the lease returns the worker to the pool, or terminates it
+/// if a call is in progress.
 pub(crate) struct Lease {
     pool: Arc<Pool>,
     member: Option<Member>,
@@ -222,9 +224,9 @@ impl Lease {
         self.is_in_call = false;
     }
 
-    /// Ends the attempt of a worker that waits for an answer.
+    /// Ends the attempt of a worker that is waiting for a response.
     pub(crate) async fn dismiss(mut self) {
-        // An external worker learns of it when it is dropped.
+        // An external worker is notified when it is dropped.
         if self.member.as_ref().is_some_and(|it| it.kind == WorkerKind::BuiltIn)
             && let Ok(Ok(report)) = timeout(STOPS_WITHIN, self.exchange(ToWorker::Answer(STOP))).await
             && *report == *b"{}"

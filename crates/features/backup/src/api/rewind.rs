@@ -1,6 +1,6 @@
 //! In-place point-in-time recovery: returns rows to an earlier state by ordinary writes, from the
-//! table's own history or from a backup. Only differences are written, so a request can be
-//! repeated, and can itself be rewound.
+//! table's own history or from a backup. Only differences are written, so a request can be retried,
+//! and can itself be rewound.
 
 use crate::api::{message, not_from_skein};
 use crate::block;
@@ -32,14 +32,15 @@ const ROWS_AT_ONCE: usize = 1000;
 const BYTES_AT_ONCE: usize = 256 << 10;
 /// How many old values are read at the same time.
 const READS_AT_ONCE: usize = 16;
-/// How long a request goes on.
+/// The time budget of one request.
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
 /// A cell's clock that leads the wall clock by less than this is not considered wrong.
 const LEAD_MICROS_MAX: u64 = 2_000_000;
 
-/// Gives the rows that have changed since the time `to` their values of that time. With `expired`,
-/// only repairs the TTLs that a jump of the cell's clock has shortened. `name` is a path segment.
+/// Restores the rows that have changed since the timestamp `to` to their values at that timestamp.
+/// With `expired`, only repairs the TTLs that a jump of the cell's clock has shortened. `name` is a
+/// path segment.
 pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
     let table = table_names::newest_id(view, name).await?;
     let [to, key, expired] = parameters(query, ["to", "key", "expired"]);
@@ -78,7 +79,7 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
             return writer.finish(None).await;
         }
         let has_progressed = last.is_some();
-        // The first version of each row is its present one.
+        // The first version of each row is its current one.
         changed.retain(|row| last.replace(row.key.clone()).as_ref() != Some(&row.key));
         if let Some(next) = changed.first().filter(|_| has_progressed && until <= Instant::now()) {
             return writer.finish(Some(encode(&next.key).to_string())).await;
@@ -155,7 +156,7 @@ pub(crate) async fn replace(
     writer.finish(None).await
 }
 
-/// Writes differences, some hundred at a time.
+/// Writes differences in batches.
 struct Differences<'a> {
     view: &'a View<'a>,
     table: TableId,
@@ -217,8 +218,8 @@ impl<'a> Differences<'a> {
         Ok(())
     }
 
-    /// Gives a row the real time that it has left, if its expiry dates from before the jump of the
-    /// clock. `old` is its version at the wall clock's time.
+    /// Restores a row's true remaining TTL, if its expiry was set before the clock jumped. `old` is
+    /// the row's version at the wall clock's time.
     async fn repair_ttl(&mut self, old: ScanRow, present: ScanRow) -> Answer<()> {
         let (Some(stored), Some(Some(ttl))) =
             (old.info.absolute_ttl(old.time), self.restored_ttl(&old, false))
@@ -251,7 +252,7 @@ impl<'a> Differences<'a> {
         self.push(RowOp { ttl: Some(ttl), expect: vec![expect], ..op }).await
     }
 
-    /// The TTL with which an old version returns. `None` if it has expired by now.
+    /// The TTL to give a restored version. `None` if the version has expired by now.
     fn restored_ttl(&self, old: &ScanRow, is_in_use: bool) -> Option<Option<Ttl>> {
         let Some(ttl) = old.info.absolute_ttl(old.time) else { return Some(None) };
         // A value that was written before the clock jumped ahead keeps the real time that it has
@@ -303,8 +304,8 @@ impl<'a> Differences<'a> {
         }
     }
 
-    /// Commits the operations. One with a condition is left out if a client has written its row, or
-    /// has taken its unique value.
+    /// Commits the operations. A conditional operation is skipped if a client has written its row
+    /// or has taken its unique value.
     async fn flush(&mut self) -> Answer<()> {
         let mut ops = std::mem::take(&mut self.ops);
         self.bytes = 0;

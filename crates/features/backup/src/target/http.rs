@@ -18,7 +18,7 @@ use tokio::net::lookup_host;
 
 /// The timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of a request with its whole answer. Neither is larger than some megabytes.
+/// The timeout for a request with its whole response. Neither is larger than a few megabytes.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]

@@ -49,7 +49,7 @@ pub(super) async fn step(
     })
 }
 
-/// Answers with the sums of this peer's replicas.
+/// Returns the checksums of this peer's replicas.
 pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
     let [at] = parameters(query, ["at"]);
     let at = at
@@ -59,7 +59,7 @@ pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> An
     json_answer(&geo(view)?.sum_replicas(name, at.map(TxClock)).await?)
 }
 
-/// Answers with a page of conflicts or of divergent writes.
+/// Returns a page of conflicts or of divergent writes.
 pub(super) async fn list(view: &View<'_>, of_conflicts: bool, name: &str, query: Option<&str>) -> Answer {
     let [from] = parameters(query, ["from"]);
     let from = from.map(|raw| text("from", raw)).transpose()?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub(crate) const CELL_LAG: HeaderName = HeaderName::from_static("cell-lag");
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("copies");
 
-/// How long a request waits for other cells, unless it says `within`.
+/// How long a request waits for other cells, unless it specifies `within`.
 const WITHIN_DEFAULT: Duration = Duration::from_secs(2);
 const WITHIN_MAX: Duration = Duration::from_secs(60);
 
@@ -58,7 +58,7 @@ fn with_limit<T>(
     })
 }
 
-/// The value of `Copies` in an answer: `ams=written, nyc=behind;lag=4100ms`.
+/// The value of `Copies` in a response: `ams=written, nyc=behind;lag=4100ms`.
 pub(crate) fn copies_text(report: &CopiesReport) -> String {
     let entry = |(cell, state): (&String, &CopyState)| match state {
         CopyState::Written => format!("{cell}=written"),

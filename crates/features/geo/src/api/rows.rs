@@ -14,7 +14,7 @@ use skein_server::{AwaitCopies, Replication, View};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a refused read waits for the progress of the first copy.
+/// How long a rejected read waits for the progress of the initial copy.
 const PROGRESS_WITHIN: Duration = Duration::from_millis(500);
 
 impl Replication for Geo {
@@ -75,7 +75,7 @@ impl Geo {
         };
         let Some((group, _)) = filling() else { return Ok(()) };
         let status = self.group_status(&group, Instant::now() + PROGRESS_WITHIN).await;
-        // The status has brought the newest catalog.
+        // Fetching the status has refreshed the catalog.
         let Some((group, range)) = filling() else { return Ok(()) };
         let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
         let rows =

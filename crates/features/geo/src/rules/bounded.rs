@@ -2,8 +2,8 @@
 
 use serde::Deserialize;
 
-/// Decodes a list, and refuses a longer one before it takes memory. Postcard encodes a map as the
-/// list of its pairs.
+/// Decodes a list, rejecting one that exceeds the limit before it consumes memory. Postcard encodes
+/// a map as a list of pairs.
 pub(super) fn at_most<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
     elements_max: usize,
     from: D,

@@ -13,12 +13,12 @@ use std::hash::Hasher;
 
 /// About this many rows share a bucket.
 const BUCKET_ROWS: usize = 100;
-/// The most buckets of a span.
+/// The maximum number of buckets in a span.
 pub(crate) const BUCKETS_MAX: usize = 1 << 10;
-/// The most versions in a span of the cell that asks.
+/// The maximum number of versions in a span of the requesting cell.
 pub(crate) const SPAN_ROWS: usize = 100_000;
 
-/// What a check or a listing asks another cell.
+/// A request that a check or a listing sends to another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CheckQuestion {
     /// Why the range at this position cannot be compared now, if there is a reason.
@@ -31,17 +31,17 @@ pub(crate) enum CheckQuestion {
         #[serde(deserialize_with = "of_one_span")]
         known: Fingerprints,
     },
-    /// Whether a range still has all tombstones after this time.
+    /// Whether a range still has all tombstones after this timestamp.
     Remembers { range: usize, since: TxClock },
-    /// Conflicts, from a key of their table on.
+    /// Lists conflicts, starting at a key of their table.
     Conflicts(Bytes),
-    /// The number of conflicts from this time on.
+    /// The number of conflicts since this timestamp.
     ConflictsSince(TxClock),
     /// Divergent writes and notes about them, by the part of their keys after the group's name.
     DivergentWrites { keys: KeyRange, with_values: bool },
 }
 
-/// The answer to the [`CheckQuestion`] of the same name.
+/// The response to the [`CheckQuestion`] of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CheckAnswer {
     Obstacle(Option<String>),
@@ -56,7 +56,8 @@ pub(crate) enum CheckAnswer {
 /// For some buckets, 32 bits of the hash of each row. Arrays take less room than numbers.
 pub(crate) type Fingerprints = BTreeMap<usize, BTreeSet<[u8; 4]>>;
 
-/// Refuses more fingerprints than a span has. In memory they take many times their bytes.
+/// Rejects more fingerprints than a span can have, because they take many times their encoded size
+/// in memory.
 fn of_one_span<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fingerprints, D::Error> {
     let buckets: Vec<(usize, Vec<[u8; 4]>)> = at_most(BUCKETS_MAX, from)?;
     if SPAN_ROWS < buckets.iter().map(|(_, prints)| prints.len()).sum() {
@@ -76,10 +77,10 @@ pub(crate) struct SpanWanted {
     pub(crate) hashing: RowHashing,
 }
 
-/// What a cell has read of a span.
+/// The part of a span that a cell has read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SpanExtent {
-    /// The key before which it has stopped early.
+    /// The key before which the cell stopped, if it stopped early.
     pub(crate) stop: Option<Bytes>,
     pub(crate) sum: u64,
 }
@@ -87,9 +88,9 @@ pub(crate) struct SpanExtent {
 /// The rows of some buckets that only one of the cells has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BucketDifference {
-    /// Those of the cell that answers.
+    /// The rows that only the responding cell has.
     extra: Vec<(Bytes, SeenVersion)>,
-    /// Those of the cell that asks.
+    /// The rows that only the requesting cell has.
     #[serde(deserialize_with = "of_one_span")]
     lacking: Fingerprints,
 }
@@ -99,9 +100,9 @@ pub(crate) struct BucketDifference {
 pub(crate) struct RowHashing {
     /// Random, so that clients cannot choose rows whose hashes cancel out.
     pub(crate) secret: [u64; 2],
-    /// Whether values count.
+    /// Whether values are included in the hash.
     pub(crate) deep: bool,
-    /// Values that expire up to this time count as deleted. It is the later of the two cuts,
+    /// Values that expire up to this timestamp count as deleted. It is the later of the two cuts,
     /// because each cell deletes expired values on its own.
     pub(crate) live_at: TxClock,
 }
@@ -149,7 +150,7 @@ impl RowHashing {
 #[derive(Debug, Default)]
 pub(crate) struct KeySpan {
     keys: Vec<u8>,
-    /// Each with the place of its key.
+    /// The versions, each with the byte range of its key.
     rows: Vec<(std::ops::Range<u32>, SeenVersion)>,
     /// The key before which it ends, if that is earlier than wanted.
     pub(crate) stop: Option<Bytes>,
@@ -228,7 +229,7 @@ impl KeySpan {
         sums.into_iter().map(u32::to_le_bytes).collect()
     }
 
-    /// The fingerprints of the buckets that have other sums in the other cell.
+    /// The fingerprints of the buckets whose sums differ in the other cell.
     pub(crate) fn fingerprints(&self, theirs: &[[u8; 4]]) -> Fingerprints {
         let own = self.sums(theirs.len());
         let differing = (0..own.len()).filter(|bucket| own[*bucket] != theirs[*bucket]);
@@ -241,7 +242,7 @@ impl KeySpan {
         known
     }
 
-    /// Compares some buckets with the fingerprints of the cell that asks.
+    /// Compares some buckets with the requesting cell's fingerprints.
     pub(crate) fn difference(&self, buckets: usize, known: &Fingerprints) -> BucketDifference {
         let (mut extra, mut lacking) = (Vec::new(), known.clone());
         for (key, version, hash) in self.live() {
@@ -316,9 +317,9 @@ impl BothMarks {
     }
 }
 
-/// The time after which a cell with the watermarks `ahead` may have deletions that one with
+/// The timestamp after which a cell with the watermarks `ahead` may have deletions that one with
 /// `behind` has not received. A row that the first cell lacks is lost only if that cell still has
-/// all tombstones after this time.
+/// all tombstones after this timestamp.
 pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<TxClock> {
     ahead.0.iter().filter(|(site, time)| behind.of(**site) < **time).map(|(site, _)| behind.of(*site)).min()
 }
@@ -347,7 +348,7 @@ mod tests {
         span
     }
 
-    /// The keys of the suspects, and the bytes that travel.
+    /// Returns the keys of the suspect rows, and the number of bytes transferred.
     fn exchange(own: &KeySpan, theirs: &KeySpan) -> (Vec<Bytes>, usize) {
         let sums = theirs.sums(own.buckets());
         let known = own.fingerprints(&sums);

@@ -8,7 +8,7 @@ use skein_model::{Origin, SiteId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The cells that have to commit a write before it is answered.
+/// The cells that must commit a write before it is acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CopiesWanted {
     /// More than half of the group's cells.
@@ -24,25 +24,25 @@ pub enum CopiesWanted {
 /// Whether one cell has a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyState {
-    /// It has committed the write.
+    /// The cell has committed the write.
     Written,
-    /// It has not confirmed the write yet.
+    /// The cell has not confirmed the write yet.
     Behind {
-        /// How far it was behind this cell in its last answer, if that is known.
+        /// How far it was behind this cell in its last response, if that is known.
         lag: Option<Duration>,
     },
-    /// It does not answer.
+    /// The cell does not respond.
     Unreachable,
-    /// It has not answered for longer than the group keeps history.
+    /// The cell has been unreachable for longer than the group retains history.
     BeyondRetention,
-    /// A take-over has left the write out, so it does not count there.
+    /// A failover has excluded the write, so it is not valid in that cell.
     Divergent,
 }
 
-/// What has become of a write.
+/// The replication status of a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CopiesReport {
-    /// Whether the wanted cells have it.
+    /// Whether the required cells have the write.
     pub reached: bool,
     /// All cells of the group, by name.
     pub cells: BTreeMap<String, CopyState>,
@@ -55,12 +55,12 @@ pub enum Arrival {
     Here,
     /// It has not arrived yet.
     Behind,
-    /// A take-over has left it out, so it will not arrive.
+    /// A failover has excluded the write, so it will not arrive.
     Divergent,
 }
 
 impl CopiesWanted {
-    /// Fails if the group can never fulfil it.
+    /// Fails if the group can never satisfy this requirement.
     pub(crate) fn check(&self, group: &GeoGroup) -> Result<(), String> {
         let cells = &group.document.cells;
         let wrong = match self {
@@ -75,8 +75,8 @@ impl CopiesWanted {
         Err(format!("Copies asks for {wrong}, but group {} has these: {}", group.name, names.join(", ")))
     }
 
-    /// Judges the states of all cells. A write that any cell calls a divergent write has reached
-    /// nothing.
+    /// Evaluates the states of all cells. A write that any cell reports as divergent never
+    /// satisfies the requirement.
     pub(crate) fn report(&self, cells: BTreeMap<String, CopyState>) -> CopiesReport {
         let written = cells.values().filter(|state| **state == CopyState::Written).count();
         let suffices = match self {
@@ -89,18 +89,18 @@ impl CopiesWanted {
     }
 }
 
-/// The writes of one site in one range for which a cell vouches.
+/// A cell's acknowledgement of one site's writes in one range.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
-    /// It has committed all of them up to this time, except for the divergent writes.
+    /// The cell has committed all writes up to this timestamp, except for divergent writes.
     pub(crate) until: TxClock,
     /// The exclusive starts and the inclusive ends of the divergent writes.
     divergent_writes: Vec<(TxClock, TxClock)>,
 }
 
 impl Receipt {
-    /// The receipt of a settled group. `marks` have to be older than `group`: then a take-over
-    /// that `group` does not show will count all writes up to them.
+    /// The receipt of a settled group. `marks` must be older than `group`, so that any failover not
+    /// yet reflected in `group` keeps all writes up to them.
     pub(crate) fn of(group: &GeoGroup, range: &GeoRange, marks: &Watermarks, site: SiteId) -> Receipt {
         if range.cleaning.is_some() || matches!(range.pending, Some(WriterChange::TakeOver { .. })) {
             return Receipt::default();
@@ -113,8 +113,8 @@ impl Receipt {
         }
     }
 
-    /// What it says about a write. A span counts only below the watermark, because the cell may not
-    /// have heard yet that the site writes again.
+    /// The status of a write according to this receipt. A divergent span applies only below the
+    /// watermark, because the cell may not know yet that the site is writing again.
     pub(crate) fn arrival(&self, time: TxClock) -> Arrival {
         if self.until < time {
             Arrival::Behind
@@ -136,8 +136,8 @@ impl Arrival {
     }
 }
 
-/// Whether a take-over of a range has left this write out. The spans that hand-overs leave
-/// have no writes in them.
+/// Whether a failover of a range has excluded this write. The spans left by switchovers contain no
+/// writes.
 pub(crate) fn has_left_out(group: &GeoGroup, range: &GeoRange, write: Origin) -> bool {
     range
         .epochs

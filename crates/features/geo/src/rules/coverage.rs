@@ -20,7 +20,7 @@ const GAPS_MAX: usize = 64;
 pub(crate) struct Gaps(Vec<(TxClock, TxClock)>);
 
 impl FromIterator<(TxClock, TxClock)> for Gaps {
-    /// The union of the spans. Of more than [`GAPS_MAX`], the shortest are dropped.
+    /// The union of the spans. If there are more than [`GAPS_MAX`], the shortest are dropped.
     fn from_iter<I: IntoIterator<Item = (TxClock, TxClock)>>(spans: I) -> Gaps {
         let mut gaps = Gaps::default();
         spans.into_iter().for_each(|(after, until)| gaps.add(after, until));
@@ -63,7 +63,7 @@ impl Gaps {
         }
     }
 
-    /// Removes the gaps that end at or before this time.
+    /// Removes the gaps that end at or before this timestamp.
     pub(crate) fn close(&mut self, time: TxClock) {
         self.0.retain(|span| time < span.1);
     }

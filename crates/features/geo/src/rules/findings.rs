@@ -7,7 +7,7 @@ use skein_model::TableId;
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':').remove(b'/');
 
-/// Any bytes as text, with the escapes of URLs.
+/// Percent-encodes arbitrary bytes.
 pub(crate) fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, ESCAPED).to_string()
 }
@@ -17,7 +17,7 @@ pub(crate) fn unescape(text: &str) -> Bytes {
     percent_decode_str(text).collect()
 }
 
-/// `TABLE/KEY`, with the escapes of URLs in the key.
+/// `TABLE/KEY`, with the key percent-encoded.
 pub(crate) fn row_name(group: &GeoGroup, table: TableId, key: &[u8]) -> String {
     let range = group.ranges.iter().find(|range| range.share.table == table);
     format!("{}/{}", range.map_or("", |range| &range.share.name), escape(key))

@@ -1,10 +1,10 @@
 //! Full sync by state-based merge: merges the rows of another cell into this one, without the
 //! history of either.
 //!
-//! A full sync makes the first copy, brings back a cell that was restored or is beyond retention,
-//! and replaces divergent writes. Watermarks tell a row that has not arrived from one that was
-//! deleted: if a cell has applied a write and lacks its row, the row was deleted. Source: Bieniusa
-//! et al., "An optimized conflict-free replicated set" (2012).
+//! A full sync makes the initial copy, catches up a cell that was restored or is beyond retention,
+//! and replaces divergent writes. Watermarks distinguish a row that has not arrived from one that
+//! was deleted: if a cell has applied a write and lacks its row, the row was deleted. Source:
+//! Bieniusa et al., "An optimized conflict-free replicated set" (2012).
 
 use super::coverage::Coverage;
 use super::messages::SourceState;
@@ -15,11 +15,11 @@ use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
 
-/// More deletions without a tombstone than this always wait for an operator.
+/// Above this number, deletions without a tombstone always need an operator's approval.
 const DELETIONS_MAX: u64 = 1_000;
-/// This many never wait, however small the table is.
+/// Up to this number, deletions never need approval, however small the table is.
 const DELETIONS_MIN: u64 = 10;
-/// For how many of these deletions the key is listed.
+/// The maximum number of these deletions whose keys are listed.
 const LISTED_MAX: usize = 100;
 
 /// The newest version of a row in one cell. The greater one wins.
@@ -35,7 +35,7 @@ pub(crate) enum SyncAction {
     Keep,
     /// Offer it the other cell's version.
     Take,
-    /// The other cell has deleted the row, and forgotten the deletion.
+    /// The other cell has deleted the row and purged the tombstone.
     Delete,
 }
 
@@ -45,15 +45,15 @@ pub(crate) struct RangeSync {
     /// The other cell.
     pub(crate) source: String,
     pub(crate) site: SiteId,
-    /// The time at which its rows are read, and its coverage at that time.
+    /// The timestamp at which the source's rows are read, and its coverage at that timestamp.
     pub(crate) at: TxClock,
     pub(crate) coverage: Coverage,
     /// The [cleaning](skein_catalog::geo::group::GeoRange::cleaning) that this full sync does.
     pub(crate) cleans: Option<u64>,
-    /// Whether it only looks for deletions that this cell has missed. After a cell was beyond
-    /// retention, an old write may have met a cell that had forgotten a later deletion, while a
-    /// third cell still knew it. Or it loses in the other cell to a deletion that the full sync
-    /// from there no longer showed.
+    /// Whether the sync only looks for deletions that this cell has missed. After a cell was beyond
+    /// retention, an old write may have reached a cell that had purged a later tombstone, while a
+    /// third cell still had it. Alternatively, the write loses in the other cell to a deletion that
+    /// the full sync from that cell no longer included.
     pub(crate) is_anti_entropy: bool,
     /// Whether it is an anti-entropy pass that also takes the rows which this cell has lost in a
     /// rollback.
@@ -106,7 +106,7 @@ impl RangeSync {
                 && it.origin.time <= tombstones.own
                 && self.cleans.is_none()
         };
-        // Before its first copy, the other cell may have lost rows outside of the group.
+        // Before its initial copy, the other cell may have lost rows outside of the group.
         let is_deleted_there = |it: RowHead| {
             is_gone(it, theirs)
                 && self.coverage.covers(it.origin)
@@ -119,7 +119,7 @@ impl RangeSync {
             {
                 SyncAction::Delete
             }
-            // The link brings it in its order.
+            // The link will deliver this version in order.
             (_, Some(theirs)) if self.is_anti_entropy && !have.marks.cover(theirs.origin) => SyncAction::Keep,
             (_, Some(theirs)) if is_deleted_here(theirs) => SyncAction::Keep,
             (_, Some(_)) if own < theirs => SyncAction::Take,
@@ -148,7 +148,7 @@ impl RangeSync {
         !group.document.cells.contains_key(&self.source)
     }
 
-    /// Counts a row that the second pass has to delete.
+    /// Counts a row that the second pass must delete.
     pub(crate) fn count_deletion(&mut self, key: &[u8]) {
         self.deletions += 1;
         if self.listed.len() < LISTED_MAX {
@@ -178,7 +178,8 @@ impl DivergentWriteRecord {
     /// name.
     pub(crate) const PREFIX_BYTES: usize = 16;
     pub(crate) const KEY_BYTES: usize = 32;
-    /// The further byte in the key of its value, and of the note that it was taken or dropped.
+    /// The key suffix byte for the write's value, and for the note that it was reapplied or
+    /// dropped.
     pub(crate) const VALUE: u8 = 0;
     pub(crate) const NOTE: u8 = 1;
 

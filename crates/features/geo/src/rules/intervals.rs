@@ -6,14 +6,14 @@ use bytes::Bytes;
 use skein_model::{TableId, TxClock};
 use std::collections::HashMap;
 
-/// An interval ends at the first border of transactions after this many rows.
+/// An interval ends at the first transaction boundary after this many rows.
 pub(crate) const ROWS_MAX: usize = 4_000;
-/// The same for its bytes.
+/// An interval also ends at the first transaction boundary after this many bytes.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
-/// The same for the versions that one answer examines.
+/// The corresponding limit on the versions examined for one response.
 const EXAMINED_MAX: usize = 64 << 10;
 
-/// Takes versions in the order of their origin times.
+/// Builds intervals from versions supplied in origin timestamp order.
 #[derive(Default)]
 pub(crate) struct IntervalBuilder {
     done: Vec<Interval>,
@@ -22,16 +22,16 @@ pub(crate) struct IntervalBuilder {
     positions: HashMap<(TableId, Bytes), usize>,
     bytes: usize,
     examined: usize,
-    /// The origin time of the last version, and its time in this cell.
+    /// The origin timestamp and the local timestamp of the last version.
     last: (TxClock, TxClock),
 }
 
 impl IntervalBuilder {
-    /// Announces the next version. Returns `false` if the answer is full and ends before it.
+    /// Announces the next version. Returns `false` if the response is full and ends before it.
     ///
-    /// The versions of a transaction share their origin time. Those that another link has brought
-    /// here share their local time, and lack what was replaced within that interval. So an interval
-    /// ends only where both times change.
+    /// The versions of a transaction share an origin timestamp. Versions that another link
+    /// delivered here share a local timestamp, and omit any that were overwritten within that
+    /// interval. An interval therefore ends only where both timestamps change.
     pub(crate) fn advance(&mut self, origin: TxClock, local: TxClock) -> bool {
         let (last_origin, last_local) = self.last;
         if origin != last_origin && local != last_local {
@@ -58,8 +58,8 @@ impl IntervalBuilder {
         }
     }
 
-    /// The intervals. `end` is the time up to which all versions were added, unless the answer is
-    /// full.
+    /// The intervals. `end` is the timestamp up to which all versions were added, unless the
+    /// response is full.
     pub(crate) fn finish(mut self, end: Option<TxClock>) -> Vec<Interval> {
         if let Some(end) = end {
             self.close(end);

@@ -28,7 +28,7 @@ impl<T> ListPage<T> {
     }
 }
 
-/// A divergent write, or the note that it was taken or dropped.
+/// A divergent write, or the note that it was reapplied or dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DivergentWriteEntry {
     pub(crate) record: DivergentWriteRecord,
@@ -36,8 +36,8 @@ pub(crate) struct DivergentWriteEntry {
     pub(crate) is_note: bool,
 }
 
-/// The open divergent writes of each row, the latest last. A note also closes the earlier divergent
-/// writes of its row, so that one that turns up late cannot replace a later one.
+/// The unresolved divergent writes of each row, oldest first. A note also resolves its row's
+/// earlier divergent writes, so that one that turns up late cannot replace a later one.
 pub(crate) fn open_divergent_writes(
     entries: Vec<(Bytes, DivergentWriteEntry)>,
 ) -> Vec<Vec<DivergentWriteEntry>> {

@@ -29,18 +29,18 @@ use std::io::Read;
 const VERSION: u8 = 4;
 /// Shorter messages are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
-/// The longest answer, before compression.
+/// The longest response, before compression.
 pub const ANSWER_BYTES_MAX: usize = 96 << 20;
 /// The longest request, before compression.
 pub const QUESTION_BYTES_MAX: usize = 8 << 20;
-/// An answer takes no further rows once it has this many bytes of them.
+/// No more rows are added to a response once it holds this many bytes of rows.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// Carries requests to other cells.
 pub trait Links: Send + Sync {
-    /// Has any peer of the cell with this name pass the request to
-    /// [`Geo::answer_link`](crate::Geo::answer_link), and returns the answer. The caller
-    /// drops the future at its deadline. The error tells an operator what failed.
+    /// Sends the request to any peer of the named cell, which passes it to
+    /// [`Geo::answer_link`](crate::Geo::answer_link), and returns the response. The caller drops
+    /// the future at its deadline. The error describes the failure for an operator.
     fn ask<'a>(
         &'a self,
         group: &'a str,
@@ -49,13 +49,14 @@ pub trait Links: Send + Sync {
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>>;
 
-    /// Refuses an entry of [`GeoMember::at`] that these links cannot use.
+    /// Rejects an entry of [`GeoMember::at`] that these links cannot use.
     fn check(&self, _url: &str) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// Whether an answer only tells why its peer could not answer. Another peer may do better.
+/// Whether a response only reports why its peer could not serve the request. Another peer may
+/// succeed.
 pub fn is_refusal(answer: &[u8]) -> bool {
     const BYTES_MAX: usize = 4 << 10;
     answer.len() <= BYTES_MAX && matches!(unpack::<Result<LinkReply, String>>(answer, BYTES_MAX), Ok(Err(_)))
@@ -73,7 +74,7 @@ pub(crate) struct LinkRequest {
     pub(crate) question: Question,
 }
 
-/// What a cell wants to know. Ranges are named by their position.
+/// The body of a request from another cell. Ranges are identified by position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Question {
     /// Only the [`SourceState`].
@@ -85,10 +86,10 @@ pub(crate) enum Question {
     /// The newest versions of the rows of a range, from a key on.
     Rows {
         range: usize,
-        /// The time of an earlier page; `None` for the present.
+        /// The timestamp of an earlier page; `None` reads the current state.
         at: Option<TxClock>,
         from: Bytes,
-        /// The values of the versions that these cover are withheld.
+        /// Values are omitted for the versions that these watermarks cover.
         #[serde(deserialize_with = "few_marks")]
         have: Watermarks,
         /// Whether the sender recovers from a rollback, and skips divergent writes itself.
@@ -100,7 +101,7 @@ pub(crate) enum Question {
         #[serde(deserialize_with = "few")]
         rows: Vec<(TableId, Bytes)>,
     },
-    /// What the cell has of the site of this write. It waits a moment for the write.
+    /// The cell's receipts for this write's site. The cell waits briefly for the write to arrive.
     Receipts(Origin),
     /// The cohorts of the cell, and its lag.
     Routes,
@@ -112,10 +113,10 @@ pub(crate) enum Question {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangesWanted {
     pub(crate) site: SiteId,
-    /// For each range, the origin time after which writes are wanted.
+    /// For each range, the origin timestamp after which writes are wanted.
     #[serde(deserialize_with = "few")]
     pub(crate) after: Vec<TxClock>,
-    /// The latest origin time that the target's clock accepts.
+    /// The latest origin timestamp that the target's clock accepts.
     pub(crate) until: TxClock,
     /// Ranges with the exclusive start and the inclusive end of the site's divergent writes, in
     /// ascending order.
@@ -127,7 +128,7 @@ pub(crate) struct ChangesWanted {
     pub(crate) waits: bool,
 }
 
-/// The answer to a [`LinkRequest`].
+/// The response to a [`LinkRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LinkReply {
     pub(crate) state: SourceState,
@@ -139,7 +140,7 @@ pub(crate) struct LinkReply {
     pub(crate) bytes: u64,
 }
 
-/// The cell that answers, at one consistent cut of the present.
+/// The state of the responding cell, at a current consistent cut.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SourceState {
     pub(crate) site: SiteId,
@@ -150,9 +151,10 @@ pub(crate) struct SourceState {
     pub(crate) marks: Vec<Watermarks>,
     /// The gaps below the watermarks of each range.
     pub(crate) gaps: Vec<SiteGaps>,
-    /// What it has seen of each site. Of its own, it reports the last heartbeat.
+    /// The history that the cell has seen of each site. For its own site, it reports the last
+    /// heartbeat.
     pub(crate) seen: BTreeMap<SiteId, SeenHistory>,
-    /// For each range, the time after which it can look up its own writes.
+    /// For each range, the timestamp after which it can look up its own writes.
     pub(crate) indexed_after: Vec<TxClock>,
     /// Whether it has lost writes, and is fetching them.
     pub(crate) is_rolled_back: bool,
@@ -179,37 +181,37 @@ impl SourceState {
     }
 }
 
-/// The answer to a [`Question`].
+/// The response to a [`Question`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkAnswer {
-    /// To [`Question::State`].
+    /// The response to [`Question::State`].
     State,
     /// The cells have different documents.
     OtherLayout(Layout),
     /// The history at the requested time is gone.
     Gone,
-    /// To [`Question::Check`].
+    /// The response to [`Question::Check`].
     Check(CheckAnswer),
-    /// To [`Question::Changes`].
+    /// The response to [`Question::Changes`].
     Changes(SiteChanges),
-    /// To [`Question::Rows`]: rows in ascending order, and the key at which the next page begins.
-    /// The rows include every tombstone after the timestamp `tombstones_after`.
+    /// The response to [`Question::Rows`]: rows in ascending order, and the key at which the next
+    /// page begins. The rows include every tombstone after the timestamp `tombstones_after`.
     Rows { rows: Vec<Copied>, next: Option<Bytes>, tombstones_after: TxClock },
-    /// To [`Question::Keys`], for as many of the first rows as fit.
+    /// The response to [`Question::Keys`], for as many of the first rows as fit.
     Keys(#[serde(deserialize_with = "few")] Vec<Option<Copied>>),
-    /// To [`Question::Receipts`], for each range.
+    /// The response to [`Question::Receipts`], for each range.
     Receipts(Vec<Receipt>),
-    /// To [`Question::Routes`].
+    /// The response to [`Question::Routes`].
     Routes(CellRoutes),
-    /// To [`Question::Chunk`].
+    /// The response to [`Question::Chunk`].
     Chunk(Bytes),
 }
 
-/// Writes of one site, in the order of their times.
+/// The writes of one site, in timestamp order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SiteChanges {
     pub(crate) intervals: Vec<Interval>,
-    /// For each range, the time up to which the intervals may cover it.
+    /// For each range, the timestamp up to which the intervals may cover it.
     pub(crate) limits: Vec<TxClock>,
     /// The ranges whose history does not reach back far enough, so that they need a full sync.
     pub(crate) too_old: Vec<usize>,
@@ -217,7 +219,7 @@ pub(crate) struct SiteChanges {
     pub(crate) more: bool,
 }
 
-/// The writes of a site up to a time, with only the newest version of each row.
+/// The writes of a site up to a timestamp, with only the newest version of each row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Interval {
     pub(crate) rows: Vec<Copied>,
@@ -245,14 +247,14 @@ impl Copied {
         Copied { table, key, origin, value, ttl: info.ttl, withheld: false }
     }
 
-    /// The bytes that it takes, roughly.
+    /// The approximate size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         ScanRow::OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, |it| it.bytes.len())
     }
 
     /// The operation that writes it under this fence, without a condition.
     ///
-    /// Fails if no cell can have such a version, or if its time lies after `latest`.
+    /// Fails if no cell can have such a version, or if its timestamp is after `latest`.
     pub(crate) fn into_op(self, fence: u64, latest: TxClock) -> Result<RowOp, String> {
         let Copied { table, key, origin, value, ttl, withheld } = self;
         let fits = |value: &Value| {
@@ -282,7 +284,7 @@ fn few_marks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Watermarks, D:
 
 /// Encodes a message. Blocks for as long as compression takes.
 pub(crate) fn pack(message: &impl Serialize) -> Bytes {
-    // These types have nothing that cannot be encoded.
+    // Encoding these types cannot fail.
     let plain = codec::encode(message).unwrap_or_default();
     let compressed = (COMPRESSED_BYTES_MIN <= plain.len()).then(|| zstd::bulk::compress(&plain, 1).ok());
     match compressed.flatten() {

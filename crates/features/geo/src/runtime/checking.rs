@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 
 /// A step begins no further work after this time.
 const STEP: Duration = Duration::from_secs(3);
-/// The same for the number of differences that it has found.
+/// A step starts no more work once it has found this many differences.
 const DIFFERENCES_MAX: usize = 50_000;
 /// A span also ends after this many bytes of keys, or this time. The other cell allows for more.
 const SPAN_BYTES: usize = 4 << 20;
@@ -40,15 +40,15 @@ const SPAN_SLACK: usize = 25_000;
 const BATCH_ROWS: usize = 1_000;
 /// How many named rows are read at once.
 const KEYS_AT_ONCE: usize = 8;
-/// How often a step takes new cuts before it gives up, and the pause in between.
+/// The number of attempts, each with new cuts, before a step gives up, and the pause between them.
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
-/// The timeout of a request to the other cell.
+/// The timeout for a request to the other cell.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 /// An interrupted repair begins anew after this time.
 const RESUMED_WITHIN: Duration = Duration::from_secs(86_400);
 
-/// Where a repair stands: when that was stored, whether it is deep, and its progress.
+/// A repair's checkpoint: when it was stored, whether the repair is deep, and its progress.
 type StoredRepair = (u64, bool, CheckProgress);
 
 /// The comparison of one range at one cut of each cell.
@@ -62,7 +62,7 @@ struct Comparison<'a> {
     their_cut: TxClock,
     marks: BothMarks,
     hashing: RowHashing,
-    /// When to begin no further work.
+    /// The instant after which no more work is started.
     ends: Instant,
     step: &'a mut CheckStep,
 }
@@ -78,8 +78,8 @@ impl Geo {
         Box::pin(async move { self.step_of_check(name, request, false).await })
     }
 
-    /// Like [`Geo::check_group`], but also fetches the rows that this cell lacks or has older. A
-    /// first step takes up an interrupted repair.
+    /// Like [`Geo::check_group`], but also fetches the rows that are missing or outdated in this
+    /// cell. The first step resumes an interrupted repair.
     pub fn repair_group<'a>(
         &'a self,
         name: &'a str,
@@ -141,7 +141,7 @@ impl Geo {
         Ok(step)
     }
 
-    /// Compares rows of one range, from where the check stands.
+    /// Compares rows of one range, from the check's current position.
     async fn compare_next(
         &self,
         group: &GeoGroup,
@@ -168,7 +168,7 @@ impl Geo {
             let outcome = outcome.await;
             attempt += 1;
             match outcome {
-                // What was found counts. A lasting error stops the next step.
+                // Keep the results so far. A persistent error will stop the next step.
                 Err(_) if reached.as_ref() != Some(&from) => {}
                 Err(error) if passes(&error) && attempt < ATTEMPTS => {
                     sleep(PAUSE).await;
@@ -288,7 +288,8 @@ impl Geo {
         })
     }
 
-    /// Why the watermarks of a range do not tell which rows this cell should have.
+    /// The reason, if any, why a range's watermarks do not determine which rows this cell should
+    /// have.
     async fn obstacle(&self, now: &GeoCut, position: usize) -> Result<Option<String>, GeoError> {
         let range = now.group.ranges.get(position).ok_or_else(malformed)?;
         let full_sync = self.full_syncs(&now.group, Some(now.state.cut)).await?.swap_remove(position);
@@ -304,7 +305,7 @@ impl Geo {
         Ok(Some(format!("{} {what}", now.group.me)))
     }
 
-    /// Answers the check or the listing of another cell.
+    /// Handles a check or listing request from another cell.
     pub(super) async fn answer_check(
         &self,
         now: &GeoCut,
@@ -385,7 +386,7 @@ impl Geo {
         Ok(span)
     }
 
-    /// Whether all cohorts still have the tombstones of a table after this time.
+    /// Whether all cohorts still have the tombstones of a table after this timestamp.
     pub(super) async fn remembers(
         &self,
         group: &GeoGroup,
@@ -397,7 +398,7 @@ impl Geo {
     }
 }
 
-/// Whether new cuts may end this error.
+/// Whether retrying with new cuts may resolve this error.
 fn passes(error: &GeoError) -> bool {
     matches!(error, GeoError::Changed | GeoError::Unfinished(_) | GeoError::Rows(RequestError::Gone { .. }))
 }
@@ -520,7 +521,7 @@ impl Comparison<'_> {
         };
         span.shorten(extent.stop);
         wanted.keys.end = span.stop.clone().or(wanted.keys.end);
-        // The next attempt has another secret.
+        // The next attempt uses a different secret.
         let suspects = span.suspects(wanted.buckets, difference, extent.sum).ok_or(GeoError::Changed)?;
         let is_sound = suspects.iter().all(|row| wanted.keys.contains(&row.key));
         is_sound.then_some(suspects).ok_or_else(|| self.wrong_answer())
@@ -530,7 +531,7 @@ impl Comparison<'_> {
         self.hashing.see(&row.key, row.origin, row.value.as_ref(), row.ttl)
     }
 
-    /// Compares the first of these rows, and returns how many.
+    /// Compares a prefix of these rows, and returns its length.
     async fn named(&mut self, keys: &[Bytes]) -> Result<usize, GeoError> {
         let (table, mut suspects) = (self.share().table, Vec::new());
         let fetched = self.fetch(keys.iter().take(BATCH_ROWS)).await?;
@@ -557,7 +558,8 @@ impl Comparison<'_> {
         Ok(suspects.len())
     }
 
-    /// The other cell's versions of the first of these rows; at least one if there is any.
+    /// Fetches the other cell's versions for a prefix of these rows, which is non-empty if there
+    /// are any rows.
     async fn fetch(
         &mut self,
         keys: impl Iterator<Item = &Bytes>,
@@ -581,7 +583,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Decides about the first of these rows, and returns how many.
+    /// Resolves a prefix of these suspect rows, and returns its length.
     async fn settle(&mut self, suspects: &[SuspectRow]) -> Result<usize, GeoError> {
         let mut needed = Vec::new();
         for (at, row) in suspects.iter().enumerate() {
@@ -599,7 +601,7 @@ impl Comparison<'_> {
         Ok(done)
     }
 
-    /// Judges rows, repairs them, and records them. After an error nothing is recorded.
+    /// Classifies, repairs and records rows. After an error, nothing is recorded.
     async fn decide(
         &mut self,
         suspects: &[SuspectRow],

@@ -19,11 +19,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// The longest time for which a request for receipts waits for a write.
+/// The maximum time for which a request for receipts waits for a write.
 const HOLD: Duration = Duration::from_millis(500);
-/// The timeout of such a request.
+/// The timeout for such a request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// The shortest and the longest pause between two looks at a watermark.
+/// The minimum and maximum interval between polls of a watermark.
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(3)..Duration::from_millis(100);
 
 /// The copies that a write is going to wait for. See [`Geo::plan_copies`].
@@ -44,7 +44,7 @@ impl CopiesPlan {
 
 impl Geo {
     /// Checks, before a transaction runs, that it can get these copies. All rows that it writes
-    /// have to be in one group.
+    /// must be in one group.
     pub fn plan_copies(&self, ops: &[RowOp], wanted: CopiesWanted) -> Result<CopiesPlan, GeoError> {
         let state = self.state();
         let (mut found, mut rows) = (None::<&Arc<GeoGroup>>, Vec::new());
@@ -71,8 +71,8 @@ impl Geo {
         Ok(CopiesPlan { group: group.clone(), rows, wanted })
     }
 
-    /// Waits until the planned cells have committed the transaction that got this time here, until
-    /// it turns out to be a divergent write, or until the deadline.
+    /// Waits until the planned cells have committed the transaction with this local timestamp,
+    /// until it turns out to be a divergent write, or until the deadline.
     pub fn await_copies<'a>(
         &'a self,
         plan: &'a CopiesPlan,
@@ -91,7 +91,7 @@ impl Geo {
                 };
                 group = present;
                 if positions.iter().any(|position| has_left_out(&group, &group.ranges[*position], write)) {
-                    // After a repeat, this peer may not know yet that its cell writes again.
+                    // After a retry, this peer may not know yet that its cell is the writer again.
                     if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
                         continue;
                     }
@@ -164,7 +164,7 @@ impl Geo {
         }
     }
 
-    /// Sends the request in a task of its own, because other writes wait for its answer, too.
+    /// Sends the request in a separate task, because other writes wait for its response, too.
     fn ask_for_receipts(
         &self,
         group: &Arc<GeoGroup>,
@@ -185,7 +185,7 @@ impl Geo {
             let answer = match reply.map(|reply| reply.answer) {
                 Ok(LinkAnswer::Receipts(receipts)) if receipts.len() == group.ranges.len() => Some(receipts),
                 Ok(_) | Err(GeoError::Link { .. }) => None,
-                // The cell has answered, with news that this one has to record first.
+                // The cell responded with new information that this cell must record first.
                 Err(_) => Some(Vec::new()),
             };
             let present = cell.now();
@@ -221,7 +221,7 @@ impl Geo {
     }
 
     /// Waits until this cell has a write in all ranges of groups that have some of these keys. A
-    /// later read of the present shows that write or a newer one.
+    /// later read of the current state shows that write or a newer one.
     pub fn await_write<'a>(
         &'a self,
         keys: &'a [(TableId, KeyRange)],
@@ -257,14 +257,15 @@ impl Geo {
             return Ok(None);
         }
         if read.value.is_none() && read.info.origin.is_none() {
-            // A value that has expired reads as a deletion at its end, and keeps its own origin.
+            // An expired value reads as a deletion at its expiry time, and keeps its own origin.
             return Ok(self.copied_row(table, key, read.read_time).await?.map(|row| row.origin));
         }
         Ok(Some(self.home().origin(read.info.origin, read.time)))
     }
 
-    /// The age from which on this cell has all writes of a row's writers. `None` if the row is in
-    /// no group, or if nothing of some writer has arrived yet.
+    /// The replication lag for a row: this cell has all writes from the row's writers that are at
+    /// least this old. `None` if the row is in no group, or if nothing has arrived from some writer
+    /// yet.
     pub fn lag_of<'a>(
         &'a self,
         table: TableId,
@@ -322,7 +323,7 @@ impl Geo {
 }
 
 impl GeoCut {
-    /// For each range, the writes of a site for which this cell vouches.
+    /// For each range, this cell's acknowledgement of a site's writes.
     pub(super) fn receipts(&self, site: SiteId) -> Vec<Receipt> {
         let ranges = self.group.ranges.iter().zip(&self.state.marks);
         ranges.map(|(range, marks)| Receipt::of(&self.group, range, marks, site)).collect()

@@ -22,7 +22,7 @@ use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// For how long a divergent write is kept.
+/// How long a divergent write is kept.
 pub(super) const DIVERGENT_WRITES_KEPT: Ttl = Ttl::fixed(90 * 86_400);
 /// How many withheld values are requested at once.
 const FETCHED_MAX: usize = 256;
@@ -95,7 +95,7 @@ impl GeoLink<'_> {
             (it.cleans, it.recovers) == (cleans, recovers)
                 && (it.site != state.site || it.can_continue(state, position))
         };
-        // Two merges at once could each pass a row before the other one writes it.
+        // Two concurrent full syncs could each pass a row before the other writes it.
         let mut full_sync = match progress_row.value.take().filter(is_current) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
             other
@@ -153,7 +153,8 @@ own_marks: have.marks.clone(),
         let mut page = OptionFuture::from(full_sync.next.clone().map(fetch)).await.transpose()?;
         while let Some(fetched) = page {
             let Some(fetched) = fetched else {
-                // The other cell no longer has that time, so the full sync begins again.
+                // The other cell no longer has the history at that timestamp, so the full sync
+                // restarts.
                 let progress = self.cell.progress(group, None).await?;
                 let mut ops = progress.abandon(group, range.id, self.run.home.site, &full_sync);
                 ops.push(progress_row.without_value().op());
@@ -313,7 +314,7 @@ own_marks: have.marks.clone(),
 }
 
 impl FullSync<'_> {
-    /// Merges the keys from where the full sync stands up to `next`.
+    /// Merges the keys from the full sync's current position up to `next`.
     async fn page(
         &mut self,
         full_sync: &mut RangeSync,
@@ -324,7 +325,7 @@ impl FullSync<'_> {
         if !full_sync.recovers
             && theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin))
         {
-            // Its time is fixed, so this full sync would never end.
+            // The sync's timestamp is fixed, so it would never finish.
             let mut progress_row: ProgressRow<RangeSync> =
                 cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
             progress_row.value =
@@ -437,9 +438,9 @@ impl FullSync<'_> {
                 ..RowOp::new(DIVERGENT_WRITES, key, WriteOp::Update(value))
             });
         }
-        // This deletion has to lose to whatever the writer does with the row later.
+        // This deletion must lose to whatever the writer does with the row later.
         let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: TxClock(1), ..origin }));
-        // If the row has changed meanwhile, the record is wrong, and the page is repeated.
+        // If the row has changed meanwhile, the record is wrong, and the page is retried.
         self.push(RowOp { or_skip: false, ..op }, &divergent_write);
         Ok(())
     }
@@ -483,7 +484,7 @@ impl FullSync<'_> {
         Ok(())
     }
 
-    /// Commits the operations if there are enough of them, or if `all` have to go.
+    /// Commits the operations if enough have accumulated, or if `all` is set.
     async fn flush(&mut self, all: bool) -> Result<(), GeoError> {
         if !self.ops.is_empty() && (all || ROWS_MAX <= self.ops.len() || BYTES_MAX <= self.bytes) {
             let (rows, bytes) = (self.ops.len(), std::mem::take(&mut self.bytes));

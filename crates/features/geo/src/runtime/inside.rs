@@ -15,8 +15,8 @@ use skein_storage::rows::{ChunkBudget, ScanPosition, ScanSpec};
 use std::collections::BTreeMap;
 
 impl Geo {
-    /// Reads all rows of a group in this peer's replicas, as they were at a time. Without a time,
-    /// it reads none, and only tells the present time and the cohorts.
+    /// Checksums all of a group's rows in this peer's replicas, as of a timestamp. Without a
+    /// timestamp, reads no rows and returns only the current timestamp and the cohorts.
     pub fn sum_replicas<'a>(
         &'a self,
         name: &'a str,

@@ -16,15 +16,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Writes wait while their origin lies more than this ahead of the wall clock.
+/// A write is deferred while its origin timestamp is more than this far ahead of the wall clock.
 pub(super) const AHEAD_MAX: Duration = Duration::from_secs(10);
-/// The shortest time between two requests for changes. It makes intervals worth their cost.
+/// The minimum time between requests for changes, which amortises the cost of each interval.
 const ROUND_MIN: Duration = Duration::from_millis(20);
-/// A link works on one thing for about this long before it turns to the others.
+/// The approximate time that a link spends on one task before switching to the others.
 pub(super) const TURN: Duration = Duration::from_secs(1);
 /// The pause after a failure.
 const RETRY: Duration = Duration::from_millis(500);
-/// The range of the timeout of a request. It grows on a slow network.
+/// The bounds of the request timeout, which grows on a slow network.
 const TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(5)..Duration::from_secs(160);
 
 /// The link from one other cell to this one.
@@ -35,7 +35,7 @@ pub(super) struct GeoLink<'a> {
     pub(super) source: &'a str,
 }
 
-/// What a link remembers between rounds.
+/// The state that a link keeps between rounds.
 #[derive(Default)]
 struct LinkMemory {
     /// Whether the last round left work to do.
@@ -45,7 +45,7 @@ struct LinkMemory {
 }
 
 impl Geo {
-    /// The latest origin time that this cell accepts now.
+    /// The latest origin timestamp that this cell currently accepts.
     pub(super) fn latest_origin(&self) -> TxClock {
         TxClock(self.wall().0.saturating_add(AHEAD_MAX.as_micros() as u64))
     }
@@ -91,8 +91,8 @@ impl GeoLink<'_> {
         let own = self.run.home.site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
-        // The other cell lacks the writes that have lost to its own. So it passes on only what it
-        // had at a cut up to which its own writes have arrived here.
+        // The other cell lacks any writes that lost a conflict to its own. Relayed writes are
+        // therefore limited to those it had at a cut up to which its own writes have arrived here.
         let has_own = !memory.is_busy && !state.is_rolled_back;
         for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
             let progress = self.cell.progress_row(&group, ProgressKey::Site(*site), None).await?;
@@ -123,7 +123,7 @@ impl GeoLink<'_> {
             group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
         );
         self.check_clock(&state)?;
-        // A full sync that cannot go on does not hold up the others.
+        // A blocked full sync does not delay the others.
         let mut synced = Ok(());
         for position in full_syncs {
             match self.full_sync(&group, position, &state, needed.contains(&position)).await {
@@ -140,7 +140,7 @@ impl GeoLink<'_> {
     }
 
     fn check_clock(&self, state: &SourceState) -> Result<(), GeoError> {
-        // Its watermarks may lie as far ahead of its clock as ours may.
+        // The source's watermarks may be ahead of its clock by the same margin as ours.
         let marks = state.marks.iter().flat_map(|it| it.0.values());
         let time =
             marks.map(|it| it.0.saturating_sub(AHEAD_MAX.as_micros() as u64)).fold(state.cut.0, u64::max);
@@ -154,7 +154,7 @@ impl GeoLink<'_> {
         Err(GeoError::link(self.source, why))
     }
 
-    /// Asks the other cell, and records its state.
+    /// Sends a request to the other cell, and records that cell's state.
     pub(super) async fn ask(
         &self,
         group: &GeoGroup,
@@ -162,7 +162,7 @@ impl GeoLink<'_> {
     ) -> Result<(SourceState, LinkAnswer), GeoError> {
         let (seen, timeout) =
             self.run.with(self.source, |it| (it.state.as_ref().map_or(0, |it| it.lineage), it.timeout));
-        // Only a cell that answers small requests gets more time for large ones.
+        // Extend the timeout for large requests only if the cell responds to small ones.
         let is_small = question == Question::State;
         let (began, timeout) =
             (Instant::now(), if is_small { TIMEOUT.start } else { timeout.max(TIMEOUT.start) });
@@ -183,7 +183,7 @@ impl GeoLink<'_> {
         reply.map(|reply| (reply.state, reply.answer))
     }
 
-    /// For each range, the time after which this cell wants the writes of a site.
+    /// For each range, the timestamp after which this cell needs a site's writes.
     fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
         // A valid write might lose to a divergent one, so such a range waits for its full
         // sync.
@@ -228,7 +228,7 @@ impl GeoLink<'_> {
         }
     }
 
-    /// Applies the next writes of a site, up to a time at most. Returns the positions of the ranges
+    /// Applies a site's next writes, up to a timestamp limit. Returns the positions of the ranges
     /// that need a full sync.
     async fn pull(
         &self,
@@ -258,7 +258,7 @@ impl GeoLink<'_> {
             let times = changes.intervals.iter().flat_map(|it| &it.rows).map(|row| row.origin.time);
             let last_write = times.fold(progress.seen().last_write, TxClock::max);
             let limits = changes.limits.clone();
-            // The next answer travels while this one is applied.
+            // Prefetch the next response while this one is being applied.
             let next = (changes.more && Instant::now() < turn_ends)
                 .then(|| self.fetch(group, (site, last_write), after, until, false));
             match join(self.apply(group, site, &state, &mut progress, changes), OptionFuture::from(next))
@@ -289,7 +289,8 @@ impl GeoLink<'_> {
     ) -> Result<(), GeoError> {
         let (is_direct, is_rolled_back) =
             (site == state.site, self.cell.group(&group.name)?.rollback.is_some());
-        // A heartbeat after a gap shows later whether the site has returned to yet another history.
+        // A heartbeat after a gap makes it possible to detect later whether the site was rolled
+        // back to yet another history.
         let has_gaps = state.gaps.iter().any(|it| it.contains_key(&site));
         let reported = if is_direct && !has_gaps { SeenHistory::default() } else { state.seen_of(site) };
         for interval in changes.intervals {
@@ -325,7 +326,7 @@ impl GeoLink<'_> {
         Ok(())
     }
 
-    /// What this cell has seen of a site, after the other cell has reported this.
+    /// This cell's view of a site's history, updated with the other cell's report.
     pub(super) fn seen_with(
         &self,
         group: &GeoGroup,
@@ -372,13 +373,13 @@ impl GeoLink<'_> {
         Ok(RowOp { expect: vec![if is_own { Expect::Live } else { Expect::Precedes(rules) }], ..op })
     }
 
-    /// Counts rows that were applied. Then pauses for the group's rate and, if the link is behind,
-    /// for this cell's own writers.
+    /// Counts the applied rows, then throttles to respect the group's rate limit and, if the link
+    /// is behind, to leave capacity for this cell's own writers.
     pub(super) async fn pace(&self, group: &GeoGroup, rows: usize, bytes: usize, is_behind: bool) {
         self.run.with(self.source, |it| it.rows += rows as u64);
         counter!("skein_group_rows_applied_total", "group" => group.name.clone(), "from" => self.source.to_owned())
             .increment(rows as u64);
-        // Unlike other copies, a link has to outrun the writers of its source. So it gives way
+        // Unlike other copy jobs, a link must outpace the writers at its source, so it is throttled
         // less.
         let for_writers =
             if is_behind { self.cell.pause_for_writers(bytes, rows / 8) } else { Duration::ZERO };

@@ -1,5 +1,5 @@
-//! Lists the conflicts and the divergent writes of all cells of a group, and takes or drops
-//! divergent writes.
+//! Lists the conflicts and divergent writes of all cells in a replication group, and reapplies or
+//! drops divergent writes.
 
 use super::full_sync::DIVERGENT_WRITES_KEPT;
 use super::source::CHUNK_BYTES;
@@ -28,10 +28,10 @@ use std::collections::BTreeMap;
 
 /// How many rows of a system table one cell examines for a page.
 const PAGE_ROWS: usize = 1_000;
-/// A note outlasts its divergent write, which another cell may record much later.
+/// A resolution note outlives its divergent write, which another cell may record much later.
 const NOTES_KEPT: Ttl = Ttl::fixed(2 * DIVERGENT_WRITES_KEPT.seconds);
 
-/// The cells that did not answer, with the reasons.
+/// The cells that did not respond, with the reasons.
 type SilentCells = BTreeMap<String, String>;
 
 impl Geo {
@@ -54,7 +54,8 @@ impl Geo {
         })
     }
 
-    /// A page of the open divergent writes in all cells. Those of one row are on one page.
+    /// A page of the unresolved divergent writes in all cells. A row's writes are never split
+    /// across pages.
     pub fn group_divergent_writes<'a>(
         &'a self,
         name: &'a str,
@@ -74,15 +75,16 @@ impl Geo {
         })
     }
 
-    /// Takes or drops a page of the open divergent writes. Taking writes the latest divergent write
-    /// of each row as an ordinary write, together with the note that closes it. So it happens once.
+    /// Reapplies or drops a page of unresolved divergent writes. Reapplying commits each row's
+    /// latest divergent write as an ordinary write, together with the note that resolves it, so it
+    /// happens only once.
     pub fn decide_divergent_writes<'a>(
         &'a self,
         name: &'a str,
         decision: DivergentWriteDecision,
     ) -> BoxFuture<'a, Result<GeoListing<DecidedDivergentWrite>, GeoError>> {
         Box::pin(async move {
-            // If this cell writes now, the notes of all earlier writers are complete.
+            // If this cell is the current writer, it has all the notes of previous writers.
             self.refresh(step_deadline()).await?;
             let group = self.group(name)?;
             let only = decision.row.as_ref().map(|row| {
@@ -143,8 +145,8 @@ impl Geo {
 
     /// Writes divergent values. Each cell that has replaced a large one keeps its chunks.
     ///
-    /// Each operation comes with the position of its row in `decided`. A row that an index refuses
-    /// is marked there, and left out.
+    /// Each operation is paired with its row's position in `decided`. A row that an index rejects
+    /// is marked there and skipped.
     async fn commit_divergent_writes(
         &self,
         group: &GeoGroup,
@@ -189,7 +191,8 @@ impl Geo {
         }
     }
 
-    /// The conflicts from a time on and the open divergent writes, in all cells that answer.
+    /// Counts the conflicts since a timestamp and the unresolved divergent writes, in all cells
+    /// that respond.
     pub(super) async fn count_listed(
         &self,
         group: &GeoGroup,
@@ -252,7 +255,7 @@ impl Geo {
         }
     }
 
-    /// A page of the conflicts of a group that writes of this cell have won.
+    /// A page of the group's conflicts that this cell's writes won.
     pub(super) async fn own_conflicts(
         &self,
         group: &GeoGroup,
@@ -281,7 +284,7 @@ impl Geo {
         Ok(ListPage { entries, next: None })
     }
 
-    /// The number of these conflicts from a time on.
+    /// Counts the conflicts that this cell's writes have won since a timestamp.
     pub(super) async fn count_conflicts(
         &self,
         group: &GeoGroup,
@@ -358,7 +361,7 @@ impl Geo {
                 }
             }
         }
-        // A divergent write without its value must not pass for a deletion.
+        // A divergent write whose value is omitted must not be mistaken for a deletion.
         page.entries
             .retain(|(_, it)| !with_values || it.is_note || it.record.is_deletion || it.value.is_some());
         Ok(page)

@@ -1,8 +1,9 @@
 //! Replication checkpoints: the rows in which a cell stores the watermarks and other progress of
 //! its links.
 //!
-//! A link changes its row in the same transaction as the copies, and only if the row is as it was
-//! read. So watermarks and rows always agree, and two peers that run the same link do no harm.
+//! A link updates its checkpoint in the same transaction as the replicated rows, and only if the
+//! checkpoint is unchanged since it was read. Watermarks and rows therefore always agree, and it is
+//! safe for two peers to run the same link.
 
 use super::{Geo, GeoError, copied_scan};
 use crate::rules::coverage::{Coverage, Gaps, SeenHistory, SiteGaps};
@@ -24,7 +25,7 @@ use std::collections::BTreeMap;
 /// Names a row of a group in [`GEO_PROGRESS`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ProgressKey {
-    /// What has arrived of a site.
+    /// The replication progress for a site.
     Site(SiteId),
     /// The running full sync of the range with this ID.
     Merge(u64),
@@ -34,7 +35,7 @@ pub(super) enum ProgressKey {
     Counts,
     /// The last result of a check with this cell.
     Check(CellId),
-    /// Where the repair from this cell stands.
+    /// The progress of the repair from the given cell.
     Repair(CellId),
     /// The cut up to which this cell has recorded its downtime.
     Heartbeat,
@@ -60,7 +61,7 @@ impl ProgressKey {
 #[derive(Debug, Clone)]
 pub(super) struct ProgressRow<T> {
     key: Bytes,
-    /// The time of its version, if it has a value.
+    /// The timestamp of the row's version, if the row has a value.
     pub(super) time: Option<TxClock>,
     pub(super) value: Option<T>,
 }
@@ -79,17 +80,18 @@ impl<T: Serialize> ProgressRow<T> {
     }
 }
 
-/// What has arrived of one site in one range. The watermark of the cell's own site stays zero.
+/// The replication progress for one site in one range. The watermark of the cell's own site stays
+/// zero.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Arrived {
     pub(super) watermark: TxClock,
     pub(super) gaps: Gaps,
-    /// Writes up to this time came by a full sync, so the index by origin lacks some of them.
+    /// Writes up to this timestamp arrived in a full sync, so the origin index lacks some of them.
     pub(super) synced: TxClock,
     /// An [anti-entropy pass](RangeSync::is_anti_entropy) against the site's cell is due once it
     /// has these writes.
     pub(super) anti_entropy: Option<[Origin; 2]>,
-    /// A full sync that was abandoned may have brought some writes up to this time.
+    /// An abandoned full sync may have delivered some writes up to this timestamp.
     pub(super) abandoned: TxClock,
     pub(super) seen: SeenHistory,
 }
@@ -101,7 +103,7 @@ impl Arrived {
     }
 }
 
-/// What has arrived of one site, by the ID of the range.
+/// The replication progress for one site, keyed by range ID.
 pub(super) type SiteProgress = ProgressRow<BTreeMap<u64, Arrived>>;
 
 impl SiteProgress {
@@ -109,7 +111,7 @@ impl SiteProgress {
         self.value.as_ref().and_then(|ranges| ranges.get(&range)).cloned().unwrap_or_default()
     }
 
-    /// What any range has seen of the site.
+    /// The site's observed history, combined over all ranges.
     pub(super) fn seen(&self) -> SeenHistory {
         self.value.iter().flatten().map(|(_, it)| it.seen).fold(SeenHistory::default(), SeenHistory::max)
     }
@@ -137,7 +139,7 @@ impl SiteProgress {
     }
 }
 
-/// What has arrived of all known sites.
+/// The replication progress for all known sites.
 pub(super) struct GeoProgress(pub(super) BTreeMap<SiteId, SiteProgress>);
 
 impl GeoProgress {
@@ -190,7 +192,7 @@ impl GeoProgress {
 }
 
 impl Geo {
-    /// Reads a row of a group. `None` stands for the present.
+    /// Reads one of a group's progress rows. A timestamp of `None` reads the current version.
     pub(super) async fn progress_row<T: DeserializeOwned>(
         &self,
         group: &GeoGroup,
@@ -204,7 +206,7 @@ impl Geo {
         Ok(ProgressRow { key, time: value.is_some().then_some(read.time), value })
     }
 
-    /// Writes or deletes a row of a group, whatever it was before.
+    /// Unconditionally writes or deletes one of a group's progress rows.
     pub(super) async fn put_progress(
         &self,
         group: &GeoGroup,
@@ -215,7 +217,7 @@ impl Geo {
         self.commit(vec![RowOp::new(GEO_PROGRESS, key.of(group), op)]).await.map(drop)
     }
 
-    /// Reads what has arrived of all sites.
+    /// Reads the replication progress for all sites.
     pub(super) async fn progress(
         &self,
         group: &GeoGroup,
@@ -235,7 +237,7 @@ impl Geo {
         range: &'a GeoRange,
     ) -> BoxFuture<'a, Result<TxClock, RequestError>> {
         Box::pin(async move {
-            // A full sync brings no tombstones that its source had forgotten.
+            // A full sync cannot deliver tombstones that its source has already purged.
             let progress = self.progress(group, None).await?;
             let synced = progress.0.values().map(|site| site.of(range.id).synced).max().unwrap_or_default();
             let mut time = range.indexed_after.unwrap_or_default();
@@ -261,7 +263,7 @@ impl Geo {
         Ok(try_join_all(full_syncs).await?.into_iter().map(|full_sync| full_sync.value).collect())
     }
 
-    /// Gives the pieces of earlier ranges what has arrived of these.
+    /// Copies the progress of earlier ranges to the ranges that were split from them.
     pub(super) async fn inherit_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let mut ops = Vec::new();
         for mut site in self.progress(group, None).await?.0.into_values() {

@@ -9,15 +9,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The most requests to one cell at a time. With one, a write would wait for two round trips.
+/// The maximum number of concurrent requests to one cell. With only one, a write would wait for two
+/// round trips.
 const ASKING_MAX: usize = 8;
-/// The shortest time between two requests.
+/// The minimum time between two requests.
 const ASK_EVERY: Duration = Duration::from_millis(15);
-/// The pause after an answer that has left something open.
+/// The delay after a response that leaves some writes unconfirmed.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
-/// A cell that leaves requests unanswered for this long is unreachable.
+/// A cell that does not respond for this long is considered unreachable.
 const SILENT_AFTER: Duration = Duration::from_millis(1500);
-/// An older answer says nothing about the present.
+/// A response older than this is stale.
 const ANSWER_LASTS: Duration = Duration::from_secs(5);
 
 /// Names the receipts of one cell for one site, under one document of a group.
@@ -34,7 +35,7 @@ pub(crate) struct ReceiptKey {
 pub(crate) struct ReceiptBooks(Mutex<BTreeMap<ReceiptKey, watch::Sender<ReceiptBook>>>);
 
 impl ReceiptBooks {
-    /// The book with this key. It starts empty if it was out of use for a while.
+    /// Returns the receipt book for this key. A book that has been unused for a while starts empty.
     pub(crate) fn open(&self, key: ReceiptKey) -> watch::Sender<ReceiptBook> {
         let (mut books, now) = (locked(&self.0), Instant::now());
         books.retain(|_, it| 1 < it.sender_count() || now < it.borrow().ask_at + ANSWER_LASTS);
@@ -42,25 +43,25 @@ impl ReceiptBooks {
     }
 }
 
-/// The requests to one cell, and what it has answered.
+/// The requests to one cell, and its responses.
 pub(crate) struct ReceiptBook {
-    /// By range, each with how far the cell was behind when it came.
+    /// The receipt for each range, with the cell's lag when the receipt arrived.
     receipts: Vec<(Receipt, Duration)>,
-    /// The time of the newest write that has waited.
+    /// The timestamp of the newest write that has waited for a receipt.
     wanted: TxClock,
-    /// The times that the running requests wait for.
+    /// The timestamps that the in-flight requests are waiting for.
     asking: Vec<TxClock>,
     /// The earliest start of the next request.
     ask_at: Instant,
-    /// When the cell becomes unreachable, unless it answers.
+    /// When the cell will be considered unreachable, unless it responds first.
     silent_at: Option<Instant>,
 }
 
 /// What a waiting write does next.
 pub(crate) enum ReceiptStep {
-    /// It sends a request for this time.
+    /// Send a request for this timestamp.
     Ask(TxClock),
-    /// It waits for an answer, but not beyond this moment.
+    /// Wait for a response, until this deadline at the latest.
     Wait(Option<Instant>),
 }
 
@@ -84,8 +85,8 @@ impl ReceiptBook {
         }
     }
 
-    /// Decides for a write that the cell has not confirmed. Each request has to end with
-    /// [`ReceiptBook::record`].
+    /// Chooses the next step for a write that the cell has not confirmed. Each request must end
+    /// with a call to [`ReceiptBook::record`].
     pub(crate) fn step(&mut self, time: TxClock, now: Instant) -> ReceiptStep {
         self.wanted = self.wanted.max(time);
         if ASKING_MAX <= self.asking.len() || self.asking.iter().any(|asked| time <= *asked) {
@@ -100,8 +101,8 @@ impl ReceiptBook {
         ReceiptStep::Ask(self.wanted)
     }
 
-    /// Records the answer to the request for `asked`; `None` if it has failed. `present` is the
-    /// time of this cell.
+    /// Records the response to the request for `asked`, or `None` if the request failed. `present`
+    /// is this cell's current timestamp.
     pub(crate) fn record(
         &mut self,
         asked: TxClock,
@@ -119,7 +120,7 @@ impl ReceiptBook {
         };
         self.silent_at = (!self.asking.is_empty()).then_some(now + SILENT_AFTER);
         self.receipts.resize(self.receipts.len().max(receipts.len()), Default::default());
-        // Answers may overtake each other.
+        // Responses may arrive out of order.
         for (known, receipt) in self.receipts.iter_mut().zip(receipts).filter(|(a, b)| a.0.until <= b.until) {
             let lag = Duration::from_micros(present.0.saturating_sub(receipt.until.0));
             *known = (receipt, lag);

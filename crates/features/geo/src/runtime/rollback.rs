@@ -28,15 +28,16 @@ use tokio::time::{Instant, timeout_at};
 /// How long a starting server waits for the other cells.
 const STARTUP_WITHIN: Duration = Duration::from_secs(3);
 const REMEMBERED: usize = 256;
-/// A longer pause between two heartbeats may contain a downtime. In microseconds, like the next.
+/// A longer gap between two heartbeats may include downtime. In microseconds.
 const HEARTBEAT_LATE: u64 = 3_000_000;
-/// A shorter time without writes is no downtime, unless this process started in it.
+/// A shorter period without writes does not count as downtime, unless this process started during
+/// it. In microseconds.
 const DOWNTIME_MIN: u64 = 1_000_000;
 
 /// What this process knows of its cell's history.
 pub(super) struct ProcessHistory {
     started: TxClock,
-    /// The timestamps of some writes that it has seen. They need no lookup.
+    /// A cache of timestamps of writes that this process has seen, which avoids lookups.
     writes: Mutex<VecDeque<TxClock>>,
 }
 
@@ -53,9 +54,9 @@ impl ProcessHistory {
 }
 
 impl Geo {
-    /// Asks the other cells whether this one was rolled back or replaced as the writer. A server
-    /// calls this before it accepts requests. Takes three seconds at most; the links check later
-    /// what does not respond in time.
+    /// Asks the other cells whether this cell was rolled back or replaced as the writer. A server
+    /// calls this before it accepts requests. Takes at most three seconds; the links later check
+    /// any cell that does not respond in time.
     pub fn check_at_startup(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let (groups, deadline) = (self.groups(), Instant::now() + STARTUP_WITHIN);
@@ -66,8 +67,8 @@ impl Geo {
         })
     }
 
-    /// Checks that this cell has what another one has seen of it. If not, begins the recovery and
-    /// fails with [`GeoError::Changed`].
+    /// Checks that this cell still has the history that another cell has seen from it. If not,
+    /// begins recovery and fails with [`GeoError::Changed`].
     pub(super) fn check_history<'a>(
         &'a self,
         group: &'a GeoGroup,

@@ -33,15 +33,15 @@ use tokio::time::{Instant, sleep, timeout};
 const LOOK: Duration = Duration::from_millis(200);
 /// The interval between reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// An older report says nothing about the present.
+/// A report older than this is stale.
 const REPORT_LASTS: Duration = Duration::from_secs(10);
-/// After this time without an answer from a cell, the other cells are asked for its writes.
+/// If a cell has not responded for this long, its writes are requested from the other cells.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// A link that waits for this long raises an alert.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// A clock that is further ahead raises an alert.
 const AHEAD_ALARM: Duration = Duration::from_secs(1);
-/// The longest time between two changes of the pinned history.
+/// The maximum time between two changes of the pinned history.
 const PIN_EVERY: Duration = Duration::from_secs(60);
 const ALERTS: [AlertKind; 3] =
     [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellBeyondRetention];
@@ -104,7 +104,7 @@ impl Job for Replicate {
     }
 }
 
-/// What the tasks of one group share.
+/// The state shared by the tasks of one replication group.
 pub(super) struct GeoRun {
     cell: Geo,
     job: JobReport,
@@ -112,16 +112,16 @@ pub(super) struct GeoRun {
     pub(super) home: Home,
     began: Instant,
     links: Mutex<BTreeMap<String, LinkFacts>>,
-    /// Tells of new watermarks.
+    /// Notified when the watermarks change.
     pub(super) changed: Notify,
 }
 
-/// What is known of the link from one cell.
+/// The known state of the link from one cell.
 pub(super) struct LinkFacts {
-    /// The cell's state in its last answer, and when that came.
+    /// The cell's state in its last response, and when that response arrived.
     pub(super) state: Option<SourceState>,
     pub(super) heard: Instant,
-    /// Whether it answered the last request.
+    /// Whether the cell responded to the last request.
     pub(super) answers: bool,
     /// How far its wall clock was ahead.
     pub(super) ahead: Duration,
@@ -130,7 +130,7 @@ pub(super) struct LinkFacts {
     pub(super) rows: u64,
     /// Why the link waits, and since when.
     waits: Option<(String, Instant)>,
-    /// The positions of the ranges that it is merging.
+    /// The positions of the ranges for which the link is running a full sync.
     full_syncs: BTreeSet<usize>,
 }
 
@@ -159,7 +159,7 @@ impl GeoRun {
         }
     }
 
-    /// Reads or changes the facts of a link.
+    /// Reads or updates the state of a link.
     pub(super) fn with<T: Default>(&self, source: &str, act: impl FnOnce(&mut LinkFacts) -> T) -> T {
         locked(&self.links).get_mut(source).map(act).unwrap_or_default()
     }
@@ -173,10 +173,10 @@ impl GeoRun {
         });
     }
 
-    /// Whether no link brings the writes of a site from its own cell.
+    /// Whether no link is delivering a site's writes directly from that site's cell.
     pub(super) fn is_silent(&self, site: SiteId) -> bool {
         let is_new = self.began.elapsed() < SILENT_AFTER;
-        // A link that has not failed may be busy with a long answer.
+        // A link that has not failed may be busy with a large response.
         let brings = |it: &LinkFacts| match &it.state {
             Some(state) => state.site == site && (it.answers || it.heard.elapsed() < SILENT_AFTER),
             None => is_new,
@@ -192,7 +192,7 @@ impl GeoRun {
         self.with(source, |it| it.full_syncs.remove(&position));
     }
 
-    /// The positions of the ranges whose merge a link has to finish.
+    /// The positions of the ranges whose full sync a link must finish.
     pub(super) fn syncs_from(&self, source: &str) -> BTreeSet<usize> {
         self.with(source, |it| it.full_syncs.clone())
     }
@@ -361,7 +361,7 @@ impl GeoRun {
         }
     }
 
-    /// Stores the state of the links, and moves the pinned history on.
+    /// Stores the state of the links, and advances the history pin.
     async fn report(
         &self,
         since: Instant,
@@ -440,7 +440,7 @@ impl GeoRun {
         let wall = self.cell.wall().0;
         let reached = |range: &GeoRange| group.reached(&progress.marks(range.id), source);
         let complete = group.ranges.iter().map(reached).min().filter(|time| *time != TxClock::ZERO);
-        // The other cell's own clock counts. An idle link holds its request for a moment.
+        // Measure against the other cell's own clock. On an idle link, the request is held briefly.
         let unheard = facts.heard.elapsed();
         let unheard = if facts.answers && unheard < SILENT_AFTER { 0 } else { unheard.as_micros() as u64 };
         let present = facts.state.as_ref().map_or(wall, |state| state.cut.0.saturating_add(unheard));
@@ -499,7 +499,7 @@ impl Drop for GeoRun {
 }
 
 impl Geo {
-    /// The state of a group. That of its links is up to a second old.
+    /// Returns the status of a replication group. The link states are up to a second old.
     pub fn group_status<'a>(
         &'a self,
         name: &'a str,

@@ -17,15 +17,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The shortest pause between two counts, and between two looks at the schedule.
+/// The minimum interval between counts, and between checks of the schedule.
 const LOOK: Duration = Duration::from_secs(5);
-/// A count pauses for this many times as long as it took, up to [`COUNT_PAUSE_MAX`].
+/// The pause after a count, as a multiple of its duration, capped at [`COUNT_PAUSE_MAX`].
 const REST: u32 = 10;
 const COUNT_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The longest pause after a check that has failed or found a difference.
+/// The maximum pause after a check that has failed or found a difference.
 const AGAIN: Duration = Duration::from_secs(3600);
 
-/// See the [module](self). It works with one document.
+/// Runs the scheduled checks for one version of the document. See the [module](self).
 pub(super) struct ScheduledCheck {
     pub(super) cell: Geo,
     pub(super) group: Arc<GeoGroup>,
@@ -50,7 +50,7 @@ impl ScheduledCheck {
             let Ok(last) = self.cell.last_check(&self.group, other.cell).await else { continue };
             let due = last.map_or(0, |last| match last.differing {
                 0 => time.after(TxClock(last.ended)),
-                // A repair in the other cell may have ended the difference.
+                // A repair in the other cell may have resolved the difference.
                 _ => last.ended.saturating_add(AGAIN.as_micros() as u64),
             });
             let outcome = if due <= self.cell.wall().0 { self.check(with).await } else { Ok(()) };

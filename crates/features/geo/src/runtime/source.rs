@@ -27,19 +27,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The longest time for which a request waits for changes.
+/// The maximum time for which a request waits for changes.
 const HOLD: Duration = Duration::from_secs(1);
-/// The shortest and the longest pause between two looks for changes.
+/// The minimum and maximum interval between polls for changes.
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(15)..Duration::from_millis(100);
 /// How many bytes of rows are read at once.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// How many single rows are read at once.
 const KEYS_AT_ONCE: usize = 8;
 
-/// The start of the refusal of a request for another cell.
+/// The prefix of the error message for a request that was meant for another cell.
 pub(super) const LEADS_ELSEWHERE: &str = "its address leads to the cell";
 
-/// A settled group at a consistent cut of the present.
+/// A settled group at a current consistent cut.
 pub(super) struct GeoCut {
     pub(super) group: Arc<GeoGroup>,
     pub(super) progress: GeoProgress,
@@ -47,9 +47,10 @@ pub(super) struct GeoCut {
 }
 
 impl Geo {
-    /// Answers a request that another cell has sent through its [`Links`](crate::Links). The
-    /// caller has checked that its sender may copy the group. Accepts any bytes; a refusal is part
-    /// of the answer. Takes up to a second if the sender waits for changes.
+    /// Handles a request that another cell sent through its [`Links`](crate::Links). The caller
+    /// must have checked that the sender may replicate the group. Accepts arbitrary bytes; a
+    /// rejection is encoded in the response. Takes up to a second if the sender is waiting for
+    /// changes.
     pub fn answer_link<'a>(&'a self, group: &'a str, request: Bytes) -> BoxFuture<'a, Bytes> {
         Box::pin(async move {
             let reply = match unpack(&request, QUESTION_BYTES_MAX) {
@@ -61,7 +62,8 @@ impl Geo {
         })
     }
 
-    /// Finds a cut, and then the group: its lineage has to explain every version up to the cut.
+    /// Takes a cut before reading the group, because the group's lineage must account for every
+    /// version up to the cut.
     pub(super) async fn group_cut(&self, name: &str) -> Result<GeoCut, GeoError> {
         loop {
             let cut = match planted::is(Bug::IntervalWithoutCut) {
@@ -134,7 +136,7 @@ impl Geo {
                 return Ok(LinkReply { state: now.state, lineage, answer, bytes: 0 });
             }
             sleep(LOOK.start).await;
-            // The replicas on this peer tell of their writes. Those of other cohorts take longer.
+            // Local replicas signal their writes. Writes in other cohorts take longer to detect.
             match applied.is_empty() {
                 true => sleep(LOOK.end).await,
                 false => {
@@ -145,7 +147,7 @@ impl Geo {
         }
     }
 
-    /// Logs the audited tables of which a response shows rows.
+    /// Logs the audited tables whose rows appear in a response.
     fn audit(&self, group: &GeoGroup, question: &Question, response: &LinkAnswer) {
         let shows = |table: TableId| match (question, response) {
             (_, LinkAnswer::Changes(it)) => {
@@ -170,7 +172,7 @@ impl Geo {
     }
 
     async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkAnswer, GeoError> {
-        // A later time would move the clocks of this cell.
+        // A later timestamp would advance this cell's clocks.
         let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
         match question {
             Question::State => Ok(LinkAnswer::State),
@@ -183,8 +185,8 @@ impl Geo {
             Question::Rows { range, at, from, have, recovers } => {
                 let range = now.group.ranges.get(*range).filter(|it| it.share.keys.contains(from));
                 let range = range.ok_or_else(malformed)?;
-                // A restored writer must serve, because its own first copy may have to come from a
-                // cell that it has to clean. The receiver rejects divergent writes.
+                // A restored writer must serve, because its own initial copy may have to come from
+                // a cell that it must clean. The receiver rejects divergent writes.
                 let is_restored_writer = !range.filled && range.adopts_divergent_writes(&now.group.me);
                 if range.cleaning.is_some() && !recovers && !is_restored_writer {
                     return Err(GeoError::Refused(format!(
@@ -221,7 +223,7 @@ impl Geo {
         }
         let mut limits: Vec<TxClock> =
             now.state.marks.iter().map(|it| it.of(site).min(wanted.until)).collect();
-        // The index has all versions of each range after these times.
+        // The index has all versions of each range after these timestamps.
         let mut floors: Vec<TxClock> = (group.ranges.iter())
             .map(|range| match now.progress.0.get(&site).filter(|_| site != now.state.site) {
                 Some(progress) => progress.of(range.id).synced,
@@ -331,7 +333,8 @@ impl Geo {
         Ok((rows, None))
     }
 
-    /// The newest versions of rows of a group, for as many of the first rows as fit into an answer.
+    /// Returns the newest versions of the given rows, in order, for as many rows as fit in a
+    /// response.
     pub(super) async fn copied_rows(
         &self,
         group: &GeoGroup,
@@ -354,7 +357,7 @@ impl Geo {
         Ok(found)
     }
 
-    /// The newest version of a row at a time.
+    /// The newest version of a row as of a timestamp.
     pub(super) async fn copied_row(
         &self,
         table: TableId,

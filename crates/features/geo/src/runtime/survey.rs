@@ -15,7 +15,7 @@ use skein_cohort::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The timeout for the answer of another cell.
+/// The timeout for another cell's response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout for the reports of this cell's leaders.
 const REPORTS_WITHIN: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ fn invalid(detail: String) -> GeoError {
 }
 
 impl Geo {
-    /// Refuses a document with an address that links cannot use.
+    /// Rejects a document that contains an address that links cannot use.
     pub(super) fn check_addresses(&self, document: &GeoDocument) -> Result<(), GeoError> {
         for (name, member) in &document.cells {
             let checked = member.at.iter().try_for_each(|url| self.links.check(url));
@@ -36,7 +36,7 @@ impl Geo {
         Ok(())
     }
 
-    /// Tells what [`Geo::put_group`] would do, and fails where that would. Counts rows until the
+    /// A dry run of [`Geo::put_group`], which fails in the same cases. Counts rows until the
     /// deadline.
     pub fn plan_group<'a>(
         &'a self,
@@ -96,7 +96,8 @@ impl Geo {
         Ok((rows, rows.saturating_mul(mean as u64)))
     }
 
-    /// Whether another cell has the layout of a planned group. Fails if a document cannot help.
+    /// Whether another cell has the layout of a planned group. Fails on problems that applying a
+    /// document would not fix.
     async fn probe_member(&self, group: &GeoGroup, cell: &str, member: &GeoMember) -> Result<bool, String> {
         let (layout, question) = (group.layout(), Question::State);
         let request = LinkRequest {
@@ -118,7 +119,8 @@ impl Geo {
         }
     }
 
-    /// The routes of all cells of a group. A cell that does not answer has only its trouble.
+    /// The routes of all cells in a group. For a cell that does not respond, only the error is
+    /// reported.
     pub fn group_routes<'a>(
         &'a self,
         name: &'a str,

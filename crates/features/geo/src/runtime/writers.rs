@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The timeout for a cell that has to be there.
+/// The timeout for a cell whose response is required.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// A cell that is further behind cannot be handed a range.
+/// The maximum replication lag of the target of a switchover.
 const LAG_MAX: Duration = Duration::from_secs(15);
-/// The interval at which a take-over checks whether it has all writes of the lost cells.
+/// The interval at which a failover checks whether it has all writes of the lost cells.
 const LOOK: Duration = Duration::from_millis(50);
 
 impl Geo {
-    /// Makes another cell the writer of the ranges that this one writes, or of those of one table.
-    /// No write is lost. Returns when that cell accepts writes.
+    /// Switchover: makes another cell the writer of this cell's ranges, optionally for one table
+    /// only. No write is lost. Returns once that cell accepts writes.
     pub fn hand_over<'a>(
         &'a self,
         name: &'a str,
@@ -35,7 +35,7 @@ impl Geo {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Vec<NewWriter>, GeoError>> {
         Box::pin(async move {
-            // No cell accepts writes until the new writer has caught up, so it has to be close.
+            // No cell accepts writes until the new writer has caught up, so its lag must be small.
             let (group, state) = self.state_of(name, to, deadline).await?;
             let change = WriterChange::HandOver { to: to.to_owned() };
             let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
@@ -52,9 +52,9 @@ impl Geo {
         })
     }
 
-    /// Makes this cell the writer of the ranges that the lost cells write, or of those of one
-    /// table. First it fetches what the other cells have of the lost ones, so all of these have to
-    /// answer. Later writes of the lost cells become divergent writes.
+    /// Failover: makes this cell the writer of the lost cells' ranges, optionally for one table
+    /// only. First fetches the lost cells' writes from the surviving cells, all of which must
+    /// respond. Later writes of the lost cells become divergent writes.
     pub fn take_over<'a>(
         &'a self,
         name: &'a str,
@@ -139,7 +139,7 @@ impl Geo {
         })
     }
 
-    /// The group, and the present state of another cell.
+    /// The group, and the current state of another cell.
     async fn state_of(
         &self,
         name: &str,
@@ -199,8 +199,8 @@ impl Geo {
         group.ranges.iter().filter(is_concerned).map(result).collect()
     }
 
-    /// Writes the divergent versions that this cell has of a range again, as its writer. Its
-    /// clients may have read them, and the other cells cannot accept them as they are.
+    /// As the writer of a range, rewrites the divergent versions that this cell holds. Its clients
+    /// may have read them, and the other cells cannot accept them as they are.
     pub(super) async fn adopt_divergent_writes(
         &self,
         group: &GeoGroup,
@@ -216,7 +216,7 @@ impl Geo {
             rows.retain(|row| group.is_divergent(&divergent_writes, home.origin(row.info.origin, row.time)));
             let again = |row: ScanRow| {
                 let value = row.value.clone().filter(|_| row.is_live_at(scan.until()));
-                // An expired value counts as deleted at its end.
+                // An expired value counts as deleted at its expiry time.
                 let seen = row.info.ends(row.time).filter(|_| value.is_none()).unwrap_or(row.time);
                 let op = RowOp::new(share.table, row.key, value.map_or(WriteOp::Delete, WriteOp::Update));
                 RowOp {
@@ -249,8 +249,8 @@ impl Geo {
         .await
     }
 
-    /// Allows the full syncs that wait for consent to delete their rows. Returns the number of
-    /// these.
+    /// Approves the deletions of the full syncs that are awaiting approval. Returns the number of
+    /// rows to be deleted.
     pub fn allow_deletions<'a>(
         &'a self,
         name: &'a str,

@@ -1,4 +1,4 @@
-//! Checks and repairs, and the lists of conflicts and strays.
+//! Tests checks and repairs, and the lists of conflicts and divergent writes.
 
 use super::world::{self, CARTS, ORDERS, World, eventually, json, rows, soon};
 use skein_api::geo::checks::{CheckProgress, CheckRequest, DifferenceKind};
@@ -28,7 +28,7 @@ async fn tamper(
         let op = version.map_or(WriteOp::Delete, |(_, value)| WriteOp::Update(json(value)));
         RowOp { origin: version.map(|it| it.0), fence: u64::MAX, ..RowOp::new(table, key.into(), op) }
     };
-    // With one origin among its operations, a transaction passes for that of a link.
+    // A transaction in which any operation has an origin is treated as coming from a link.
     let origin = Some(Origin { time: TxClock(1), site: cell.home().site });
     let pass = RowOp { origin, ..op(("~".into(), None)) };
     world::write(cell, rows.into_iter().map(op).chain([pass]).collect()).await.unwrap();
@@ -199,7 +199,7 @@ async fn a_repair_does_not_bring_back_rows_whose_deletion_a_lapsed_cell_has_miss
     ams.monitor().replicas()[0].1.rows().reclaim(&Rows::RECLAIMED).unwrap();
     assert!(ams.check_group("shop", with("nyc")).await.unwrap_err().to_string().contains("the link is cut"));
 
-    // Only ams can ask, so nyc has not begun its merge.
+    // Only ams can send requests, so nyc has not begun its full sync.
     world.mend_one_way(0, 1);
     let postpones = async |why: &str| {
         let (progress, found) = run(ams, with("nyc"), true).await;
@@ -217,7 +217,7 @@ async fn a_repair_does_not_bring_back_rows_whose_deletion_a_lapsed_cell_has_miss
 async fn a_repair_after_a_merge_does_not_bring_back_a_row_whose_deletion_the_merge_has_skipped() {
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
-    // This cell forgets no tombstone, but it never gets this one.
+    // This cell never purges tombstones, but it never receives this one.
     nyc.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
     world.join("1s").await;
     [0, 2].into_iter().for_each(|other| world.cut(1, other, true));

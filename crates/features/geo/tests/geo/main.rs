@@ -223,7 +223,8 @@ async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
         |op: WriteOp| (0..20).map(|n| RowOp::new(ORDERS, format!("{n}").into(), op.clone())).collect();
     world::write(ams, batch(WriteOp::Update(json("1")))).await.unwrap();
     world.become_equal().await;
-    // nyc misses the deletions, so it needs a merge, which then waits for the operator's consent.
+    // nyc misses the deletions, so it needs a full sync, which then waits for the operator's
+    // approval.
     world.cut(0, 1, true);
     world.cut(1, 2, true);
     world::write(ams, batch(WriteOp::Delete)).await.unwrap();
@@ -237,7 +238,7 @@ async fn rows_of_an_abandoned_merge_are_cleaned_when_their_writer_is_lost() {
     }
     world.mend_one_way(1, 0);
     eventually("the merge has brought a row", async || rows(nyc, ORDERS).await.len() == 21).await;
-    // ams falls silent, and a merge from osl, which lacks that row, takes the place of its merge.
+    // ams becomes unreachable, and its full sync is replaced by one from osl, which lacks that row.
     world.cut(0, 1, true);
     world.cut(1, 2, false);
     eventually("the merge from osl waits", async || {

@@ -101,7 +101,7 @@ impl World {
         self.dirs.push(copy);
     }
 
-    /// Applies the document in all cells, and waits for the first copies.
+    /// Applies the document in all cells, and waits for the initial copies.
     pub async fn join(&self, keep: &str) {
         let member = |(name, cell): (&str, &Geo)| {
             (name.into(), GeoMember { cell: cell.cell(), at: vec![name.into()] })
@@ -132,7 +132,7 @@ impl World {
         }
     }
 
-    /// Cuts the links between two cells, or mends them.
+    /// Cuts or restores the links between two cells.
     pub fn cut(&self, one: usize, other: usize, is_cut: bool) {
         let (one, other) = (self.cells[one].cell(), self.cells[other].cell());
         let cuts = &mut self.network.lock().unwrap().cuts;
@@ -141,7 +141,7 @@ impl World {
         }
     }
 
-    /// Lets one cell ask another one again.
+    /// Restores the link between two cells in one direction.
     pub fn mend_one_way(&self, asks: usize, answers: usize) {
         self.network.lock().unwrap().cuts.remove(&(self.cells[asks].cell(), self.cells[answers].cell()));
     }

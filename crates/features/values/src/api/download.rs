@@ -21,7 +21,7 @@ use skein_server::{FoundValue, LongRead, View};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Completes the answer to a GET or, without `has_body`, to a HEAD.
+/// Completes the response to a GET or, if `has_body` is false, to a HEAD.
 pub(crate) async fn send(
     view: &View<'_>,
     row: &RowName,
@@ -56,7 +56,8 @@ pub(crate) async fn send(
             .memory
             .try_reserve_for_answer(TRANSFER_BYTES)
             .ok_or_else(Problem::no_memory_for_answer)?;
-        // The first chunk is read before the answer begins, so that an early error has a status.
+        // Read the first chunk before starting the response, so that an early error gets a status
+        // code.
         let (download, first) =
             read_next(Box::new(permissions::download(view, row.table, &row.key, manifest, read_time)?)).await;
         let ready = first?;

@@ -15,7 +15,7 @@ fn values(view: &View<'_>) -> Answer<Values> {
     view.cell().map(Values::new)
 }
 
-/// Starts a query by the index with this name. It needs the right to read the whole table.
+/// Starts a query on the named index. Requires permission to read the whole table.
 pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) -> Answer<IndexScan> {
     view.check_range(query.table, b"", None).await?;
     view.check_not_undone([query.at])?;
@@ -26,7 +26,7 @@ pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) 
     })
 }
 
-/// Refuses early what the write of a row would refuse in the end.
+/// Rejects an upload early if the final write of the row would be rejected.
 pub(crate) async fn check_upload(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<()> {
     view.check(&Action::Write(TableRef::Table(table), key))?;
     view.check_writable(table)?;
@@ -75,7 +75,7 @@ pub(crate) fn download(
     Ok(values(view)?.download(table, key.clone(), manifest, at)?)
 }
 
-/// The present version of a row, for a user who may write it. This does not count as its use.
+/// The current version of a row, for a user who may write it. This does not extend a sliding TTL.
 pub(crate) async fn read_for_write(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<ReadReply> {
     view.check(&Action::Write(TableRef::Table(table), key))?;
     Ok(Box::pin(view.cell()?.read_boxed(table, key.clone(), None, view.deadline())).await?)
@@ -106,7 +106,8 @@ impl From<UploadError> for Box<Problem> {
     fn from(error: UploadError) -> Box<Problem> {
         match error {
             UploadError::Overtaken => upload_overtaken(),
-            // The ID is that of a chunk, and the row is not in doubt.
+            // The transaction ID belongs to a chunk write; the state of the row itself is not in
+            // doubt.
             UploadError::Rows(RequestError::Unknown { why, .. }) => Problem::new(
                 Kind::TimedOut,
                 format!("A part may not have been stored: {why}. The row is unchanged. Try again."),

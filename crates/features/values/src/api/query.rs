@@ -16,7 +16,7 @@ use skein_server::http::params::{
 };
 use skein_server::http::problem::{Answer, Kind, Problem};
 
-/// Answers a query. `path` is the path of the request, for the link.
+/// Handles a query. `path` is the request path, which is used to build the link in the response.
 pub(crate) async fn query(
     view: &View<'_>,
     table: TableId,

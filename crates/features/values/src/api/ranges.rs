@@ -5,8 +5,8 @@ use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::problem::{Answer, Kind, Problem};
 use std::ops::Range;
 
-/// The bytes that a read asks for, of a version with this ETag and size. `None` for all of them:
-/// also if the request names several ranges, a malformed one, or another version.
+/// The requested byte range of a version with this ETag and size. `None` means the whole value, and
+/// is also returned if the request specifies several ranges, a malformed range or another version.
 pub(super) fn requested(
     headers: &RequestHeaders<'_>,
     etag: Option<&HeaderValue>,
@@ -15,7 +15,7 @@ pub(super) fn requested(
     let Some(range) = headers.range.and_then(|range| parse(range.to_str().ok()?, size)) else {
         return Ok(None);
     };
-    // A date does not count, because a row may have several versions in one second.
+    // A date never matches, because a row may have several versions within one second.
     if headers.if_range.is_some_and(|known| etag != Some(known)) {
         return Ok(None);
     }
@@ -40,7 +40,7 @@ fn parse(header: &str, size: u64) -> Option<Range<u64>> {
     }
 }
 
-/// The problem of a range that begins behind the end of a value.
+/// The error for a range that starts past the end of the value.
 pub(super) fn beyond(size: u64) -> Box<Problem> {
     let problem = Problem::new(
         Kind::BadRange,
@@ -52,7 +52,7 @@ pub(super) fn beyond(size: u64) -> Box<Problem> {
     }
 }
 
-/// The `Content-Range` of an answer.
+/// The `Content-Range` header of a response.
 pub(super) fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
 }

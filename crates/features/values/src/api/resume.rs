@@ -1,7 +1,7 @@
 //! Resumable uploads, modelled on the IETF draft "Resumable Uploads for HTTP".
 //!
-//! A *session* is a hidden row with the options of the first request and the size so far. It
-//! changes in one transaction with each chunk, and with the row in the end.
+//! A *session* is a hidden row that holds the options of the first request and the size so far. It
+//! is updated in the same transaction as each chunk, and finally as the row itself.
 
 use super::{StoredBytes, check_early, permissions, repeated, standing_for, store, too_large};
 use crate::Upload;
@@ -49,12 +49,12 @@ impl Session {
         skein_cell::codec::decode("session", value.bytes.strip_prefix(&[super::FORMAT])?).ok()
     }
 
-    /// The options of the write that ends it.
+    /// The options of the write that completes the upload.
     fn final_options(&self, row: &RowName) -> WriteOptions {
         standing_for(self.options.clone(), row, (self.stored, self.content_type.name()))
     }
 
-    /// The recorded answer of an upload that is complete.
+    /// The recorded response of a completed upload.
     async fn repeated(self, view: &View<'_>, headers: &RequestHeaders<'_>, row: &RowName) -> Answer {
         let mut response =
             repeated(&self.final_options(row), view, headers, row).await?.ok_or_else(is_complete)?;
@@ -73,7 +73,7 @@ impl Session {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
 
-    /// Takes note of the whole size, if a request tells it.
+    /// Records the total size, if the request specifies it.
     fn learn_length(&mut self, headers: &RequestHeaders<'_>, pieces: &Pieces<'_>) -> Answer<()> {
         let of_body = pieces
             .declared()
@@ -148,7 +148,8 @@ impl<'a> Resumed<'a> {
         Ok(Resumed { name: view.session_name(id).await?, view, row })
     }
 
-    /// The session, and its upload unless it is complete. `None` if it has expired or never was.
+    /// The session, and its upload unless that is complete. `None` if the session has expired or
+    /// never existed.
     async fn find(&self) -> Answer<Option<(Session, Option<Upload>)>> {
         let row = (self.row.table, &self.row.key);
         let found =
@@ -166,7 +167,7 @@ impl<'a> Resumed<'a> {
         headers: &RequestHeaders<'_>,
         pieces: &mut Pieces<'_>,
     ) -> Answer {
-        // All chunks but the last one are whole, so that one is written again.
+        // Only the last chunk may be partial, so it is rewritten.
         let (whole, first) = match session.stored.size as usize % CHUNK_BYTES {
             0 => (session.stored, Bytes::new()),
             size => {
@@ -179,7 +180,7 @@ impl<'a> Resumed<'a> {
             Some(length) if length < stored.size => Err(session.wrong_length(stored.size)),
             _ => Ok(Some((&self.name[..], Session { stored, ..session.clone() }.value()))),
         };
-        // A request without bytes changes nothing, so that it cannot overtake its own repetition.
+        // A request with an empty body changes nothing, so that it cannot invalidate its own retry.
         let (known, first) = (first.len(), pieces.next(first, CHUNK_BYTES).await?);
         if known < first.len() {
             session.stored = store(self.view, &mut upload, whole, first, Some(pieces), with).await?;
@@ -252,7 +253,7 @@ pub(crate) async fn begin(
         copies: headers.copies.map(|copies| copies.as_bytes().to_vec()),
     };
     session.learn_length(headers, &pieces)?;
-    // A repeated first request starts from the beginning.
+    // A retry of the first request starts from the beginning.
     match resumed.find().await? {
         Some((_, Some(earlier))) => Box::pin(earlier.cancel(&resumed.name)).await?,
         Some((_, None)) if is_last(headers)? => {
@@ -280,7 +281,8 @@ pub(crate) async fn begin(
     Ok(response)
 }
 
-/// Answers a request for `?upload=ID`: HEAD tells the offset, PATCH continues, DELETE cancels.
+/// Handles a request for `?upload=ID`: HEAD returns the offset, PATCH continues the upload, and
+/// DELETE cancels it.
 pub(crate) async fn answer(
     view: &View<'_>,
     verb: Verb,
@@ -320,7 +322,7 @@ pub(crate) async fn answer(
             session.learn_length(headers, &pieces)?;
             return resumed.add(session, upload, headers, &mut pieces).await;
         }
-        // The answer to the last request may have been lost.
+        // The response to the last request may have been lost.
         (Verb::Patch, None) if is_last(headers)? => {
             let (size, offset) = (session.stored.size, number("Upload-Offset", headers.upload_offset)?);
             if offset.is_none() || offset != size.checked_sub(measure(&mut pieces).await?.size) {

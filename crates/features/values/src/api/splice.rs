@@ -25,7 +25,7 @@ use skein_server::http::rows::{RowName, WriteOptions};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How often a write is computed again after another one has come first.
+/// The limit on recomputing a write after it loses a race with another write.
 const TRIES: u32 = 16;
 
 /// A piece of the new value.
@@ -44,7 +44,7 @@ pub(crate) async fn splice(
     body: &mut RequestBody,
 ) -> Answer {
     let range = headers.content_range.map(ranges::written).transpose()?;
-    // The answer tells about the value.
+    // The response reveals information about the value.
     view.check(&Action::Get(TableRef::Table(row.table), &row.key))?;
     let (total, range) = (range.as_ref().and_then(|it| it.total), range.map(|it| it.bytes));
     let mut pieces = Pieces::new(view.config(), body);
@@ -74,7 +74,7 @@ pub(crate) async fn splice(
         if let (None, Received::Whole(bytes)) = (&range, &received)
             && old_size + size <= VALUE_BYTES_MAX as u64
         {
-            // The leader appends, so that many clients need no retries.
+            // The leader performs the append, so concurrent clients do not need to retry.
             let added = Value { content_type: ContentType::Other(media_type.clone()), bytes: bytes.clone() };
             match Box::pin(row::change(view, row.clone(), Patch::Append(added), options.clone(), headers))
                 .await
@@ -127,7 +127,7 @@ pub(crate) async fn splice(
         let mut guarded = options.clone();
         guarded.expect.push(Expect::unchanged(old.value.as_ref().map(|_| old.time)));
         match guarded.commit(view, headers, &row, value, closings).await {
-            // The refusal of a client's ID is final.
+            // A rejection under a client-supplied ID is final.
             Err(problem) if problem.kind == Kind::Stale && options.id.is_none() && tries < TRIES => {
                 tries += 1
             }
@@ -185,7 +185,7 @@ async fn pieces_of(
     Ok(pieces)
 }
 
-/// The value of some pieces, and the uploads that it has needed.
+/// Assembles a value from pieces, and returns it with the uploads that this required.
 async fn assemble(
     view: &View<'_>,
     row: &RowName,

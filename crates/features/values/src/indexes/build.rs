@@ -1,8 +1,8 @@
 //! Online index backfill: applies the schema's indexes and compression settings to the cohorts, and
 //! builds new indexes while writes continue.
 //!
-//! The leader of the first slice does this. Each step requires that the table's state is as it was
-//! read, so any other peer may take steps, too.
+//! This runs on the leader of the first slice. Each step is conditional on the table's state being
+//! unchanged since it was read, so other peers can safely run steps too.
 
 use crate::handle::Values;
 use crate::indexes::state::{Blocker, IndexBuild, IndexState, TableIndexes};
@@ -24,11 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The interval at which a peer looks at the schema and at what it leads.
+/// The interval at which a peer checks the schema and its own leadership.
 const PERIOD: Duration = Duration::from_millis(500);
 /// The pause after a round that left nothing to do. Another peer may have used an old schema.
 const REST: Duration = Duration::from_secs(30);
-/// The least pause before an index that waits for an operator is tried again.
+/// The minimum delay before retrying an index that is waiting for an operator.
 const STUCK_PAUSE: Duration = Duration::from_secs(2);
 /// A build stores its progress after this time.
 const TURN: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const KEY_BYTES_AT_ONCE: usize = 64 << 10;
 /// The most duplicate index keys that are listed.
 const DUPLICATES_LISTED: usize = 10;
 
-/// What a round has left to do.
+/// The work that remains after a round.
 #[derive(Default)]
 struct BuildRound {
     has_work: bool,
@@ -97,8 +97,8 @@ impl Values {
         !self.schema().configs().is_empty() || self.monitor().replicas().iter().any(is_configured)
     }
 
-    /// Puts the indexes of the newest schema in force, so that later writes maintain them and obey
-    /// unique ones. Goes on to build them until `build_until`, which is enough for small tables.
+    /// Activates the indexes of the newest schema, so that later writes maintain them and enforce
+    /// uniqueness. Then builds them until `build_until`, which is enough for small tables.
     pub fn settle_indexes(&self, build_until: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
             for table in self.tables_to_configure().await? {
@@ -116,7 +116,7 @@ impl Values {
         Ok(())
     }
 
-    /// The tables that have a configuration, or shall get one.
+    /// The tables that have a configuration or need one.
     async fn tables_to_configure(&self) -> Result<BTreeSet<TableId>, RequestError> {
         let rows = self
             .scan(ScanRequest::keys(INDEX_STATES, Bytes::new(), None), step_deadline())
@@ -134,7 +134,8 @@ impl Values {
         table: TableId,
     ) -> Result<Option<(Option<TxClock>, TableIndexes)>, RequestError> {
         let (version, mut indexes) = self.table_indexes(table, None, step_deadline()).await?;
-        // Read afterwards, the schema is at least as new as the one that the state follows.
+        // Reading the schema second ensures that it is at least as new as the one that the state is
+        // based on.
         self.refresh(step_deadline()).await?;
         let wanted = self.schema().configs().get(&table).cloned().unwrap_or_default();
         if indexes.config() == wanted {
@@ -189,8 +190,8 @@ impl Values {
                 IndexState::Building(build) => match self.build_for_a_turn(table, &index, build).await? {
                     Some(build) => IndexState::Building(build),
                     None => {
-                        // The markers give the step a time after all rows of the build. They also
-                        // end the reservations that have searched the incomplete index.
+                        // The markers give this step a timestamp later than all rows of the build.
+                        // They also end the reservations that searched the incomplete index.
                         markers = indexes.markers(table, &[], &self.slices(step_deadline()).await?);
                         if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
                     }
@@ -219,8 +220,8 @@ impl Values {
 
     /// Adds the index keys of the next rows. `None` at the end of the table.
     ///
-    /// It has no conditions: a write that removes an index key meanwhile leaves a needless index
-    /// row, which queries pass over.
+    /// The step is unconditional: a concurrent write that removes an index key leaves a stale index
+    /// row, which queries skip.
     async fn build_for_a_turn(
         &self,
         table: TableId,

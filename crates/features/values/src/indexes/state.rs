@@ -9,19 +9,19 @@ use skein_model::system_tables::{INDEX_STATES, MARKERS};
 use skein_model::{Marker, RowOp, Slice, TableConfig, TableEvent, TableId, WriteOp};
 use std::collections::BTreeMap;
 
-/// How far an index is.
+/// The build state of an index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexState {
     /// Writes maintain it, and older rows are being added.
     Building(IndexBuild),
-    /// A unique index has all rows, and is searched for duplicates. It has found these so far:
-    /// lists of keys whose rows share an index key.
+    /// A unique index covers all rows and is being checked for duplicates. Holds the duplicates
+    /// found so far, as lists of keys whose rows share an index key.
     Checking(Vec<Vec<Bytes>>),
-    /// It answers queries.
+    /// The index can serve queries.
     Ready,
 }
 
-/// The progress of a build, which passes the table slice by slice.
+/// The progress of a build, which scans the table slice by slice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexBuild {
     pub(crate) slice: Slice,
@@ -105,7 +105,7 @@ impl TableIndexes {
         TableConfig { indexes: self.states.keys().cloned().collect(), compresses: self.compresses }
     }
 
-    /// Takes another configuration. Returns the hidden tables of the indexes that come or go.
+    /// Switches to a new configuration. Returns the hidden tables of the added and removed indexes.
     pub(crate) fn follow(&mut self, config: &TableConfig, first: Slice) -> Vec<TableId> {
         let gone = self.states.extract_if(.., |index, _| !config.indexes.contains(index));
         let mut changed: Vec<TableId> = gone.map(|(index, _)| index.rows).collect();

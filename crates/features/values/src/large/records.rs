@@ -89,20 +89,20 @@ pub(crate) fn upload_of(record_key: &[u8]) -> Option<UploadId> {
     Some(u128::from_be_bytes(*record_key.strip_prefix(&[RECORD])?.first_chunk()?))
 }
 
-/// Says which chunks of an upload exist. It changes in one transaction with them.
+/// Records which chunks of an upload exist. It is updated in the same transaction as the chunks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UploadRecord {
     /// The key of the row.
     pub(crate) key: Bytes,
     /// The numbers of the chunks, as ascending ranges with gaps between them.
     pub(crate) chunks: Vec<Range<u32>>,
-    /// For so many seconds after this version, the chunks stay even if the row does not refer to
-    /// them.
+    /// The chunks are retained for this many seconds after this version, even if the row does not
+    /// refer to them.
     pub(crate) open_seconds: u32,
-    /// Until this time they stay in any case, because a divergent write needs them.
+    /// The chunks are always retained until this timestamp, because a divergent write needs them.
     pub(crate) kept_until: TxClock,
-    /// The size of the upload, if its last chunk is not whole. That chunk may be written again with
-    /// more bytes, and a backup may have the earlier one.
+    /// The size of the upload, if its last chunk is partial. That chunk may be rewritten with more
+    /// bytes, and a backup may hold the earlier version.
     pub(crate) short_end: Option<u64>,
 }
 
@@ -121,7 +121,7 @@ impl UploadRecord {
             .is_some_and(|it| it.contains(&number))
     }
 
-    /// Whether it has a chunk with its bytes up to this offset in the upload.
+    /// Whether the chunk exists and extends to this byte offset in the upload.
     pub(crate) fn has_up_to(&self, number: u32, end: u64) -> bool {
         let is_short = |size: u64| size / CHUNK_BYTES as u64 == u64::from(number) && size < end;
         self.has(number) && !self.short_end.is_some_and(is_short)

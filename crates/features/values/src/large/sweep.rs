@@ -1,7 +1,7 @@
 //! Garbage collection of the chunks that their row no longer refers to, in the slices that this
 //! peer leads.
 //!
-//! The deletion is an ordinary write after the row's change. So a read of an older version finds
+//! The deletion is an ordinary write after the row's change, so a read of an older version finds
 //! its chunks in the history, and retention frees both at about the same time.
 
 use super::{Upload, UploadError};
@@ -15,11 +15,12 @@ use skein_model::{Expect, KeyRange, RowOp, Slice, TableId, Ttl, WriteOp};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The least pause between two rounds.
+/// The minimum pause between rounds.
 const PERIOD: Duration = Duration::from_secs(2);
-/// Each record that a round has found makes the pause longer by this.
+/// The additional pause for each record that a round finds.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
-/// The most chunks that one transaction deletes. The store copies each one into the history.
+/// The maximum number of chunks deleted per transaction. The store copies each one into the
+/// history.
 const CHUNKS_AT_ONCE: usize = 2;
 
 /// The job `delete-chunks`.
@@ -53,7 +54,8 @@ impl Values {
             return Ok(());
         };
         let request = ScanRequest { slice, keys_only: false, ..ScanRequest::keys(chunks, start, end) };
-        // This peer's replica answers without a new entry in the log, and each deletion checks.
+        // The local replica serves the scan without a new log entry; each deletion checks its own
+        // conditions.
         let mut scan = self.scan_recent(request, PERIOD, step_deadline()).await?;
         while let rows @ [_, ..] = &scan.next(256, 64 << 10).await?[..] {
             *records += rows.len() as u32;

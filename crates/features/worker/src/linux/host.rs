@@ -13,13 +13,13 @@ use serde_json::json;
 
 use crate::frames;
 
-/// The most bytes in a log line or an error. The worker cuts off the rest.
+/// The maximum size of a log line or an error. Longer text is truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
 /// The worker drops further log lines when this many bytes of them wait for a report.
 const LOG_BYTES_MAX: usize = 1 << 20;
-/// The most bytes in a report without its log lines.
+/// The maximum size of a report, excluding its log lines.
 const REPORT_BYTES_MAX: usize = frames::BYTES_MAX - 2 * LOG_BYTES_MAX;
-/// Processor time to compile the code, unless the limit of a call is higher.
+/// The CPU time allowed for compilation, unless the per-call limit is higher.
 const COMPILE_TIME: Duration = Duration::from_secs(2);
 
 /// The lists of a report.
@@ -37,28 +37,28 @@ pub struct Settings {
     pub name: String,
     /// The limit of the app's heap.
     pub memory_bytes: usize,
-    /// The limit of processor time for a transaction, or for a workflow between two steps.
+    /// The CPU time limit for a transaction, or for a workflow between two steps.
     pub cpu_millis: u64,
 }
 
 impl Settings {
-    /// The error for an app that passed its limit of processor time.
+    /// The error for an app that exceeded its CPU time limit.
     pub fn too_slow(&self) -> String {
         format!("the app used more than its {} ms of processor time", self.cpu_millis)
     }
 
-    /// The error for an app that passed its limit of memory.
+    /// The error for an app that exceeded its memory limit.
     pub fn too_big(&self) -> String {
         format!("out of memory: the app may use {} MiB", self.memory_bytes >> 20)
     }
 }
 
-/// What waits for the next report.
+/// Output buffered for the next report.
 #[derive(Default)]
 struct Outbox {
     /// The items of [`LISTS`] as JSON, with commas between them.
     lists: [String; 4],
-    /// The host has answered `stop` in this call.
+    /// Whether the host has responded with `stop` during this call.
     stopped: bool,
 }
 
@@ -96,15 +96,15 @@ impl Outbox {
 #[derive(Default)]
 pub struct Host {
     settings: OnceLock<Settings>,
-    /// Its holder may write frames. A question holds it until the answer is there, so the watchdog
-    /// never speaks out of turn.
+    /// Only the lock holder may write frames. A request holds the lock until its response arrives,
+    /// so the watchdog never writes out of turn.
     outbox: Mutex<Outbox>,
-    /// The processor time, in microseconds, at which the app has to stop; 0 between calls.
+    /// The CPU time, in microseconds, at which the app must stop. Zero between calls.
     deadline: AtomicU64,
 }
 
 impl Host {
-    /// Keeps the settings.
+    /// Stores the settings.
     pub fn configure(&self, settings: Settings) -> &Settings {
         self.settings.get_or_init(|| settings)
     }
@@ -114,7 +114,7 @@ impl Host {
         self.settings.get().filter(|_| self.deadline.load(Relaxed) != 0)
     }
 
-    /// Gives the app its whole processor time, from now on.
+    /// Resets the app's CPU time budget.
     pub fn start_clock(&self) {
         self.allow(Duration::ZERO);
     }
@@ -130,7 +130,7 @@ impl Host {
         self.deadline.store(processor_micros().saturating_add(limit), Relaxed);
     }
 
-    /// Whether the app has passed its limit of processor time by more than `grace`.
+    /// Whether the app has exceeded its CPU time limit by more than `grace`.
     pub fn is_overdue(&self, grace: Duration) -> bool {
         // The clock comes first: a deadline that is read later is at worst too generous.
         let now = processor_micros();
@@ -167,7 +167,7 @@ impl Host {
         }
     }
 
-    /// Sends a report with these members, and returns the answer. `None` means `stop`.
+    /// Sends a report with these JSON fields, and returns the response. `None` means `stop`.
     pub fn ask(&self, members: &str) -> Result<Option<Vec<u8>>, &'static str> {
         let mut outbox = self.outbox();
         if outbox.stopped {
@@ -194,7 +194,7 @@ impl Host {
         Ok(())
     }
 
-    /// Ends the call with a report that has these members.
+    /// Ends the call with a report that has these JSON fields.
     pub fn finish(&self, members: &str) {
         let mut outbox = self.outbox();
         if outbox.has_room(members.len()) {
@@ -204,7 +204,7 @@ impl Host {
         }
     }
 
-    /// Ends the call with a refusal.
+    /// Rejects the call.
     pub fn refuse(&self, status: u16, detail: &str) {
         let members = format!(r#""refuse":{status},"detail":{}"#, json!(shortened(detail)));
         self.end_badly(&mut self.outbox(), &members);
@@ -281,7 +281,7 @@ pub fn receive() -> Vec<u8> {
     })
 }
 
-/// Writes a frame in one piece, which the standard library's line buffer would not do.
+/// Writes a frame in one piece, bypassing the standard library's line buffering.
 fn send(message: &[u8]) {
     let frame = frames::framed(message);
     let mut rest = frame.as_slice();

@@ -37,31 +37,32 @@ const HARMLESS: &[i64] = &[
     libc::SYS_sigaltstack,
 ];
 
-/// Puts this process into the sandbox of a worker, for good. Afterwards it can compute, read stdin,
-/// and write stdout and stderr. Tests use this to ask the kernel for more.
+/// Irreversibly confines this process to the worker sandbox. Afterwards it can compute, read stdin,
+/// and write stdout and stderr. Tests use this to try forbidden system calls.
 ///
 /// # Errors
 ///
-/// The kernel has no seccomp filters, or refuses one of the other steps.
+/// The kernel does not support seccomp filters, or rejects one of the other steps.
 pub fn enter_sandbox() -> Result<(), Box<dyn Error>> {
     step_back()?;
     filter(None)
 }
 
-/// Lets the server go first when processors or memory are scarce. Later threads inherit this.
+/// Gives the server priority when CPU or memory is scarce. Threads started later inherit this.
 pub fn step_back() -> Result<(), Box<dyn Error>> {
     if process::getpriority_process(None)? < NICE {
         process::setpriority_process(None, NICE)?;
     }
-    // Some containers have no `/proc`, or a read-only one. The app gains no rights by that.
+    // In some containers, `/proc` is missing or read-only. A failure here gives the app no
+    // privileges.
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     process::setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
     process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     Ok(())
 }
 
-/// Makes all needless system calls fail with `EPERM`, in all threads. The file descriptor
-/// `readable` stays open to `pread`.
+/// Makes all unneeded system calls fail with `EPERM`, in all threads. `pread` remains allowed on
+/// the file descriptor `readable`.
 pub fn filter(readable: Option<i32>) -> Result<(), Box<dyn Error>> {
     let argument = |at: u8, test: SeccompCmpOp, value: i32| {
         SeccompCondition::new(at, SeccompCmpArgLen::Dword, test, value as u64)
@@ -76,7 +77,7 @@ pub fn filter(readable: Option<i32>) -> Result<(), Box<dyn Error>> {
         (libc::SYS_write, vec![only(0, Eq, 1)?, only(0, Eq, 2)?]),
         (libc::SYS_mmap, vec![SeccompRule::new(vec![no_code.clone(), no_file])?]),
         (libc::SYS_mprotect, vec![SeccompRule::new(vec![no_code])?]),
-        // From this number on, root can take pages of the machine out of service.
+        // Advice values from this one upwards let root take physical pages out of service.
         (libc::SYS_madvise, vec![only(2, Lt, libc::MADV_HWPOISON)?]),
         // `abort` sends a signal to its own process.
         (libc::SYS_tgkill, vec![only(0, Eq, process::getpid().as_raw_nonzero().get())?]),

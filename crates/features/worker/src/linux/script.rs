@@ -13,7 +13,8 @@ use super::host::{Host, Settings};
 
 const STACK_BYTES: usize = 512 << 10;
 
-/// Loads the module and runs calls. Returns an error after which the process has to end.
+/// Loads the module and runs calls. Returns only on a fatal error, after which the process must
+/// exit.
 pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
     let file = format!("{}.js", settings.name);
     if str::from_utf8(&code).is_err() || code.contains(&0) {
@@ -32,7 +33,7 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
     })));
     context.with(|ctx| {
         let script = Script { ctx, host, settings, file, interrupted };
-        // To free a heap that is full or half changed takes long, and gains nothing.
+        // Freeing a full or inconsistent heap is slow and pointless.
         let Err(error) = script.serve(code);
         host.give_up(&error)
     })
@@ -74,7 +75,7 @@ impl<'js> Script<'_, 'js> {
             if let Err(Failure::Fatal(error)) = outcome {
                 return Err(error);
             }
-            // What the call has left behind runs now, without a `db` or a `flow`.
+            // Callbacks left over from the call run now, without a `db` or a `flow`.
             if let Err(error) = driver.close.call::<_, ()>(()).and_then(|()| self.run_jobs()) {
                 let (Failure::Refused(_, text) | Failure::Thrown(text) | Failure::Fatal(text)) =
                     self.explain(error);
@@ -147,10 +148,10 @@ impl<'js> Script<'_, 'js> {
         Ok(natives)
     }
 
-    /// Runs a call, and returns the members of its last report.
+    /// Runs a call, and returns the JSON fields of its final report.
     fn call(&self, driver: &Driver<'js>, call: Vec<u8>) -> rquickjs::Result<String> {
         let mut members: Option<String> = driver.begin.call((self.ctx.json_parse(call)?,))?;
-        // Each turn asks the host, or ends a step.
+        // Each iteration sends a request to the host, or ends a step.
         loop {
             if let Some(members) = members {
                 return Ok(members);
@@ -168,7 +169,7 @@ impl<'js> Script<'_, 'js> {
         }
     }
 
-    /// Takes the pending exception, and puts it into words.
+    /// Takes the pending exception, and converts it to an error message.
     fn explain(&self, error: Error) -> Failure {
         let file = &self.file;
         let thrown = match error {

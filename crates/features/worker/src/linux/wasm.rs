@@ -18,17 +18,17 @@ const CALL_DEPTH_MAX: usize = 10_000;
 const TABLES_MAX: usize = 4;
 const TABLE_ELEMENTS_MAX: usize = 100_000;
 
-/// Questions after which a workflow has its whole processor time again.
+/// Requests that reset a workflow's CPU time budget.
 const BETWEEN_STEPS: [&str; 5] = ["step", "done", "sleep", "call", "finish"];
 const WITHIN_STEPS: [&str; 4] = ["get", "scan", "id", "fetch"];
 
-/// What the imported functions work on.
+/// The state used by the imported functions.
 struct Exchange {
     host: Arc<Host>,
     limits: StoreLimits,
-    /// The call or the latest answer, for `read`.
+    /// The call or the latest response, for `read`.
     incoming: Vec<u8>,
-    /// The call may ask questions.
+    /// Whether the module may send requests to the host.
     in_call: bool,
     /// The argument of `finish`.
     last: Option<Report>,
@@ -36,7 +36,7 @@ struct Exchange {
 
 /// A JSON object from the module.
 struct Report {
-    /// Its text without the braces.
+    /// The object's text, without the braces.
     members: String,
     is_question: bool,
     is_between_steps: bool,
@@ -50,7 +50,8 @@ struct Guest {
     call: TypedFunc<u32, ()>,
 }
 
-/// Loads the module and runs calls. Returns an error after which the process has to end.
+/// Loads the module and runs calls. Returns only on a fatal error, after which the process must
+/// exit.
 pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
     let explain = |error: Error| match error.as_trap_code() {
         Some(TrapCode::GrowthOperationLimited) => format!("{}.wasm: {}", settings.name, settings.too_big()),
@@ -58,7 +59,8 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
     };
     host.start_compiling();
     let mut config = Config::default();
-    // An upload fails if any function is too costly to compile, not a later call.
+    // Compile eagerly, so that a function that is too costly to compile fails the deployment rather
+    // than a later call.
     config.compilation_mode(CompilationMode::Eager).ignore_custom_sections(true);
     config.set_max_recursion_depth(CALL_DEPTH_MAX).set_max_stack_height(STACK_BYTES);
     let engine = Engine::new(&config);
@@ -83,7 +85,7 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
                 kept = Some(guest);
             }
             (Ok(()), None) => host.fail(&explain(Error::new("skein_call returned without `finish`"))),
-            // A panic handler can tell more than the trap that follows it.
+            // A panic handler's report is more informative than the trap that follows it.
             (Err(_), Some(report)) if report.is_error => host.finish(&report.members),
             (Err(error), _) if error.as_trap_code() == Some(TrapCode::GrowthOperationLimited) => {
                 return Err(explain(error));
@@ -146,7 +148,7 @@ fn read(mut caller: Caller<'_, Exchange>, address: u32) -> Result<(), Error> {
 fn ask(mut caller: Caller<'_, Exchange>, address: u32, length: u32) -> Result<u32, Error> {
     let report = report(&caller, address, length)?;
     let exchange = caller.data_mut();
-    // The host would take any other report for the last one, and answer with the next call.
+    // The host would treat any other report as final, and respond with the next call.
     if !report.is_question || !exchange.in_call || exchange.last.is_some() {
         return Err(Error::new("`ask` needs a question, within a call and before `finish`"));
     }

@@ -13,7 +13,7 @@ use std::{io, thread};
 use super::host::Host;
 
 const PAUSE: Duration = Duration::from_millis(25);
-/// Time for QuickJS to stop by itself, because it can name the place in the script.
+/// Time for QuickJS to stop on its own, because it can report the location in the script.
 const GRACE: Duration = Duration::from_millis(100);
 /// Memory beside the app's heap: the program, compiled code, and copies of large frames.
 const OVERHEAD_BYTES: usize = 256 << 20;
@@ -23,7 +23,7 @@ pub fn start(host: Arc<Host>) -> io::Result<Option<i32>> {
     let statm = File::open("/proc/self/statm").ok();
     let descriptor = statm.as_ref().map(File::as_raw_fd);
     let page_bytes = rustix::param::page_size();
-    // The start of a thread takes system calls that the sandbox refuses.
+    // Starting a thread requires system calls that the sandbox blocks.
     let started = Arc::new(Barrier::new(2));
     let barrier = started.clone();
     thread::Builder::new().name("watchdog".to_owned()).spawn(move || {

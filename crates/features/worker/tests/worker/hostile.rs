@@ -1,4 +1,4 @@
-//! Scripts that pass their limits, and the sandbox.
+//! Tests of the sandbox, and of scripts that exceed their limits.
 
 use std::process::Command;
 

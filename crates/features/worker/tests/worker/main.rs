@@ -1,4 +1,4 @@
-//! A real worker process, and a host that follows a script.
+//! Tests of a real worker process against a scripted host.
 
 #![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]

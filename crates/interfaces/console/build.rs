@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The folders to embed, and where they appear below `/console/`.
 const FOLDERS: [(&str, &str); 3] =
     [("page", ""), ("vendor", "vendor/"), ("../../../clients/js/src", "client/")];
-/// What a browser needs. Type declarations and the backups of editors stay out.
+/// The file types that a browser needs. Type declarations and backup files are excluded.
 const EXTENSIONS: [&str; 5] = ["html", "css", "js", "svg", "txt"];
 
 fn main() -> io::Result<()> {

@@ -14,16 +14,16 @@ pub struct Db {
     time: u64,
     key: Option<Vec<u8>>,
     random: u128,
-    /// The lists that wait for the next report.
+    /// The lists buffered for the next report.
     report: Value,
 }
 
 /// A row that [`Db::scan`] has found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row<T> {
-    /// Its key.
+    /// The row's key.
     pub key: Vec<u8>,
-    /// Its value.
+    /// The row's value.
     pub value: T,
 }
 
@@ -34,9 +34,9 @@ pub struct Scan<'a> {
     pub from: Option<&'a str>,
     /// The end of the range.
     pub to: Option<&'a str>,
-    /// The most rows.
+    /// The maximum number of rows.
     pub limit: Option<usize>,
-    /// Accepts that others may add rows to the range. A transaction that writes has to.
+    /// Allows concurrent inserts into the range (phantoms). Required in a transaction that writes.
     pub allow_phantoms: bool,
 }
 
@@ -45,9 +45,9 @@ pub struct Scan<'a> {
 pub struct Emit<'a> {
     /// The event runs at the leader of this row.
     pub key: Option<&'a [u8]>,
-    /// The event waits for a time such as `"10m"`.
+    /// Delays the event by a duration such as `"10m"`.
     pub delay: Option<&'a str>,
-    /// The event waits until this time, in microseconds since 1970.
+    /// Delays the event until this timestamp, in microseconds since the Unix epoch.
     pub at: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ impl Db {
         Db { time, key: key_of(call), random: seed.unwrap_or(0), report: json!({}) }
     }
 
-    /// The time of the call in microseconds since 1970. It is the same in every repetition.
+    /// The call's timestamp, in microseconds since the Unix epoch. It is the same on every retry.
     pub fn time(&self) -> u64 {
         self.time
     }
@@ -68,7 +68,7 @@ impl Db {
         self.key.as_deref()
     }
 
-    /// A number from 0 to below 1. The numbers are the same in every repetition, and not secret.
+    /// A random number in `0.0..1.0`. The sequence is the same on every retry, and is not secret.
     pub fn random(&mut self) -> f64 {
         const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
         self.random = self.random.wrapping_add(ODD);
@@ -76,7 +76,7 @@ impl Db {
         (mix(mix(self.random)) >> 75) as f64 / (1u64 << 53) as f64
     }
 
-    /// Reads a row. Fails if the table does not exist, or the value is no `T`.
+    /// Reads a row. Fails if the table does not exist, or the value is not a `T`.
     pub fn get<T: Unpack>(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<T>, Refused> {
         let answer = self.ask("get", with_key(json!({ "table": table }), key.as_ref()))?;
         let exists = answer.get("value").or(answer.get("base64")).is_some();
@@ -112,7 +112,7 @@ impl Db {
         Ok(())
     }
 
-    /// Writes a row that expires after a time such as `"30m"`.
+    /// Writes a row with a TTL such as `"30m"`.
     pub fn put_expiring(
         &mut self,
         table: &str,
@@ -147,7 +147,7 @@ impl Db {
         self.emit_with(name, data, Emit::default())
     }
 
-    /// Sends an event with a key, or for later.
+    /// Sends an event with a key or a delay.
     pub fn emit_with(
         &mut self,
         name: &str,
@@ -165,7 +165,7 @@ impl Db {
         Ok(())
     }
 
-    /// Adds a part to the answer. The handler's result is the last part.
+    /// Adds a part to the response. The handler's result is the last part.
     pub fn reply(&mut self, data: &(impl Pack + ?Sized)) -> Result<(), Refused> {
         self.add("replies", data.pack()?);
         Ok(())
@@ -201,7 +201,7 @@ impl Db {
         }
     }
 
-    /// The last report, for the packed result of the handler.
+    /// Builds the final report from the handler's packed result.
     pub(crate) fn conclude(mut self, outcome: Result<Value, Refused>) -> Value {
         let mut report = match outcome {
             Ok(mut result) => {

@@ -15,7 +15,7 @@ mod worker {
     }
 }
 
-/// With these, an app also compiles for the developer's machine, for lints and unit tests.
+/// These stubs let an app compile natively, for lints and unit tests.
 #[cfg(not(target_family = "wasm"))]
 mod worker {
     const NO_WORKER: &str = "a handler runs only in a worker: compile it for wasm32-unknown-unknown";
@@ -33,22 +33,22 @@ mod worker {
     }
 }
 
-/// Reads the message whose length the worker has just named.
+/// Reads the message whose length the worker has just reported.
 pub fn read(length: usize) -> Value {
     let mut message = vec![0; length];
-    // SAFETY: the worker writes as many bytes as it has named.
+    // SAFETY: the worker writes exactly the number of bytes that it reported.
     unsafe { worker::read(message.as_mut_ptr()) };
     serde_json::from_slice(&message).expect("the message of the host is JSON of at most 128 levels")
 }
 
-/// Sends a report with a question, and returns the answer.
+/// Sends a report that contains a request, and returns the response.
 pub fn ask(report: &Value) -> Value {
     let report = report.to_string();
     // SAFETY: the worker only reads these bytes, and only during the call.
     read(unsafe { worker::ask(report.as_ptr(), report.len()) })
 }
 
-/// Sets the last report.
+/// Sets the final report.
 pub fn finish(report: &Value) {
     let report = report.to_string();
     // SAFETY: the worker only reads these bytes, and only during the call.

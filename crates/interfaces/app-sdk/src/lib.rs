@@ -1,4 +1,4 @@
-//! Handlers of a Skein app in Rust. Each handler is a transaction.
+//! An SDK for writing the handlers of a Skein app in Rust. Each handler is a transaction.
 //!
 //! ```
 //! use skein_app_sdk::{Db, Refused, refuse};
@@ -13,11 +13,12 @@
 //! skein_app_sdk::app! { take; table = "stock" }
 //! ```
 //!
-//! Give your crate `crate-type = ["cdylib"]`, compile it with
-//! `cargo build --release --target wasm32-unknown-unknown`, and upload the `.wasm` file.
+//! Give your crate `crate-type = ["cdylib"]`, compile it with `cargo build --release --target
+//! wasm32-unknown-unknown`, and deploy the `.wasm` file.
 //!
-//! A handler's data and result are JSON through serde, or [`Bytes`]. Data of another form than the
-//! handler takes gets the status 400. A result of `()` or `None` is no reply.
+//! A handler's input and result are either JSON (through serde) or [`Bytes`]. Input that does not
+//! match the handler's type is rejected with status 400. A result of `()` or `None` produces no
+//! reply.
 
 mod db;
 #[doc(hidden)]
@@ -30,8 +31,8 @@ use std::fmt;
 pub use db::{Db, Emit, Row, Scan};
 pub use values::{Bytes, Pack, Unpack};
 
-/// Why a call writes nothing: a refusal from [`refuse`], or an error of [`Db`]. Pass it on with
-/// `?`. For an error the caller gets 500, and an event is tried again.
+/// The reason why a call writes nothing: a rejection from [`refuse`], or a [`Db`] error. Propagate
+/// it with `?`. After an error, a caller receives status 500, and an event is retried.
 #[derive(Debug)]
 pub struct Refused {
     /// `None` for an error.
@@ -39,7 +40,7 @@ pub struct Refused {
     detail: String,
 }
 
-/// A refusal. The caller gets the status, which must be from 400 to 499, and the detail.
+/// Rejects the call. The caller receives the status, which must be from 400 to 499, and the detail.
 pub fn refuse(status: u16, detail: impl fmt::Display) -> Refused {
     if !(400..500).contains(&status) {
         return Refused::error(format_args!("refuse needs a status from 400 to 499, not {status}"));
@@ -64,7 +65,7 @@ impl std::error::Error for Refused {}
 
 /// Exports functions as the handlers of an app. Use it once in a crate.
 ///
-/// After a semicolon follow `table`, `on`, `allow` and `limits`, each as JSON and each optional:
+/// The optional settings `table`, `on`, `allow` and `limits` follow a semicolon, each as JSON:
 ///
 /// ```
 /// # use skein_app_sdk::{Db, Refused};

@@ -16,7 +16,8 @@ pub struct Bytes {
     pub content_type: Option<String>,
 }
 
-/// What a handler can write, emit and reply: [`Bytes`], and all that serde turns into JSON.
+/// Types that a handler can write, emit and return: [`Bytes`], and anything that serde can
+/// serialise as JSON.
 pub trait Pack {
     /// A JSON object with `value`, or with `base64`.
     fn pack(&self) -> Result<Value, Refused>;
@@ -40,7 +41,8 @@ impl Pack for Bytes {
     }
 }
 
-/// What a handler can read and take as its data: [`Bytes`], and all that serde reads from JSON.
+/// Types that a handler can read or accept as input: [`Bytes`], and anything that serde can
+/// deserialise from JSON.
 pub trait Unpack: Sized {
     /// Reads `value` or `base64` of a JSON object.
     fn unpack(message: &Value) -> Result<Self, Refused>;
@@ -55,7 +57,7 @@ impl<T: DeserializeOwned> Unpack for T {
     }
 }
 
-/// JSON arrives as its text.
+/// A JSON value is returned as its text.
 impl Unpack for Bytes {
     fn unpack(message: &Value) -> Result<Bytes, Refused> {
         let (data, content_type) = match (message["base64"].as_str(), message.get("value")) {

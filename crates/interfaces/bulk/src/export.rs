@@ -168,8 +168,8 @@ impl ExportedRow<'_> {
     }
 }
 
-/// Writes JSON with a blank for each line break. In valid JSON, line breaks only occur between
-/// tokens.
+/// Writes JSON with each line break replaced by a space. In valid JSON, line breaks occur only
+/// between tokens.
 fn write_on_one_line(json: &str, out: &mut Vec<u8>) {
     out.extend(json.bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
 }

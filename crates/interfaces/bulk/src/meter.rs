@@ -34,7 +34,7 @@ impl Summary {
 /// The result of a written batch.
 #[derive(Debug, Default)]
 pub struct BatchEnd {
-    /// Rows that the server refused.
+    /// Rows that the server rejected.
     pub refused: Vec<BadLine>,
     /// Rows that replaced an earlier row.
     pub repeated: Vec<BadLine>,

@@ -139,7 +139,7 @@ impl Planner {
 /// The common part of all transaction IDs of an import. It is random, and a resumed run keeps it.
 ///
 /// It is not derived from the file: a deliberate second import of the same file must write the rows
-/// again, but the server would treat repeated IDs as repeated requests.
+/// again, but the server would treat the same IDs as retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunId(pub u128);
 

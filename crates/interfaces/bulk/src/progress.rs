@@ -12,9 +12,9 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The body is JSON. More than the longest complaints take.
+/// The body is JSON. The size limit leaves room for the longest lists of faulty lines.
 const PROGRESS_KIND: Kind = Kind { name: "skein-import", format: 2, bytes_max: 64 << 20 };
-/// How long a cell remembers the outcome of a transaction, at least.
+/// The minimum time for which a cell remembers the outcome of a transaction.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
 /// Number of bytes at the start and at the end of a file that identify it.
 const SAMPLE_BYTES: u64 = 1 << 20;
@@ -25,7 +25,7 @@ const SAMPLE_BYTES: u64 = 1 << 20;
 pub struct Job {
     /// The table.
     pub table: String,
-    /// The JSON member or CSV column with the key.
+    /// The JSON field or CSV column that contains the key.
     pub key: Option<String>,
     /// The format of the file.
     pub format: Format,
@@ -79,7 +79,7 @@ impl FileFacts {
         Ok(FileFacts { bytes, checksum, modified })
     }
 
-    /// Identifies the contents of a file, equally for each copy. Reads the whole file.
+    /// Identifies a file by its contents, so that all copies match. Reads the whole file.
     pub fn of_all_copies(file: &mut File) -> io::Result<FileFacts> {
         let (mut bytes, mut checksum) = (0, 0);
         let mut buffer = vec![0; SAMPLE_BYTES as usize];
@@ -122,7 +122,7 @@ pub struct Reached {
     pub lanes: Vec<Lane>,
     /// Number of written rows.
     pub rows: u64,
-    /// Rows that the server refused.
+    /// Rows that the server rejected.
     pub refused: Complaints,
     /// Rows that replaced an earlier row.
     pub repeated: Complaints,
@@ -140,9 +140,9 @@ pub struct Lane {
 /// A row written by the import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
-    /// Its key.
+    /// The row's key.
     pub key: Vec<u8>,
-    /// The time of the write.
+    /// The timestamp of the write.
     pub time: TxClock,
 }
 

@@ -4,8 +4,12 @@
 
 use std::io::{self, Read};
 
-/// Passes the input through unchanged. Errors: [`io::ErrorKind::InvalidData`] with the line number,
-/// if quotes violate RFC 4180 or a field is too long.
+/// Passes the input through unchanged.
+///
+/// # Errors
+///
+/// [`io::ErrorKind::InvalidData`] with the line number, if quotes violate RFC 4180 or a field is
+/// too long.
 pub struct Quotes<R> {
     input: R,
     /// Maximum number of bytes in a quoted field.

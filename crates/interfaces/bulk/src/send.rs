@@ -41,11 +41,11 @@ pub struct Run {
     pub deal: Deal,
     /// The common part of all transaction IDs of this import.
     pub run: RunId,
-    /// Start of the import. A row with a later time may have been written by this import.
+    /// Start of the import. A row with a later timestamp may have been written by this import.
     pub began: TxClock,
-    /// Start of the current run, if it resumes an earlier one. The earlier run wrote every batch
-    /// with a time at or before this one, and the lanes check that its rows still exist. `None`
-    /// disables that check.
+    /// Start of the current run, if it resumes an earlier run. Batches with a timestamp at or
+    /// before this one were written by the earlier run, and the lanes check that their rows still
+    /// exist. `None` disables the check.
     pub resumed: Option<TxClock>,
     /// Length of the input in bytes; 0 if unknown.
     pub file_bytes: u64,
@@ -58,7 +58,7 @@ pub enum LaneError {
     /// The input could not be read.
     #[error("cannot read the file")]
     Read(#[from] io::Error),
-    /// The server refused a batch. A retry would fail, too.
+    /// The server rejected a batch. A retry would also fail.
     #[error("the server refused a batch: {0}")]
     Refused(String),
     /// No peer could write a batch. It is not written.
@@ -205,7 +205,7 @@ async fn lane(
             }
             Ok::<_, LaneError>(end)
         };
-        // Abandoning a request is as safe as repeating it: only confirmed batches count as written.
+        // Abandoning a request is as safe as retrying it: only confirmed batches count as written.
         let end = tokio::select! {
             end = write => end?,
             _ = halted.wait_for(|halted| *halted) => return Err(LaneError::Stopped),
@@ -234,17 +234,17 @@ async fn check_is_kept(run: &Run, row: &Witness) -> Result<(), LaneError> {
     }
 }
 
-/// Writes a batch. If the server refuses it, sends the rows one by one. Rows that are refused on
-/// their own are reported as bad lines.
+/// Writes a batch. If the server rejects it, sends the rows individually, and reports those that
+/// are still rejected as bad lines.
 async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
-    // A row that may expire cannot show later that it was written.
+    // A row that may expire cannot later serve as proof of the write.
     let witness =
         |row: &Row, time| row.ttl.flatten().is_none().then(|| Witness { key: row.key.to_vec(), time });
     let earlier = find_repeated(run, batch).await?;
     let (mut end, mut written) = (BatchEnd::default(), HashSet::new());
     let mut replaces = |row: &Row, time| {
-        // An earlier run may have written this batch without receiving the response. Then the
-        // times are equal.
+        // An earlier run may have written this batch without receiving the response. In that case,
+        // the timestamps are equal.
         let is_repeated = earlier.get(&row.key).is_some_and(|stored: &Option<TxClock>| {
             !written.insert(row.key.clone()) || stored.is_some_and(|stored| stored < time)
         });
@@ -300,8 +300,8 @@ async fn find_repeated(run: &Run, batch: &Batch) -> Result<HashMap<Bytes, Option
     Ok(repeated)
 }
 
-/// Writes a batch, or only one of its rows. Returns the time of the write, or the reason if the
-/// rows themselves are invalid.
+/// Writes a batch, or only one of its rows. Returns the commit timestamp, or the reason if the rows
+/// themselves are invalid.
 async fn write(run: &Run, batch: &Batch, alone: Option<usize>) -> Result<Result<TxClock, String>, LaneError> {
     let rows = alone.map_or_else(|| batch.last_rows(), |at| vec![&batch.rows[at]]);
     let put = |writes: skein_client::Batch, row: &Row| match row.ttl {

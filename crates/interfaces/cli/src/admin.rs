@@ -19,7 +19,7 @@ pub fn unreachable(admin: &AdminArgs, what: &str, error: &(dyn std::error::Error
     ))
 }
 
-/// Makes a request to the admin port. A refusal is an error.
+/// Sends a request to the admin port, and treats a rejection as an error.
 pub async fn request(
     admin: &mut Connection,
     args: &AdminArgs,

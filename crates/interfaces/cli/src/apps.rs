@@ -62,8 +62,8 @@ fn call(method: Method, app: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/apps/{}{rest}", path_segment(app)))
 }
 
-/// Text from an app, with escapes for all that could control a terminal. Lines after the first get
-/// `indent`, so that a stack trace stays readable and no line looks like one of the command.
+/// Escapes terminal control characters in text from an app. Continuation lines get `indent`, so
+/// that stack traces stay readable and cannot be mistaken for the command's own output.
 fn harmless(text: &str, indent: &str) -> String {
     let lines: Vec<_> = text.trim_end().split('\n').map(|line| printable(line.as_bytes())).collect();
     lines.join(&format!("\n{indent}"))
@@ -203,7 +203,7 @@ async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, CliErro
 async fn remove(admin: &mut AppAdmin, app: &str, yes: bool) -> Result<Exit, CliError> {
     let what = format!("cannot remove app {app}");
     if !yes {
-        // A wrong name is reported before the question.
+        // Report an unknown name before asking for confirmation.
         admin.request(&what, call(Method::GET, app, "")).await?;
         output::err(format_args!(
             "This removes app {app} with all its versions, and drops its events. The rows of its tables stay."

@@ -29,7 +29,7 @@ use std::time::Duration;
 const WATCH_EVERY: Duration = Duration::from_millis(500);
 /// Upper limit for an atlas file, in bytes.
 const ATLAS_BYTES_MAX: u64 = 1 << 20;
-/// How long a watch continues without an answer from the server.
+/// How long a watch continues without a response from the server.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Runs `skein atlas`.

@@ -1,6 +1,6 @@
-//! A small HTTP client for commands that address one particular server, mostly its admin port. It
-//! keeps one connection open and never repeats a request. Rows go through `skein-client`, which
-//! finds the leader of each row.
+//! A small HTTP client for commands that address one particular server, usually its admin port. It
+//! keeps one connection open and never retries. Row requests use `skein-client`, which finds the
+//! leader of each row.
 
 use crate::local_key;
 use bytes::Bytes;
@@ -108,7 +108,7 @@ pub struct Answer {
     pub status: StatusCode,
     /// The `ETag` header: the version of the resource.
     pub etag: Option<String>,
-    /// The `Read-TxClock` header: the time at which rows were read. Zero if it is missing.
+    /// The `Read-TxClock` header: the read timestamp. Zero if the header is missing.
     pub read_time: TxClock,
     /// The body.
     pub body: Bytes,
@@ -163,7 +163,7 @@ impl Call {
         Call { method, path: path.into(), headers: Vec::new(), body: Bytes::new(), patience: ANSWER_TIMEOUT }
     }
 
-    /// Waits longer for the answer, because the server may have to pass a whole table first.
+    /// Uses a longer timeout, because the server may need to scan a whole table before it responds.
     pub fn slow(self) -> Call {
         Call { patience: Duration::from_secs(3600), ..self }
     }
@@ -223,12 +223,12 @@ impl Connection {
         Ok(())
     }
 
-    /// The server, for further connections.
+    /// Returns the target, for opening additional connections.
     pub fn into_target(self) -> Target {
         self.target
     }
 
-    /// Sends a request and reads the complete response. Never repeats a request.
+    /// Sends a request and reads the complete response. Never retries.
     pub async fn call(&mut self, call: Call) -> Result<Answer, ClientError> {
         let patience = call.patience;
         let response = self.start(call).await?;
@@ -252,7 +252,7 @@ impl Connection {
         }
     }
 
-    /// Sends a request and returns the response as soon as its headers are there. The body streams.
+    /// Sends a request and returns as soon as the response headers arrive. The body is streamed.
     pub async fn start(&mut self, call: Call) -> Result<Response<Incoming>, ClientError> {
         let patience = call.patience;
         let request = self.request(call)?;

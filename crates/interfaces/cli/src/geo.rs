@@ -57,7 +57,7 @@ impl CellAdmin {
         Ok(CellAdmin { connection: connection(&args, "cannot use --admin-url")?, args })
     }
 
-    /// For a command that addresses one cell.
+    /// Creates the connection for a command that addresses one cell.
     fn one(args: &GeoArgs) -> Result<CellAdmin, CliError> {
         CellAdmin::all(args)?;
         CellAdmin::new(args.admin()?)
@@ -84,7 +84,8 @@ impl CellAdmin {
         Ok(cells)
     }
 
-    /// Makes a request, and parses its answer. An error begins with `what`, and names the URL.
+    /// Sends a request and parses the response. Error messages begin with `what` and include the
+    /// URL.
     async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, CliError> {
         let what = format!("{what} at {}", self.args.admin_url);
         let answer = self.connection.call(call).await.map_err(|it| unreachable(&self.args, &what, &it))?;
@@ -109,7 +110,7 @@ fn call(method: Method, name: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/groups/{}{rest}", path_segment(name)))
 }
 
-/// A number with commas between the thousands.
+/// Formats a number with thousands separators.
 fn thousands(number: u64) -> String {
     match number / 1000 {
         0 => number.to_string(),
@@ -117,7 +118,7 @@ fn thousands(number: u64) -> String {
     }
 }
 
-/// A time in microseconds since 1970, to the millisecond.
+/// Formats a timestamp (microseconds since the Unix epoch) with millisecond precision.
 fn moment(micros: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
 }

@@ -394,8 +394,8 @@ impl Import {
         }
     }
 
-    /// Checks that the server is reachable and has the table. Returns a time before all writes of
-    /// this import.
+    /// Checks that the server is reachable and has the table. Returns a timestamp that precedes all
+    /// writes of this import.
     async fn preflight(&self, id: Option<TableId>) -> Result<TxClock, CliError> {
         let table = id.map_or_else(|| self.table.clone(), |id| id.to_string());
         let path = format!("/table/{}?limit=1", crate::client::path_segment(&table));

@@ -1,7 +1,7 @@
-//! The local key: a token with all permissions for clients on the server's machine. Whoever may
-//! read the server's directory can read all rows anyway, so the key grants no new permissions. It
-//! replaces an administrator's token that was lost, and makes the first user of a server that
-//! nobody may use yet.
+//! The local key: a token with all permissions for clients on the server's machine. Read access to
+//! the server's directory already exposes all rows, so the key grants no new permissions. Use it to
+//! replace a lost administrator token, or to create the first user on a server that has no
+//! authorised users yet.
 
 use skein_model::access::{AccessToken, SecretHash, TokenId};
 use std::fs;
@@ -16,7 +16,7 @@ pub struct LocalKey {
     path: PathBuf,
     /// The token's text.
     pub text: String,
-    /// What the server knows of it.
+    /// The token ID and secret hash that the server keeps.
     pub known: (TokenId, SecretHash),
 }
 
@@ -25,7 +25,7 @@ impl LocalKey {
     pub fn write(dir: &Path) -> io::Result<LocalKey> {
         let token = draw()?;
         let path = dir.join(FILE);
-        // The file of an earlier start, or a link that somebody put there.
+        // Remove a file left by an earlier start, or a link planted at this path.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}

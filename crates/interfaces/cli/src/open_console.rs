@@ -1,7 +1,8 @@
 //! `skein console`: opens the web console of a peer in a browser.
 //!
-//! A token travels behind `#`, a part of the address that browsers send to no server. All users of
-//! the machine can read the browser's command line, so it names a private file that redirects.
+//! The token is passed in the URL fragment, which browsers never send to a server. All local users
+//! can read the browser's command line, so the browser is given a private file that redirects to
+//! the URL.
 
 use crate::admin::{connection, parse, unreachable};
 use crate::args::ConsoleArgs;
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 const WHAT: &str = "cannot open the console";
 const TOKEN_LASTS: Span = Span(Duration::from_secs(3600));
-/// A browser that is still running after this time has started.
+/// A browser that is still running after this long is assumed to have started successfully.
 const START_WITHIN: Duration = Duration::from_secs(1);
 
 /// Runs `skein console`.
@@ -55,14 +56,14 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
             output::err("if the browser may not read local files, run this again with --print");
         }
     } else {
-        // Scripts take standard output for the address.
+        // Scripts read the address from standard output.
         output::err(format_args!("open this address in a browser{how}:"));
         output::out(address);
     }
     Ok(Exit::Done)
 }
 
-/// The user to sign in. `None` if the caller may not make tokens.
+/// The user to sign in, or `None` if the caller may not create tokens.
 async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     if args.user.is_some() {
         return Ok(args.user.clone());
@@ -94,7 +95,7 @@ async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Writes a page that leads to an address, for this user only. It replaces the previous one.
+/// Writes a redirect page that only this user can read, replacing the previous page.
 fn write_redirect(address: &str) -> Option<PathBuf> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let dir = variable("XDG_RUNTIME_DIR").or_else(|| Some(variable("HOME")?.join(".cache")))?;

@@ -219,7 +219,7 @@ impl Held {
     }
 }
 
-/// Lists up to eight cohorts by position. Of more, gives only the number.
+/// Lists up to eight cohorts by index. For more than eight, gives only the count.
 fn cohorts(indices: &[usize]) -> String {
     match indices {
         [one] => format!("cohort {one}"),

@@ -104,7 +104,7 @@ fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
     }
 }
 
-/// What a group may lose.
+/// Describes the data that a Raft group may lose.
 fn loss(group: &GroupRecovery) -> Option<String> {
     let writes = match group.group {
         RaftGroupId::CATALOG => "changes of tables, users and the atlas",

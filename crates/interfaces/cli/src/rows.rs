@@ -133,7 +133,7 @@ pub async fn get(args: GetArgs) -> Result<Exit, CliError> {
             None => trouble.because("it has no value"),
         });
     };
-    // Other values than JSON reach a file or a pipe byte for byte.
+    // Non-JSON values are written to a file or pipe byte for byte.
     let is_line = value.content_type == ContentType::Json || io::stdout().is_terminal();
     let end: &[u8] = if is_line && !value.bytes.ends_with(b"\n") { b"\n" } else { b"" };
     Ok(if print(&[&value.bytes[..], end].concat())? { Exit::Done } else { Exit::Interrupted })
@@ -293,7 +293,7 @@ fn print(bytes: &[u8]) -> Result<bool, CliError> {
     }
 }
 
-/// A time with all its digits, so that it names exactly one version.
+/// Formats a timestamp with full precision, so that it identifies exactly one version.
 fn exact_time(time: TxClock) -> String {
     // RFC 3339 ends with the year 9999.
     const YEAR_10000: u64 = 253_402_300_800_000_000;
@@ -303,7 +303,7 @@ fn exact_time(time: TxClock) -> String {
     }
 }
 
-/// JSON as it is, and any other value by type and size.
+/// Shows JSON verbatim, and any other value as its type and size.
 fn summary(value: &Value) -> String {
     match &value.content_type {
         ContentType::Json => printable(&value.bytes),

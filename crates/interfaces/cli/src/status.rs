@@ -43,7 +43,7 @@ async fn fetch_with_text(
     Ok((parse(&answer, what)?, String::from_utf8_lossy(&answer.body).into_owned()))
 }
 
-/// Formats the status for people.
+/// Formats the status as human-readable text.
 fn render(status: &CellStatus) -> String {
     let mut text = String::new();
     let settled = status.cohorts.iter().filter(|cohort| cohort.state == CohortState::Settled).count();

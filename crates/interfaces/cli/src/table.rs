@@ -130,7 +130,7 @@ fn spec(settings: &TableSettingArgs) -> Wish {
         for text in given {
             let (name, pointer) =
                 text.split_once('=').map_or((&text[..], Some(format!("/{text}"))), |it| (it.0, value(it.1)));
-            // The name may have belonged to the other kind.
+            // The name may have belonged to the other kind of index.
             spec.entry(format!("{other} {name}")).or_insert(None);
             spec.insert(format!("{kind} {name}"), pointer);
         }
@@ -154,7 +154,7 @@ pub fn with_wish(method: Method, table: &str, spec: &Wish) -> Call {
     about(method, table, "").body(serde_json::to_vec(spec).unwrap_or_default())
 }
 
-/// Sends a request, and prints its answer as JSON or as `text`.
+/// Sends a request, and prints the response as JSON or as `text`.
 async fn send<T: DeserializeOwned>(
     args: &TableArgs,
     what: &str,
@@ -169,7 +169,7 @@ async fn send<T: DeserializeOwned>(
     Ok(Exit::Done)
 }
 
-/// Asks whether the rows of a table shall go.
+/// Asks for confirmation before deleting a table's rows.
 fn agrees(table: &str, for_good: bool) -> Result<bool, CliError> {
     let how = if for_good { " and their history. It cannot be undone" } else { "" };
     output::err(format_args!("This deletes all rows of {table}{how}."));

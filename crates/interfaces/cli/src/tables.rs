@@ -13,7 +13,7 @@ pub enum TableError {
     /// The admin port did not respond.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The admin port refused the request.
+    /// The admin port rejected the request.
     #[error("the server responded {0}")]
     Refused(String),
     /// The name is a table ID, and a different ID was requested.
@@ -29,7 +29,7 @@ pub enum TableError {
 /// A table that exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ensured {
-    /// Its ID.
+    /// The table's ID.
     pub id: TableId,
     /// Whether this call created it.
     pub created: bool,

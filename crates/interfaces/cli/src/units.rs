@@ -147,7 +147,7 @@ macro_rules! deserialize_from_str {
 }
 deserialize_from_str!(Bytes, CopyRate, Memory, Span);
 
-/// A time in microseconds since 1970, to the second.
+/// Formats a timestamp (microseconds since the Unix epoch) to the second.
 pub fn date_and_time(micros: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(micros)).to_string()
 }

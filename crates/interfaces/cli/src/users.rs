@@ -105,7 +105,7 @@ impl Session {
         }
     }
 
-    /// Adds a token. Returns its text, and the server's answer.
+    /// Adds a token. Returns its text and the server's response.
     async fn token(
         &mut self,
         user: String,
@@ -137,19 +137,19 @@ impl Session {
 }
 
 fn print_token((token, answer): (String, Answer)) -> Exit {
-    // Scripts take standard output for the token.
+    // Scripts read the token from standard output.
     output::err(in_force(&answer));
     output::out(token);
     Exit::Done
 }
 
-/// Makes another token for a user, which ends after this time.
+/// Creates an additional token for a user, which expires after the given duration.
 pub async fn new_token(args: &AdminArgs, what: &str, user: String, ends: Span) -> Result<String, CliError> {
     let mut session = Session { args: args.clone(), admin: connection(args, what)?, what: what.to_owned() };
     Ok(session.token(user, None, None, Some(ends)).await?.0)
 }
 
-/// The time after this span, in microseconds since 1970.
+/// The timestamp `span` from now, in microseconds since the Unix epoch.
 fn after(span: Span) -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from((now + span.0).as_micros()).unwrap_or(u64::MAX)
@@ -164,7 +164,7 @@ fn read(file: &Path) -> std::io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Where a change is in force.
+/// Describes the peers on which a change has taken effect.
 fn in_force(answer: &Answer) -> String {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "camelCase")]

@@ -1,5 +1,5 @@
-//! Compares ways to count: 64 clients write spread rows, then add to one row, then read it and
-//! write it back unless it was changed meanwhile. Prints the rates and their ratios.
+//! Compares counter implementations with 64 clients: writes to many rows, atomic adds to one row,
+//! and conditional read-modify-write of one row. Prints the rates and their ratios.
 //!
 //! `cargo run --profile dist --example counters -- http://127.0.0.1:7070`
 
@@ -17,7 +17,7 @@ enum Mode {
     ReadAndPut,
 }
 
-/// Counts as one client until the time is over. Returns how often it succeeded.
+/// Runs one client until the deadline. Returns the number of successful operations.
 async fn count(client: Client, table: Table, number: u64, way: Mode, until: Instant) -> Result<u64, Error> {
     let mut done = 0;
     while Instant::now() < until {

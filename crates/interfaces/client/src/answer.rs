@@ -6,17 +6,17 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use skein_model::TxClock;
 use std::time::Duration;
 
-/// A longer `Retry-After` is cut to this.
+/// The cap on `Retry-After`.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How much of an answer an error quotes if it is not a problem document.
+/// How much of a response is quoted in an error, if it is not a problem document.
 const QUOTE_CHARS_MAX: usize = 300;
 
-/// Most headers in an answer.
+/// The maximum number of response headers.
 const HEADERS_MAX: usize = 64;
 /// Shorter bodies are copied out of the receive buffer.
 const BODY_BYTES_COPIED: usize = 4 << 10;
 
-/// A complete answer.
+/// A complete response.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
@@ -24,12 +24,12 @@ pub(crate) struct Answer {
     pub(crate) body: Bytes,
 }
 
-/// How the client must react to an answer.
+/// How the client must react to a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The answer is conclusive. For a write this includes earlier attempts under the same ID.
+    /// The response is conclusive. For a write, it also covers earlier attempts with the same ID.
     Settled,
-    /// Every peer would give the same answer. It says nothing about earlier attempts.
+    /// Every peer would return the same response. It implies nothing about earlier attempts.
     Final,
     /// The request was not executed. It may succeed later or at another peer, after this pause if
     /// the peer asked for one.
@@ -48,7 +48,7 @@ struct Problem {
 }
 
 impl Answer {
-    /// Takes the place of an answer with a large value, which is not read.
+    /// A substitute for a response with a large value, whose body is not read.
     pub(crate) fn too_large(size: u64) -> Answer {
         let detail = format!("The value has {size} bytes, so it has to be read with `download`.");
         let problem = serde_json::json!({ "type": "urn:skein:problem:too-large", "detail": detail });
@@ -77,12 +77,12 @@ impl Answer {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// A header that contains a time.
+    /// Parses a timestamp header.
     pub(crate) fn clock(&self, name: &str) -> Option<TxClock> {
         self.header(name)?.parse().ok()
     }
 
-    /// The problem document in the answer.
+    /// The problem document in the response.
     pub(crate) fn refused(&self) -> Refused {
         let problem = serde_json::from_slice::<Problem>(&self.body).ok();
         let (kind, detail, id, writer) = match problem {
@@ -101,7 +101,7 @@ impl Answer {
         }
     }
 
-    /// How to react to the answer.
+    /// Classifies the response.
     pub(crate) fn verdict(&self) -> Verdict {
         let pause = || {
             let seconds = self.header("retry-after")?.parse().ok()?;
@@ -110,17 +110,18 @@ impl Answer {
         match self.status {
             200..300 | 304 | 422 => Verdict::Settled,
             409 | 412 => match self.refused().kind.as_str() {
-                // One peer's catalog has decided. An earlier attempt may have passed another.
+                // This rejection is based on one peer's catalog. Another peer may have accepted an
+                // earlier attempt.
                 "written-elsewhere" | "in-group" => Verdict::Final,
                 "other-cell" => Verdict::NotDone(None),
                 _ => Verdict::Settled,
             },
             // A write's recorded outcome, like a 409.
             404 | 415 if matches!(&*self.refused().kind, "row-not-found" | "needs-json") => Verdict::Settled,
-            // The server refused the request before it started.
+            // The server rejected the request before executing it.
             408 | 429 => Verdict::NotDone(pause()),
-            // Without a problem document the answer is not from a peer. A proxy in between has
-            // timed out.
+            // A response without a problem document comes from a proxy that timed out, not from a
+            // peer.
             503 | 504 | 507 => match self.refused().kind.as_str() {
                 "" | "outcome-unknown" => Verdict::Ambiguous,
                 "disk-full" | "behind" => Verdict::Final,

@@ -30,7 +30,7 @@ struct Op {
     table: Table,
     key: Bytes,
     kind: Kind,
-    /// `None`: the table decides.
+    /// `None` uses the table's default.
     ttl: Option<Option<Ttl>>,
 }
 
@@ -82,7 +82,8 @@ impl Batch {
         self.op(table, key.as_ref(), Kind::Hold)
     }
 
-    /// The latest version of every held, updated and deleted row must be at or before this time.
+    /// Requires the latest version of every held, updated and deleted row to be at or before this
+    /// timestamp.
     pub fn unchanged_since(mut self, time: TxClock) -> Batch {
         self.condition = Some(time);
         self
@@ -100,7 +101,7 @@ impl Batch {
         self
     }
 
-    /// Whether it has a time or an ID, which mean nothing in another cell.
+    /// Whether the batch has a timestamp or an ID, which are meaningless in another cell.
     pub(crate) fn belongs_to_a_cell(&self) -> bool {
         self.condition.is_some() || self.id.is_some()
     }
@@ -238,9 +239,11 @@ fn push_base64(body: &mut Vec<u8>, name: &str, bytes: &[u8]) {
 impl Client {
     /// Writes a batch atomically.
     ///
-    /// Errors: [`Error::Stale`] if a held, updated or deleted row changed since
-    /// [`Batch::unchanged_since`], [`Error::Collision`] if a row to create has a value,
-    /// [`Error::Unknown`] if the deadline passed before the outcome was known.
+    /// # Errors
+    ///
+    /// [`Error::Stale`] if a held, updated or deleted row changed since [`Batch::unchanged_since`],
+    /// [`Error::Collision`] if a row to create has a value, and [`Error::Unknown`] if the deadline
+    /// passed before the outcome was known.
     pub async fn commit(&self, batch: &Batch) -> Result<Written, Error> {
         self.commit_by(batch, self.deadline()).await
     }

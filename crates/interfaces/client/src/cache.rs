@@ -1,11 +1,11 @@
 //! An LRU cache of rows, each with its validity interval: the time span over which it is known to
 //! be valid.
 //!
-//! An entry means: from its version's time to its read time, the row had this value. The rows of
-//! several entries were valid together exactly if their spans intersect, that is, if the latest
-//! version time is at or before the earliest read time. The transaction decides which entries to
-//! use. The cache is limited in bytes and evicts the least recently used row first. Source of the
-//! rule: the article on conditional batch writes of TreodeDB.
+//! An entry states that the row had this value from its version timestamp to its read timestamp.
+//! Several entries are mutually consistent if and only if their intervals intersect, that is, if
+//! the latest version timestamp is at or before the earliest read timestamp. The transaction
+//! decides which entries to use. The cache is limited in bytes and evicts the least recently used
+//! row first. The rule comes from TreodeDB's article on conditional batch writes.
 
 use crate::rows::Row;
 use bytes::Bytes;
@@ -52,8 +52,8 @@ impl Cache {
         Some(entry.row.clone())
     }
 
-    /// Adds a row. A later version replaces an earlier one. For the same version, a later read time
-    /// extends the span.
+    /// Adds a row. A later version replaces an earlier one. For the same version, a later read
+    /// timestamp extends the interval.
     pub(crate) fn put(&mut self, table: &str, key: &[u8], row: &Row) {
         let bytes = ENTRY_BYTES + table.len() + key.len() + row.value.as_ref().map_or(0, |v| v.bytes.len());
         if self.bytes_max < bytes {

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 const REFRESH_MIN: Duration = Duration::from_millis(200);
 /// Pause between two rounds of all contacts while connecting.
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// Most addresses that are remembered in addition to the topology and the contacts.
+/// The maximum number of addresses remembered in addition to the topology and the contacts.
 const SPARE_MAX: usize = 64;
 
 /// A client of one cell. Clones are cheap, and share connections, topology and cache.
@@ -37,7 +37,7 @@ pub struct Client {
     deadline: Duration,
     /// The copies that writes wait for, and for how long.
     pub(crate) copies: Option<Arc<(Copies, Duration)>>,
-    /// Present while this client works for that of a group.
+    /// Set while this client acts on behalf of a `GroupClient`.
     pub(crate) context: Option<Arc<CellContext>>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Inner {
     suspect: Arc<Notify>,
     numbers: AtomicU64,
     turns: AtomicUsize,
-    /// The latest time in any answer of the cell.
+    /// The latest timestamp in any response from the cell.
     seen: AtomicU64,
     /// The latest reading of the cell's clock, and when it arrived.
     now: Mutex<(TxClock, Instant)>,
@@ -81,11 +81,13 @@ impl Drop for Inner {
 }
 
 impl Client {
-    /// Connects to the cell through the contacts and the addresses in the topology file, if there
-    /// is one, until one of them answers.
+    /// Connects to the cell. Tries the contacts and the addresses in the topology file, if any,
+    /// until a peer responds.
     ///
-    /// Errors: [`Error::Invalid`], [`Error::WrongCell`], and [`Error::Unavailable`] if no peer
-    /// answers before the deadline.
+    /// # Errors
+    ///
+    /// [`Error::Invalid`], [`Error::WrongCell`], and [`Error::Unavailable`] if no peer responds
+    /// before the deadline.
     pub async fn connect(config: Config) -> Result<Client, Error> {
         let (config, is_tls) = config.check()?;
         let begun = Instant::now();
@@ -99,7 +101,7 @@ impl Client {
                 }
             },
         };
-        // Ignore a topology file of another cell than the configured one.
+        // Ignore a topology file that belongs to a different cell.
         let remembered = remembered.filter(|it| config.cell.is_none_or(|cell| cell == it.topology.cell));
         let is_tls = is_tls.or(remembered.as_ref().map(|it| it.is_tls)).unwrap_or(config.ca.is_some());
         let connector = Connector::new(is_tls, config.ca.as_deref())
@@ -137,15 +139,15 @@ impl Client {
         Ok(Client { inner, deadline, copies: None, context: None })
     }
 
-    /// The same client with another deadline for its requests.
+    /// Returns a clone with a different request deadline.
     pub fn within(&self, deadline: Duration) -> Client {
         Client { deadline: deadline.min(TIME_MAX), ..self.clone() }
     }
 
-    /// The same client with writes that wait until other cells of their group have them, for at
-    /// most `within`. That has to be shorter than [`Config::attempt`]. A write succeeds even if the
-    /// copies do not come in time: look at [`Written::copies`](crate::Written::copies).
-    /// A [transaction](Client::transaction) waits, too, but does not tell the result.
+    /// Returns a clone whose writes wait up to `within` for replication to other cells of their
+    /// group. `within` must be shorter than [`Config::attempt`]. A write succeeds even if the
+    /// copies are not confirmed in time, so check [`Written::copies`](crate::Written::copies). A
+    /// [transaction](Client::transaction) also waits, but does not report the result.
     pub fn with_copies(&self, copies: Copies, within: Duration) -> Client {
         Client { copies: Some(Arc::new((copies, within))), ..self.clone() }
     }
@@ -155,8 +157,8 @@ impl Client {
         self.inner.topology()
     }
 
-    /// The latest time that the cell has sent to this client. Everything that the client has read
-    /// or written is at or before it.
+    /// The latest timestamp that the cell has sent to this client. All of the client's reads and
+    /// writes are at or before it.
     pub fn seen(&self) -> TxClock {
         self.inner.seen()
     }
@@ -258,7 +260,7 @@ impl Inner {
         self.seen.fetch_max(time.0, Ordering::AcqRel);
     }
 
-    /// Records the times in an answer.
+    /// Records the timestamps in a response.
     pub(crate) fn saw(&self, answer: &Answer) {
         for name in ["value-txclock", "read-txclock"] {
             if let Some(time) = answer.clock(name) {
@@ -273,9 +275,9 @@ impl Inner {
         }
     }
 
-    /// The later of the time `received` by one peer and the latest time `seen` by this client. A
-    /// `seen` that is further ahead than clocks may differ is wrong, and no peer would read there,
-    /// so it is ignored.
+    /// The later of the timestamp `received` from a peer and the latest timestamp `seen` by this
+    /// client. Ignores `seen` if it is ahead by more than the allowed clock skew, because it must
+    /// be wrong and no peer would read at it.
     pub(crate) fn after_seen(received: TxClock, seen: TxClock) -> TxClock {
         if seen.0.saturating_sub(received.0) < SKEW_MAX_MICROS / 2 { received.max(seen) } else { received }
     }

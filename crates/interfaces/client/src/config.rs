@@ -17,7 +17,7 @@ pub struct Token(HeaderValue);
 
 impl From<&str> for Token {
     fn from(token: &str) -> Token {
-        // A token of Skein is plain text. The server refuses anything else.
+        // Skein tokens are plain text. The server rejects anything else.
         let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
         let mut value = value.unwrap_or_else(|_| HeaderValue::from_static("Bearer malformed"));
         value.set_sensitive(true);
@@ -26,8 +26,8 @@ impl From<&str> for Token {
 }
 
 impl Token {
-    /// The token in the variable `SKEIN_TOKEN`, if it is set. A list of tokens, as `skein group`
-    /// takes it, does not count: a server must not see those of other cells.
+    /// The token in `SKEIN_TOKEN`, if set. A list of tokens, as accepted by `skein group`, is
+    /// ignored: a server must not see the tokens of other cells.
     pub fn from_env() -> Option<Token> {
         std::env::var("SKEIN_TOKEN")
             .ok()
@@ -57,16 +57,15 @@ pub struct Config {
     /// The PEM file with the CA that signed the peers' certificates. By default the client trusts
     /// the CAs that the system trusts.
     pub ca: Option<PathBuf>,
-    /// The cell to which the peers must belong. The default is the cell in the topology file, or
-    /// else that of the first peer that answers.
+    /// The cell to which the peers must belong. Defaults to the cell in the topology file, or else
+    /// the cell of the first peer that responds.
     pub cell: Option<CellId>,
     /// The token of a user. A cell without users needs none.
     pub token: Option<Token>,
     /// A file that stores the cell's ID and addresses between runs. The client creates it, and
     /// ignores a damaged one. Delete it if the peers now belong to another cell.
     pub topology_file: Option<PathBuf>,
-    /// The total time for a request, including all retries. [`crate::Client::within`] sets another
-    /// one.
+    /// The total time for a request, including all retries. [`crate::Client::within`] overrides it.
     pub deadline: Duration,
     /// How long to wait for one peer before trying another. It should be somewhat longer than the
     /// servers' `--request-timeout`, so that their own errors arrive.
@@ -76,10 +75,10 @@ pub struct Config {
     /// How often to fetch the topology. The client also fetches it whenever it seems to be out of
     /// date.
     pub refresh: Duration,
-    /// Most concurrent requests. Further ones wait, within their deadline. Each may need memory for
-    /// a value of 16 MiB.
+    /// The maximum number of concurrent requests. Additional requests wait, within their deadline.
+    /// Each request may need memory for a 16 MiB value.
     pub requests_max: usize,
-    /// Most idle connections that stay open to one peer.
+    /// The maximum number of idle connections per peer.
     pub idle_max: usize,
     /// Size of the row cache in bytes; 0 disables it.
     pub cache_bytes_max: usize,
@@ -110,8 +109,8 @@ impl Config {
         Config { token: Token::from_env(), ca: ca_from_env(), ..Config::new(contacts) }
     }
 
-    /// Checks the settings and converts the contacts to the form `host:port`. Also tells whether
-    /// they use TLS; `None` without contacts.
+    /// Validates the settings and normalises the contacts to `host:port`. Also returns whether they
+    /// use TLS, or `None` if there are no contacts.
     pub(crate) fn check(mut self) -> Result<(Config, Option<bool>), Error> {
         let mut tls = Vec::new();
         for contact in &mut self.contacts {

@@ -5,14 +5,14 @@ use crate::error::Error;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The cells that have to commit a write before it is answered. See [`Client::with_copies`].
+/// The cells that must commit a write before it is acknowledged. See [`Client::with_copies`].
 ///
 /// [`Client::with_copies`]: crate::Client::with_copies
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Copies {
     /// More than half of the group's cells.
     Quorum,
-    /// All of them.
+    /// All of the group's cells.
     All,
     /// This many, including the cell that accepts the write.
     Count(usize),
@@ -45,26 +45,26 @@ impl Copies {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CopyStatus {
-    /// It has committed the write.
+    /// The cell has committed the write.
     Written,
-    /// It has not confirmed the write yet. With its lag, if that is known.
+    /// The cell has not confirmed the write yet. Includes its replication lag, if known.
     Behind(Option<Duration>),
-    /// It does not answer.
+    /// The cell is not responding.
     Unreachable,
-    /// It has not answered for longer than the group keeps history.
+    /// The cell has not responded for longer than the group retains history.
     BeyondRetention,
-    /// A take-over has left the write out, so it does not count there.
+    /// A failover excluded the write, so it has no effect in that cell.
     Divergent,
 }
 
 /// The cells that have a write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopyReport {
-    /// Whether the write has asked for copies, and they are confirmed. The write has happened in
-    /// any case.
+    /// Whether the write requested copies and they were confirmed. The write has committed either
+    /// way.
     pub reached: bool,
-    /// All cells of the group, by name. Empty if the write has not asked for copies, or if only
-    /// `/tx-status` has told its outcome.
+    /// All cells of the group, by name. Empty if the write did not request copies, or if its
+    /// outcome is known only from `/tx-status`.
     pub cells: BTreeMap<String, CopyStatus>,
 }
 

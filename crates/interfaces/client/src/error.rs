@@ -3,15 +3,15 @@
 use skein_model::{CellId, TxClock, TxId};
 use std::time::Duration;
 
-/// The main fields of the problem document with which a peer refused a request.
+/// The main fields of the problem document with which a peer rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
     /// The HTTP status.
     pub status: u16,
-    /// The last part of the problem's type, such as `many-cohorts`; empty if the answer was not a
+    /// The last part of the problem's type, such as `many-cohorts`. Empty if the response was not a
     /// problem document.
     pub kind: String,
-    /// For people: what is wrong, and what to do.
+    /// A human-readable description of what is wrong and what to do.
     pub detail: String,
     /// The ID of the request in the peer's log.
     pub request_id: String,
@@ -35,7 +35,7 @@ pub enum WriteCertainty {
     Unknown,
 }
 
-/// Why a call failed. [`Error::certainty`] says whether a write may have happened.
+/// The error of a failed call. [`Error::certainty`] reports whether a write may have happened.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -63,7 +63,7 @@ pub enum Error {
     /// same ID does, too.
     #[error("the outcome of transaction {id}{} is unknown after {waited:?}; last error: {last}", place(.cell))]
     Unknown {
-        /// For a [`crate::GroupClient`], the name of the only cell that can tell the outcome.
+        /// For a [`crate::GroupClient`], the name of the only cell that can determine the outcome.
         cell: Option<String>,
         /// The transaction's ID.
         id: TxId,
@@ -72,8 +72,8 @@ pub enum Error {
         /// The error of the last attempt.
         last: String,
     },
-    /// A row changed after the time on which the write is conditional. Nothing was written; read
-    /// the rows again.
+    /// A row changed after the write's condition timestamp. Nothing was written; read the rows
+    /// again.
     #[error("a row changed at {latest}, after the time in the write's condition")]
     Stale {
         /// The latest version among the rows of the write.
@@ -82,8 +82,8 @@ pub enum Error {
     /// A row to create already has a value. Nothing was written.
     #[error("a row to create already exists: {0}")]
     Collision(Refused),
-    /// The value of a row does not allow the change: a bound, a missing member, a failed test or
-    /// another type. Nothing was written.
+    /// The row's value does not allow the change, because of a bound, a missing field, a failed
+    /// test or a type mismatch. Nothing was written.
     #[error("the value does not allow the change: {0}")]
     ChangeRefused(Refused),
     /// The transaction was aborted, because its status was requested before it was decided, or
@@ -93,10 +93,11 @@ pub enum Error {
         /// The transaction's ID.
         id: TxId,
     },
-    /// The requested time is beyond the table's retention, or its name has passed to another table.
+    /// The requested timestamp is beyond the table's retention, or the name now refers to another
+    /// table.
     #[error("the requested history is not available: {0}")]
     HistoryGone(Refused),
-    /// The cell refused the request for another reason, and would refuse it again. Nothing was
+    /// The cell rejected the request for another reason, and would reject a retry. Nothing was
     /// written.
     #[error("refused: {0}")]
     Refused(Refused),
@@ -106,8 +107,7 @@ pub enum Error {
         /// The number of runs.
         tries: u32,
     },
-    /// All peers that answered belong to another cell. They received no other request than for
-    /// their topology.
+    /// All peers that responded belong to another cell. They received only topology requests.
     #[error("{address} belongs to cell {found}, but this client to cell {wanted}")]
     WrongCell {
         /// The peer's address.
@@ -117,10 +117,10 @@ pub enum Error {
         /// The client's cell.
         wanted: CellId,
     },
-    /// A peer sent an invalid answer to a read. Nothing was written.
+    /// A peer sent an invalid response to a read. Nothing was written.
     #[error("a peer sent an invalid response: {detail}")]
     Unusable {
-        /// What is wrong with the answer.
+        /// What is wrong with the response.
         detail: String,
     },
     /// The value cannot be decoded as the requested type.

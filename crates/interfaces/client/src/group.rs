@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// The first and the longest pause of a request that has to ask a cell again.
+/// The initial and maximum delay before a request is retried in a cell.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(10)..Duration::from_millis(200);
 /// The longest pause between two probes of a cell that has failed.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -34,12 +34,12 @@ pub struct GroupConfig {
     pub cells: Vec<(String, Config)>,
     /// The total time for a request, in all cells.
     pub deadline: Duration,
-    /// After this time without an answer, a read goes to the next cell.
+    /// After this long without a response, a read fails over to the next cell.
     pub switch_reads_after: Duration,
     /// After this time, a write that has certainly not happened goes to the next cell.
     pub switch_writes_after: Duration,
-    /// A cell that has failed gets requests again after it has been healthy for this long, and up
-    /// to half as long again. So the clients do not all return at once.
+    /// A failed cell receives requests again once it has been healthy for this long, plus up to 50%
+    /// jitter so that clients do not all return at once.
     pub return_after: Duration,
 }
 
@@ -62,7 +62,7 @@ impl Config {
     }
 }
 
-/// A row as one cell has it. Its times count only in that cell.
+/// A row as read from one cell. Its timestamps are meaningful only in that cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellRow {
     /// The row.
@@ -71,11 +71,11 @@ pub struct CellRow {
     pub cell: String,
     /// When and where the version was written; `None` without a version or a group.
     pub origin: Option<Origin>,
-    /// How far the cell may lag behind the row's writers. The home cell does not tell.
+    /// How far the cell may lag behind the row's writers. The home cell does not report this.
     pub lag: Option<Duration>,
 }
 
-/// A successful write. Its time and its ID count only in its cell.
+/// A successful write. Its timestamp and ID are meaningful only in its cell.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CellWrite {
     /// The write.
@@ -87,17 +87,17 @@ pub struct CellWrite {
 /// The result of [`GroupClient::latest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Latest {
-    /// The newest version among the answers.
+    /// The newest version among the responses.
     pub newest: CellRow,
-    /// The cells that gave no answer. They may have a newer version.
+    /// The cells that did not respond. They may have a newer version.
     pub missing: Vec<String>,
 }
 
 /// A client of the cells of a group. Clones are cheap, and share everything.
 ///
-/// It reads in its home cell, and in the next one while that has failed. It writes in the cell
-/// that accepts the write. A read of a row shows this client's last write of it or a later one, or
-/// fails with the problem `behind`.
+/// Reads go to the home cell, or to the next cell while the home cell is down. Writes go to the
+/// cell that accepts them. A read returns this client's last write to the row or a later version,
+/// or fails with the problem `behind`.
 #[derive(Clone)]
 pub struct GroupClient {
     cells: Arc<Cells>,
@@ -112,24 +112,26 @@ impl std::fmt::Debug for GroupClient {
     }
 }
 
-/// What the clones of a client share. Cells are named by their position in the settings.
+/// State shared by the clones of a client. Cells are identified by their index in the settings.
 struct Cells {
     config: GroupConfig,
     clients: Vec<OnceCell<Client>>,
     has_failed: Vec<AtomicBool>,
-    /// The end of the first request that the cell has not served since its last answer.
+    /// For each cell, when the first request failed since the cell's last response.
     silent_since: Vec<Mutex<Option<Instant>>>,
-    /// How often a cell has failed.
+    /// The total number of cell failures.
     failures: AtomicU64,
-    /// By table, the cell that another one has last named as the writer.
+    /// For each table, the cell most recently reported as its writer by another cell.
     writers: Mutex<BTreeMap<Table, usize>>,
     recent: Mutex<RecentWrites>,
 }
 
 impl GroupClient {
-    /// Connects to all cells, and returns once one has answered. It tries the others again later.
+    /// Connects to all cells, and returns as soon as one responds. The others are retried later.
     ///
-    /// Errors: [`Error::Invalid`], [`Error::WrongCell`], [`Error::Unavailable`].
+    /// # Errors
+    ///
+    /// [`Error::Invalid`], [`Error::WrongCell`] or [`Error::Unavailable`].
     pub async fn connect(mut config: GroupConfig) -> Result<GroupClient, Error> {
         let names: std::collections::BTreeSet<_> = config.cells.iter().map(|(name, _)| name).collect();
         let count = config.cells.len();
@@ -180,18 +182,18 @@ impl GroupClient {
         }
     }
 
-    /// The same client with another deadline for its requests.
+    /// Returns a clone with a different request deadline.
     pub fn within(&self, deadline: Duration) -> GroupClient {
         GroupClient { deadline: deadline.min(TIME_MAX), ..self.clone() }
     }
 
-    /// The same client with writes that wait for other cells; see [`Client::with_copies`].
+    /// Returns a clone whose writes wait for other cells; see [`Client::with_copies`].
     pub fn with_copies(&self, copies: Copies, within: Duration) -> GroupClient {
         GroupClient { copies: Some((copies, within)), ..self.clone() }
     }
 
-    /// The same client, with a [put](GroupClient::put) that goes to the next cell even if its
-    /// outcome is unknown. It may then happen twice, and overwrite a write in between.
+    /// Returns a clone whose [put](GroupClient::put) fails over to the next cell even if its
+    /// outcome is unknown. The put may then be applied twice, and overwrite an intervening write.
     pub fn repeat_elsewhere(&self, repeats: bool) -> GroupClient {
         GroupClient { repeats_elsewhere: repeats, ..self.clone() }
     }
@@ -201,8 +203,8 @@ impl GroupClient {
         &self.cells.config.cells[self.cells.order()[0]].0
     }
 
-    /// The client of one cell, for all that is about its times and IDs: conditions, scans, watches,
-    /// reads of the past, and [`Client::tx_status`].
+    /// The client of one cell, for operations that depend on its timestamps and IDs: conditions,
+    /// scans, watches, time-travel reads, and [`Client::tx_status`].
     pub async fn cell(&self, name: &str) -> Result<Client, Error> {
         let unknown = || Error::Invalid { what: "cell", why: format!("the client has no cell {name:?}") };
         let cell = self.cells.position(name).ok_or_else(unknown)?;
@@ -211,8 +213,8 @@ impl GroupClient {
             .map(|it| it.within(self.deadline))
     }
 
-    /// Lets reads go on without this client's earlier writes, such as those that a lost cell has
-    /// not passed on.
+    /// Stops reads from waiting for this client's earlier writes, such as those that a lost cell
+    /// never replicated.
     pub fn forget_writes(&self) {
         *locked(&self.cells.recent) = RecentWrites::default();
     }
@@ -245,8 +247,8 @@ impl GroupClient {
         }
     }
 
-    /// Reads a row in all cells at once, for at most [`GroupConfig::switch_reads_after`], and
-    /// returns the version with the newest origin. Fails if no cell answers.
+    /// Reads a row from all cells concurrently, for at most [`GroupConfig::switch_reads_after`],
+    /// and returns the version with the newest origin. Fails if no cell responds.
     pub async fn latest(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Latest, Error> {
         let deadline = Instant::now() + self.deadline.min(self.cells.config.switch_reads_after);
         let (names, key) = (&self.cells.config.cells, key.as_ref());
@@ -284,7 +286,7 @@ impl GroupClient {
     }
 
     /// Writes a batch atomically. A batch with a condition or an ID belongs to one
-    /// [cell](GroupClient::cell), and is refused here.
+    /// [cell](GroupClient::cell), and is rejected here.
     pub async fn commit(&self, batch: &Batch) -> Result<CellWrite, Error> {
         if batch.belongs_to_a_cell() {
             let why =
@@ -398,13 +400,13 @@ fn kind_of(error: &Error) -> &str {
     }
 }
 
-/// The way of one write through the cells.
+/// The routing state of one write across the cells.
 struct WriteRoute<'a> {
     cells: &'a Arc<Cells>,
     table: Option<&'a Table>,
     failover: Failover,
     deadline: Instant,
-    /// The cell to ask now.
+    /// The cell to try next.
     cell: usize,
     /// Whether the last cell has named this one as the writer.
     was_named: bool,
@@ -442,7 +444,7 @@ impl<'a> WriteRoute<'a> {
             _ => is_down.then_some(following),
         };
         self.was_named = kind_of(&error) == "written-elsewhere";
-        // During a hand-over, each of two cells names the other for a moment.
+        // During a switchover, two cells briefly redirect to each other.
         let resumes = Instant::now() + jitter(self.pause);
         self.pause = (2 * self.pause).clamp(PAUSE.start, PAUSE.end);
         let Some(next) = next.filter(|_| resumes < self.deadline) else {
@@ -470,7 +472,7 @@ impl Cells {
         self.has_failed[cell].load(Ordering::Acquire)
     }
 
-    /// All cells, those that have failed last.
+    /// All cells, with failed cells sorted last.
     fn order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.clients.len()).collect();
         order.sort_by_cached_key(|cell| self.is_down(*cell));
@@ -494,8 +496,8 @@ impl Cells {
         }
     }
 
-    /// Records that a cell has not served a request. One that ends at its own deadline may have
-    /// given the cell too little time, so it counts only together with others.
+    /// Records that a cell did not serve a request. A request that hit its own deadline may have
+    /// given the cell too little time, so it counts as a failure only together with others.
     fn fail_before(self: &Arc<Cells>, deadline: Instant, cell: usize, table: Option<&Table>) {
         let now = Instant::now();
         let since = *locked(&self.silent_since[cell]).get_or_insert(now);
@@ -521,13 +523,13 @@ impl Cells {
     }
 }
 
-/// Asks a cell that has failed until it has been healthy for long enough. Ends with the client.
+/// Probes a failed cell until it has been healthy for long enough, or the client is dropped.
 async fn probe(cells: Weak<Cells>, cell: usize, table: Table) {
     let mut returns_at = None;
     while let Some(cells) = cells.upgrade() {
         let config = &cells.config;
         let deadline = Instant::now() + config.switch_reads_after;
-        // This needs the leaders of all cohorts. A refusal is an answer, too.
+        // This needs the leaders of all cohorts. A rejection also counts as a response.
         let answer =
             async { cells.client(cell, deadline).await?.settle(&table, TxClock::ZERO, deadline).await };
         if matches!(answer.await, Ok(_) | Err(Error::Refused(_))) {

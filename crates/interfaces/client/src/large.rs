@@ -14,7 +14,7 @@ use skein_model::{TxClock, TxId};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// The most bytes of one request.
+/// The maximum number of bytes per request.
 const CHUNK_BYTES: u64 = 4 << 20;
 
 /// The conditions of [`Client::upload`]. They are checked when the value is complete.
@@ -22,7 +22,7 @@ const CHUNK_BYTES: u64 = 4 << 20;
 pub struct UploadOptions {
     /// The row must have no value.
     pub create: bool,
-    /// The row must not have changed after this time.
+    /// The row must not have changed after this timestamp.
     pub unchanged_since: Option<TxClock>,
 }
 
@@ -30,7 +30,9 @@ impl Client {
     /// Writes a value of up to 16 GiB from a reader. The row keeps its old value until the new one
     /// is complete. The client's deadline applies to each 4 MiB.
     ///
-    /// Errors: as for [`Client::put`], and [`Error::Invalid`] if the reader fails.
+    /// # Errors
+    ///
+    /// As for [`Client::put`], and [`Error::Invalid`] if the reader fails.
     pub async fn upload(
         &self,
         table: &Table,
@@ -63,7 +65,7 @@ impl Client {
                 why: format!("it cannot be read: {error}"),
             })?;
             let (chunk, start) = (Bytes::from(chunk), offset);
-            // The request that writes the row has no body, so it is quick to repeat.
+            // The request that writes the row has no body, so it is cheap to retry.
             let patch = |offset, complete| {
                 Call::new(Method::PATCH, format!("{path}&upload={id}"))
                     .header("content-type", "application/partial-upload")
@@ -80,7 +82,7 @@ impl Client {
                 let body = body.ok_or_else(|| unusable("the upload has more bytes than were sent"))?;
                 let answer = ask(Call { body, ..patch(offset, "?0") }, None).await?;
                 offset = match stored(&answer) {
-                    // An earlier attempt of this request is still storing parts.
+                    // An earlier attempt of this request is still storing chunks.
                     Err(_)
                         if answer.refused().kind == "upload-offset"
                             && tokio::time::Instant::now() < deadline =>
@@ -97,8 +99,8 @@ impl Client {
         }
     }
 
-    /// Reads a value of any size, as it is now or as it was at a time. `None` if the row has none.
-    /// The table's retention has to last until the download is over.
+    /// Reads a value of any size, either current or as of a timestamp. Returns `None` if the row
+    /// has no value. The table's retention must cover the whole download.
     pub async fn download(
         &self,
         table: &Table,
@@ -108,7 +110,7 @@ impl Client {
         let (table, key) = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
         let answer = self.ask_row(Method::HEAD, &table, &key, at, None).await?;
         if answer.status != 200 {
-            // The answer to a HEAD has no problem document.
+            // A HEAD response has no problem document.
             let answer =
                 self.ask_row(Method::GET, &table, &key, answer.clock("read-txclock").or(at), Some(0)).await?;
             let is_missing = answer.refused().kind == "row-not-found";
@@ -134,7 +136,7 @@ impl Client {
         }))
     }
 
-    /// Reads a row, with `from` only one chunk of it.
+    /// Reads a row or, with `from`, one chunk of it.
     async fn ask_row(
         &self,
         method: Method,
@@ -153,7 +155,7 @@ impl Client {
     }
 }
 
-/// The bytes that an upload has, according to an answer.
+/// The number of bytes uploaded so far, according to a response.
 fn stored(answer: &Answer) -> Result<u64, Error> {
     answer
         .header("upload-offset")
@@ -164,11 +166,11 @@ fn stored(answer: &Answer) -> Result<u64, Error> {
 /// One version of a value, read piece by piece.
 #[derive(Debug)]
 pub struct Download {
-    /// Its media type.
+    /// The value's media type.
     pub content_type: String,
-    /// Its size in bytes.
+    /// The value's size in bytes.
     pub size: u64,
-    /// The time of the version.
+    /// The timestamp of the version.
     pub time: TxClock,
     client: Client,
     table: Table,
@@ -186,7 +188,7 @@ impl Download {
             return Ok(None);
         }
         let ask = |at| self.client.ask_row(Method::GET, &self.table, &self.key, at, Some(self.offset));
-        // The present needs no history, and mostly still has this version.
+        // A current read needs no history, and usually still returns this version.
         let mut answer = ask(self.is_past.then_some(self.read_time)).await?;
         if answer.clock("value-txclock") == Some(self.time) {
             self.read_time = answer.clock("read-txclock").unwrap_or(self.read_time);

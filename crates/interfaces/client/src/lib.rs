@@ -1,4 +1,4 @@
-//! The Rust client of Skein, over the public HTTP interface (`docs/HTTP.md`).
+//! The Rust client for Skein, built on the public HTTP API (`docs/http/`).
 //!
 //! A [`Client`] needs one or more addresses of a cell and learns the rest: the peers, and the
 //! leader of each cohort. It sends a request directly to the leader of the row's cohort if it knows
@@ -7,10 +7,11 @@
 //! configured, the client stores the addresses there, and a restart finds the cell even if the
 //! first contact is gone.
 //!
-//! **Retries are safe.** The client repeats reads freely. Every write carries a transaction ID. If
-//! the answer is lost, the client sends the write again under the same ID, and it takes effect
-//! once. If the deadline comes first, the error is [`Error::Unknown`] and contains the ID. Every
-//! other error of a write means that it did not happen; [`Error::certainty`] tells them apart.
+//! **Retries are idempotent.** The client retries reads freely. Every write carries a transaction
+//! ID. If the response is lost, the client resends the write with the same ID, and it takes effect
+//! once. If the deadline passes first, the error is [`Error::Unknown`] and contains the ID. Every
+//! other write error means that the write did not happen; [`Error::certainty`] distinguishes the
+//! two cases.
 //!
 //! **Transactions** ([`Client::transaction`]) read one snapshot, and are written only if none of
 //! the rows they read has changed; otherwise they run again. **Scans** ([`Client::scan`]) stream
@@ -22,7 +23,7 @@
 //! **Queries** ([`Client::query`]) find rows by an index. **Large values** are streams:
 //! [`Client::upload`] and [`Client::download`].
 //!
-//! **Several cells** that form a group have a [`GroupClient`], which switches between them.
+//! **Replication groups** of several cells use a [`GroupClient`], which fails over between them.
 //!
 //! ```no_run
 #![doc = include_str!("../examples/stock.rs")]

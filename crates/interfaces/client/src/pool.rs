@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Most shared connections to one address.
+/// The maximum number of shared connections per address.
 const SHARED_MAX: usize = 4;
 /// If every shared connection has this many requests in progress, another one is opened.
 const BUSY_FROM: usize = 24;
@@ -35,7 +35,7 @@ const REST_MIN: Duration = Duration::from_millis(100);
 const REST_MAX: Duration = Duration::from_secs(10);
 /// How long an address of another cell is avoided.
 const FOREIGN_REST: Duration = Duration::from_secs(60);
-/// Most addresses with any state.
+/// The maximum number of addresses for which state is kept.
 const DOORS_MAX: usize = 32 << 10;
 
 /// A request without its destination.
@@ -83,7 +83,7 @@ impl Call {
     }
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// The peer has not received the request.
@@ -101,7 +101,7 @@ pub(crate) struct Pool {
     idle_max: usize,
     token: Option<Token>,
     endpoints: Mutex<BTreeMap<Arc<str>, EndpointPool>>,
-    /// Set when the first peer has answered.
+    /// Set when the first peer responds.
     cell: Mutex<Option<CellId>>,
 }
 
@@ -198,7 +198,7 @@ impl Pool {
         *locked(&self.cell)
     }
 
-    /// Makes every other cell refuse the request, even behind a proxy.
+    /// Ensures that any other cell rejects the request, even behind a proxy.
     pub(crate) fn in_cell(&self, call: Call) -> Call {
         match self.cell() {
             Some(cell) => call.header("cell", cell),
@@ -206,7 +206,7 @@ impl Pool {
         }
     }
 
-    /// Whether this is the client's cell. If that is not known yet, this becomes it.
+    /// Whether `found` is the client's cell. Adopts it if the cell is not yet known.
     fn belongs(&self, found: CellId) -> bool {
         let mut cell = locked(&self.cell);
         *cell.get_or_insert(found) == found
@@ -242,7 +242,7 @@ impl Pool {
         });
     }
 
-    /// Sends a request to the peer at `address` and reads the whole answer.
+    /// Sends a request to the peer at `address` and reads the whole response.
     pub(crate) async fn fetch(
         &self,
         address: &str,
@@ -281,7 +281,7 @@ impl Pool {
         }
         let (sender, response) = self.start(address, call, request_id, until).await?;
         let (head, body) = response.into_parts();
-        // Only the answers with a value offer ranges.
+        // Only responses that contain a value advertise range support.
         let size = hyper::body::Body::size_hint(&body).lower();
         if (VALUE_BYTES_MAX as u64) < size && head.headers.contains_key("accept-ranges") {
             return Ok(Answer::too_large(size));
@@ -347,9 +347,9 @@ impl Pool {
         connection
     }
 
-    /// Sends a request to the peer at `address` and returns when the head of the answer has
-    /// arrived. The connection can be reused after the body has been read completely, and closes
-    /// when sender and response are dropped.
+    /// Sends a request to the peer at `address` and returns when the response headers arrive. The
+    /// connection can be reused once the body has been read completely, and closes when the sender
+    /// and the response are dropped.
     pub(crate) async fn start(
         &self,
         address: &str,
@@ -436,7 +436,8 @@ impl Pool {
             return Err(Fault::Foreign(cell));
         }
         if let Opened::Plain(sender) = &mut opened {
-            // The connection accepts the next request once it has processed the end of this answer.
+            // The connection accepts the next request once it has processed the end of this
+            // response.
             match timeout(self.connect, sender.ready()).await {
                 Ok(Ok(())) => {}
                 _ => return Err(not_sent("it closed the connection".to_owned())),
@@ -465,8 +466,8 @@ impl Pool {
     }
 }
 
-/// Requests the peer's cell ID. If the request asks for a shared connection, the peer may answer
-/// over it.
+/// Requests the peer's cell ID. If the request asks for a shared connection, the peer may respond
+/// over that connection.
 async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId, Opened), String> {
     let response = sender.send_request(hello).await.map_err(|why| why.to_string())?;
     let (status, body, opened) = if response.status() == StatusCode::SWITCHING_PROTOCOLS {

@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use skein_model::Pick;
 use std::collections::VecDeque;
 
-/// The most rows of one request.
+/// The maximum number of rows per request.
 const PAGE_ROWS: usize = 500;
 
 /// Selects rows by an index of their table. Values are strings, numbers or booleans.
@@ -19,12 +19,13 @@ const PAGE_ROWS: usize = 500;
 pub struct Query(String);
 
 impl Query {
-    /// All rows that the index with this name has, in its order.
+    /// Selects all rows in the named index, in index order.
     pub fn by(index: &str) -> Query {
         Query(format!("by={}", encode(index.as_bytes())))
     }
 
-    /// Only rows with this value. If it is repeated, an array has to have all of them.
+    /// Selects only rows with this value. If called several times, an array must contain all of the
+    /// values.
     pub fn is(self, value: impl Into<Json>) -> Query {
         self.with("is", value.into())
     }
@@ -39,7 +40,7 @@ impl Query {
         self.with("to", value.into())
     }
 
-    /// In descending order.
+    /// Returns the rows in descending order.
     pub fn reverse(self) -> Query {
         self.with("reverse", Json::Bool(true))
     }

@@ -4,9 +4,9 @@
 //! other known peers. Peers that failed recently come last. If all of them fail, the client pauses
 //! and starts again, until the deadline.
 //!
-//! A write that may have been executed is repeated under the same transaction ID. From then on only
-//! an answer that is conclusive for the ID counts. A peer's answer about its own attempt, such as
-//! an overload, says nothing about the earlier one.
+//! A write that may have been executed is retried with the same transaction ID. From then on, only
+//! a response that is conclusive for the ID counts. A response that concerns only the current
+//! attempt, such as an overload error, implies nothing about the earlier attempt.
 
 use crate::answer::{Answer, Verdict};
 use crate::client::{Inner, draw_tx_id, jitter};
@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Longest path and query that a server accepts, in bytes.
 const PATH_BYTES_MAX: usize = 65_534;
 
-/// Refuses a path that no peer would accept. Otherwise the client would retry until the deadline.
+/// Rejects a path that no peer would accept. Otherwise the client would retry until the deadline.
 pub(crate) fn check_path(path: &str) -> Result<(), Error> {
     if PATH_BYTES_MAX < path.len() {
         let why = format!("percent-encoded, they have {} bytes; the limit is {PATH_BYTES_MAX}", path.len());
@@ -38,14 +38,14 @@ pub(crate) fn check_path(path: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// A request, with everything that is needed to repeat it.
+/// A request, with everything needed to retry it.
 #[derive(Debug)]
 pub(crate) struct RoutedRequest<'a> {
     pub(crate) call: Call,
     /// The rows that determine the cohort. The cohort's number depends on the topology, so every
     /// attempt computes it again.
     pub(crate) scope: RowScope<'a>,
-    /// The transaction ID of a write. Other requests can be repeated freely.
+    /// The transaction ID of a write. Other requests can be retried freely.
     pub(crate) write: Option<TxId>,
     /// Whether the caller may already have sent the write under this ID.
     pub(crate) repeated: bool,
@@ -88,7 +88,8 @@ struct Progress {
 }
 
 impl Inner {
-    /// Sends a request until there is a final answer, and returns that answer whatever its status.
+    /// Retries a request until it gets a final response, and returns that response regardless of
+    /// its status.
     pub(crate) async fn run(&self, request: &RoutedRequest<'_>) -> Result<Answer, Error> {
         let span =
             tracing::debug_span!("skein_request", method = %request.call.method, path = request.call.path);
@@ -128,7 +129,7 @@ impl Inner {
                 let answer = self.pool.fetch(&address, &request.call, &id, until).await;
                 match self.weigh(&address, answer, &mut progress) {
                     Weighed::Done(answer) => return Ok(answer),
-                    // The peer refuses the write, but an earlier attempt may have executed it.
+                    // The peer rejects the write, but an earlier attempt may have executed it.
                     Weighed::Final(answer) if progress.ambiguous && request.write.is_some() => {
                         progress.last = answer.refused().to_string();
                         // The status query is a request of its own and needs a permit.
@@ -159,8 +160,7 @@ impl Inner {
         }
     }
 
-    /// Sends a write under the ID that the caller chose, or else under a generated one. Also
-    /// returns the body of the answer.
+    /// Sends a write with the caller's ID, or else a generated ID. Also returns the response body.
     pub(crate) async fn write_and_answer(
         &self,
         call: &Call,
@@ -219,8 +219,8 @@ impl Inner {
         }
     }
 
-    /// Determines whether a write has happened that one peer refused to repeat. The query aborts an
-    /// undecided write, so after it the refusal is final.
+    /// Determines the outcome of a write whose retry was rejected. The query aborts an undecided
+    /// write, which makes the rejection final.
     async fn settle(
         &self,
         request: &RoutedRequest<'_>,
@@ -228,7 +228,8 @@ impl Inner {
         progress: Progress,
     ) -> Result<Answer, Error> {
         let Some(id) = &request.write else { return Ok(refusal) };
-        // Another cell would record as aborted what has happened in this one.
+        // A different cell would record the transaction as aborted, even if it committed in this
+        // cell.
         let call = self.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let ask = RoutedRequest::question(call, request.scope, request.deadline);
         match Box::pin(self.run(&ask)).await {
@@ -256,7 +257,7 @@ enum Weighed {
     Foreign(CellId),
 }
 
-/// The error for an answer that reports a failure.
+/// Converts a failure response to an error.
 pub(crate) fn error_of(answer: &Answer, write: Option<&TxId>) -> Error {
     let refused: Refused = answer.refused();
     match (refused.kind.as_str(), write) {

@@ -79,21 +79,26 @@ pub struct Row {
     /// The value; `None` if the row has none. See [`ScannedRow::value`](crate::ScannedRow::value)
     /// for a large one in a list.
     pub value: Option<Value>,
-    /// The time of the version, which is a write or a deletion; zero if there is none.
+    /// The timestamp of the version, which is a write or a deletion. Zero if there is no version.
     pub time: TxClock,
-    /// The time of the read. No later write of this row gets a time at or before it.
+    /// The read timestamp. No later write to this row gets a timestamp at or before it.
     pub read_time: TxClock,
 }
 
 impl Row {
-    /// Decodes the value as JSON; `None` if there is none. Errors: [`Error::Decode`].
+    /// Decodes the value as JSON, or returns `None` if the row has no value.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Decode`] if the value cannot be decoded as `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
         let read = |value: &Value| serde_json::from_slice(&value.bytes);
         self.value.as_ref().map(read).transpose().map_err(|why| Error::Decode { why: why.to_string() })
     }
 
-    /// The time from which the row is known to be in this state. If no version is known, an older
-    /// one and its deletion may have been discarded, so only the read time is certain.
+    /// The timestamp from which the row is known to be in this state. If no version is known, an
+    /// older version and its deletion may have been discarded, so only the read timestamp is
+    /// certain.
     pub(crate) fn known_from(&self) -> TxClock {
         if self.time == TxClock::ZERO { self.read_time } else { self.time }
     }
@@ -102,18 +107,22 @@ impl Row {
 /// A successful write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The time of the new versions.
+    /// The timestamp of the new versions.
     pub time: TxClock,
     /// The transaction's ID.
     pub id: TxId,
-    /// Names the write in all cells, if a group has its rows.
+    /// Identifies the write across cells, if its rows belong to a replication group.
     pub origin: Option<Origin>,
-    /// The other cells that have it; see [`Client::with_copies`].
+    /// The other cells that have the write; see [`Client::with_copies`].
     pub copies: CopyReport,
 }
 
-/// Encodes a value as JSON. Errors: [`Error::Invalid`] if the value has no JSON form, such as a map
-/// whose keys are not strings.
+/// Encodes a value as JSON.
+///
+/// # Errors
+///
+/// [`Error::Invalid`] if the value cannot be represented in JSON, such as a map whose keys are not
+/// strings.
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
     match serde_json::to_vec(value) {
         Ok(bytes) => Ok(Value { content_type: ContentType::Json, bytes: bytes.into() }),
@@ -121,7 +130,7 @@ pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
     }
 }
 
-/// A value with another media type than JSON, such as `image/png`.
+/// A value with a media type other than JSON, such as `image/png`.
 pub fn typed(content_type: &str, bytes: impl Into<Bytes>) -> Value {
     Value { content_type: ContentType::Other(content_type.into()), bytes: bytes.into() }
 }
@@ -135,12 +144,13 @@ pub(crate) enum RowWrite {
 }
 
 impl Client {
-    /// Adds to a whole number, and returns the new one. A row without a value counts as 0. Any
-    /// number of clients can do this at the same time without conflicts.
+    /// Adds to an integer, and returns the result. A row without a value counts as 0. Any number of
+    /// clients can add concurrently without conflicts.
     pub async fn add(&self, table: &Table, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let patch = Patch::Add { by, min: None, max: None, at: String::new(), create: false };
         let (written, answer) = self.change(table, key.as_ref(), &patch).await?;
-        // The answer to a repeat may lack the number. Any other error would deny the write.
+        // The response to a retry may lack the number. Any other error would imply that the write
+        // did not happen.
         serde_json::from_slice(&answer).map_err(|_| Error::Unknown {
             cell: None,
             id: written.id,
@@ -149,8 +159,12 @@ impl Client {
         })
     }
 
-    /// Changes a part of a value: adds within bounds, merges, patches or appends. Errors:
-    /// [`Error::ChangeRefused`]; [`Error::Refused`] with status 404 for a field of a missing row.
+    /// Changes part of a value: adds within bounds, merges, patches or appends.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::ChangeRefused`] if the value does not allow the change, and [`Error::Refused`] with
+    /// status 404 for a field of a missing row.
     pub async fn patch(&self, table: &Table, key: impl AsRef<[u8]>, patch: &Patch) -> Result<Written, Error> {
         self.change(table, key.as_ref(), patch).await.map(|(written, _)| written)
     }
@@ -194,7 +208,7 @@ impl Client {
         self.send_write(call, &[(table, key)], self.inner.scope_of(table, key), None, self.deadline()).await
     }
 
-    /// Sends a request that writes these rows. Also returns the body of the answer.
+    /// Sends a request that writes these rows. Also returns the response body.
     pub(crate) async fn send_write(
         &self,
         mut call: Call,
@@ -218,7 +232,7 @@ impl Client {
         Ok(sent)
     }
 
-    /// Reads several rows as they are at one time. They come in the order of the request.
+    /// Reads several rows at a single timestamp, and returns them in request order.
     pub async fn get_many(&self, rows: &[(Table, Bytes)]) -> Result<Vec<Row>, Error> {
         let mut batch = Batch::new();
         for (table, key) in rows {
@@ -252,8 +266,11 @@ impl Client {
         self.read(table, key.as_ref(), None, self.deadline()).await
     }
 
-    /// Reads a row as of a time in the past. Errors: [`Error::HistoryGone`] if the time is older
-    /// than the table's retention.
+    /// Reads a row as of a past timestamp.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::HistoryGone`] if the timestamp is beyond the table's retention.
     pub async fn get_at(&self, table: &Table, key: impl AsRef<[u8]>, at: TxClock) -> Result<Row, Error> {
         self.read(table, key.as_ref(), Some(at), self.deadline()).await
     }
@@ -263,8 +280,11 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Put(value), None).await
     }
 
-    /// Writes a row if its latest version is at or before `unchanged_since`. Errors:
-    /// [`Error::Stale`].
+    /// Writes a row if its latest version is at or before `unchanged_since`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Stale`] if the row has a later version.
     pub async fn put_if(
         &self,
         table: &Table,
@@ -275,7 +295,11 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Put(value), Some(unchanged_since)).await
     }
 
-    /// Writes a row that must have no value. Errors: [`Error::Collision`].
+    /// Writes a row that must have no value.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Collision`] if the row already has a value.
     pub async fn create(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Result<Written, Error> {
         self.write(table, key.as_ref(), RowWrite::Create(value), None).await
     }
@@ -285,8 +309,11 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Delete, None).await
     }
 
-    /// Deletes a row if its latest version is at or before `unchanged_since`. Errors:
-    /// [`Error::Stale`].
+    /// Deletes a row if its latest version is at or before `unchanged_since`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Stale`] if the row has a later version.
     pub async fn delete_if(
         &self,
         table: &Table,
@@ -296,8 +323,8 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Delete, Some(unchanged_since)).await
     }
 
-    /// Determines the outcome of a transaction: the time at which it was written, or `None` if it
-    /// was not. An undecided transaction is aborted by this query, so the answer never changes.
+    /// Returns a transaction's commit timestamp, or `None` if it did not commit. The query aborts
+    /// an undecided transaction, so the result never changes.
     pub async fn tx_status(&self, id: &TxId) -> Result<Option<TxClock>, Error> {
         let call = self.inner.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let request = RoutedRequest::question(call, RowScope::Anywhere, self.deadline());
@@ -319,7 +346,7 @@ impl Client {
         self.read_and_answer(table, key, at, deadline).await.map(|(row, _)| row)
     }
 
-    /// Also returns the answer, unless the row comes from the cache.
+    /// Also returns the response, unless the row comes from the cache.
     pub(crate) async fn read_and_answer(
         &self,
         table: &Table,
@@ -334,7 +361,7 @@ impl Client {
         {
             return Ok((Row { read_time: at, ..known.clone() }, None));
         }
-        // The cached row helps only if it is not newer than the time of the read. For a missing row
+        // The cached row helps only if it is not newer than the read timestamp. For a missing row,
         // a condition saves nothing.
         known = known.filter(|row| row.value.is_some() && at.is_none_or(|at| row.time <= at));
         let path = table.row_path(key)?;
@@ -414,8 +441,8 @@ impl Inner {
         RowScope::Row(table.id.or_else(|| self.topology().tables.get(&*table.name).copied()), key)
     }
 
-    /// Caches a row that this client has written. Values of other types than JSON are not cached,
-    /// because the server has the last word on their type.
+    /// Caches a row that this client has written. Non-JSON values are not cached, because the
+    /// server determines their final content type.
     pub(crate) fn wrote(&self, table: &Table, key: &[u8], value: Option<Value>, time: TxClock) {
         if value.as_ref().is_none_or(|value| value.content_type == ContentType::Json) {
             self.cache().put(table.name(), key, &Row { value, time, read_time: time });
@@ -451,7 +478,7 @@ fn only_a_size() -> Error {
     }
 }
 
-/// The result of a write, from a conclusive answer.
+/// The result of a write, from a conclusive response.
 pub(crate) fn written(answer: &Answer, id: TxId) -> Result<Written, Error> {
     if !(200..300).contains(&answer.status) {
         return Err(error_of(answer, Some(&id)));

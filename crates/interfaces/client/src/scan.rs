@@ -30,13 +30,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Most slices of one scan.
+/// The maximum number of slices per scan.
 const SLICES_MAX: u32 = 1024;
 /// Longest line of a response in bytes: the largest value in base64, and its key.
 const LINE_BYTES_MAX: usize = 32 << 20;
 /// Approximate size of the groups in which rows are passed on, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Longest answer to a refused scan that is read, in bytes.
+/// The maximum number of bytes read from the response to a rejected scan.
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
 /// The pause after an attempt without progress. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -54,9 +54,9 @@ pub struct ScanOptions {
     pub reverse: bool,
     /// Which versions to return.
     pub pick: Pick,
-    /// Only versions after this time.
+    /// Selects only versions after this timestamp.
     pub since: TxClock,
-    /// Only versions at or before this time; the default is now.
+    /// Selects only versions at or before this timestamp. Defaults to now.
     pub until: Option<TxClock>,
     /// How many slices to fetch in parallel: a power of two, at most 1024. With at least as many
     /// slices as the cell has cohorts, each slice comes from the leader of its rows.
@@ -90,13 +90,13 @@ impl Default for ScanOptions {
 pub struct ScannedRow {
     /// The key.
     pub key: Bytes,
-    /// The time of the version.
+    /// The timestamp of the version.
     pub time: TxClock,
     /// The value. `None` is a deletion, which only [`Pick::Between`] and [`Pick::Through`] return.
-    /// Line breaks inside JSON are returned as blanks.
+    /// Line breaks inside JSON are returned as spaces.
     ///
-    /// Of a value above 16 MiB there is only [its size](Value::large_size), with the type
-    /// [`ContentType::Large`]. [`Client::download`] reads it.
+    /// For a value above 16 MiB, only [its size](Value::large_size) is returned, with the type
+    /// [`ContentType::Large`]. Use [`Client::download`] to read it.
     pub value: Option<Value>,
     /// The user that wrote the version, if the cell has users.
     pub author: Option<String>,
@@ -180,7 +180,7 @@ impl Client {
         }
     }
 
-    /// A time at which all cohorts can be read. It includes every write that any of them
+    /// A timestamp at which all cohorts can be read. It covers every write that any cohort
     /// acknowledged before this call, and everything that this client has seen.
     pub(crate) async fn settle(
         &self,
@@ -214,7 +214,7 @@ impl Stream for Scan {
 }
 
 impl Scan {
-    /// The time of the snapshot.
+    /// The timestamp of the snapshot.
     pub fn until(&self) -> TxClock {
         self.until
     }
@@ -383,7 +383,7 @@ impl SliceTask {
         target
     }
 
-    /// Reads rows from an answer and passes them on.
+    /// Reads rows from a response and passes them on.
     async fn take(&mut self, address: &str, mut body: Incoming, deadline: &mut Instant) -> Ended {
         let mut buffer = BytesMut::new();
         // The length of the buffer's prefix without a line break.
@@ -469,12 +469,12 @@ struct Line<'a> {
     time: u64,
     author: Option<String>,
     expires: Option<TxClock>,
-    /// Tells a stored `null` from a deletion.
+    /// Distinguishes a stored `null` from a deletion.
     #[serde(default)]
     exists: bool,
     #[serde(borrow)]
     value: &'a RawValue,
-    /// Whether the value has another type than JSON, and is encoded as [`Typed`].
+    /// Whether the value is not JSON, and is encoded as [`Typed`].
     #[serde(default)]
     encoded: bool,
     /// Whether the value is large. Then `clipped` is its size.
@@ -484,7 +484,7 @@ struct Line<'a> {
     clipped: u64,
 }
 
-/// The encoding of a value with another type than JSON.
+/// The encoding of a non-JSON value.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Typed<'a> {

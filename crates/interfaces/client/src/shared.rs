@@ -1,9 +1,9 @@
 //! Request multiplexing: a connection to a peer that carries many concurrent requests, in frames
 //! ([`skein_model::frames`]).
 //!
-//! Concurrent requests share one write, and so do their answers, which saves both sides most of the
-//! cost of a request. One task reads and writes. Callers leave a message and wait for the answer
-//! with the same number.
+//! Concurrent requests share one socket write, as do their responses, which saves both sides most
+//! of the cost of a request. One task does all reading and writing. Callers enqueue a message and
+//! wait for the response with the same number.
 
 use crate::config::Token;
 use crate::socket::{Connector, Socket, http1};
@@ -26,7 +26,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::oneshot;
 
-/// Longest answer in bytes: a value, or the topology of a large cell.
+/// The maximum response size in bytes: enough for a value, or for the topology of a large cell.
 pub(crate) const ANSWER_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 /// Free space in the receive buffer before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
@@ -34,9 +34,9 @@ const READ_BYTES: usize = 16 << 10;
 /// A connection that many requests share. Clones use the same connection, and it closes when the
 /// last one is dropped.
 ///
-/// Requests and answers are whole HTTP/1.1 messages, as described in `docs/HTTP.md`.
-/// [`crate::Client`] creates them from rows and batches; this type is for callers that write their
-/// own.
+/// Requests and responses are complete HTTP/1.1 messages, as described in
+/// `docs/http/connections.md`. [`crate::Client`] builds them from rows and batches; this type is
+/// for callers that build their own.
 #[derive(Clone)]
 pub struct SharedConnection {
     open: Arc<Open>,
@@ -90,14 +90,18 @@ struct InFlight {
 
 impl ConnectionState {
     fn in_flight(&self) -> MutexGuard<'_, InFlight> {
-        // After a panic between two changes a request may stay unanswered. Its deadline ends it.
+        // After a panic between two updates, a request may get no response. It then times out.
         locked(&self.in_flight)
     }
 }
 
 impl SharedConnection {
-    /// Connects to a peer at `host:port` and asks it to share the connection. All requests are made
-    /// by the user of `token`. Errors: the peer cannot be reached, or does not support this.
+    /// Opens a shared connection to the peer at `host:port`. All requests are made as the user of
+    /// `token`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the peer is unreachable or does not support shared connections.
     pub async fn open(
         connector: &Connector,
         address: &str,
@@ -122,8 +126,8 @@ impl SharedConnection {
         Ok(connection)
     }
 
-    /// Takes over a connection that the peer has agreed to share. Also returns the answer to the
-    /// request that asked for it.
+    /// Takes over a connection that the peer has agreed to share. Also returns the response to the
+    /// upgrade request.
     pub(crate) async fn begin(
         response: http::Response<hyper::body::Incoming>,
     ) -> io::Result<(SharedConnection, oneshot::Receiver<Bytes>)> {
@@ -146,7 +150,7 @@ impl SharedConnection {
         Ok((SharedConnection { open: Arc::new(Open { state }) }, first))
     }
 
-    /// Whether the peer accepts further requests, as far as known.
+    /// Whether the peer is believed to accept more requests.
     pub fn is_open(&self) -> bool {
         self.open.state.in_flight().closed.is_none()
     }
@@ -156,8 +160,8 @@ impl SharedConnection {
         self.open.state.in_flight().waiting.len()
     }
 
-    /// Sends a request and returns the whole answer. `write` appends the request to a buffer: an
-    /// HTTP/1.1 message of at most [`REQUEST_BYTES_MAX`](frames::REQUEST_BYTES_MAX) bytes, whose
+    /// Sends a request and returns the complete response. `write` appends the request to a buffer:
+    /// an HTTP/1.1 message of at most [`REQUEST_BYTES_MAX`](frames::REQUEST_BYTES_MAX) bytes, whose
     /// body extends to its end.
     pub async fn ask(&self, write: impl FnOnce(&mut BytesMut)) -> Result<Bytes, Gone> {
         let state = &self.open.state;
@@ -187,8 +191,8 @@ impl SharedConnection {
     }
 }
 
-/// Opens a connection that starts with HTTP/1.1. It closes when the sender and all pending answers
-/// are dropped.
+/// Opens a connection that starts with HTTP/1.1. It closes when the sender and all pending
+/// responses are dropped.
 pub(crate) async fn connect(connector: &Connector, address: &str) -> io::Result<SendRequest<Full<Bytes>>> {
     Ok(http1(connector.connect(address).await?).await?.0)
 }
@@ -260,7 +264,7 @@ impl SharedLine {
                     let _ = Pin::new(&mut self.socket).poll_flush(cx)?;
                     return Poll::Pending;
                 }
-                // Callers that received their answers together mostly send their next requests
+                // Callers that received their responses together usually send their next requests
                 // together. Let them run first, so that these requests share one write.
                 if !self.gathered {
                     self.gathered = true;
@@ -278,7 +282,7 @@ impl SharedLine {
         }
     }
 
-    /// Reads and delivers the answers that have arrived. Returns whether the peer has closed the
+    /// Reads and delivers the responses that have arrived. Returns whether the peer has closed the
     /// connection.
     fn poll_answers(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         loop {

@@ -81,8 +81,8 @@ impl fmt::Debug for Connector {
 }
 
 impl Connector {
-    /// A connector for addresses with `is_tls` or without. With TLS, it trusts the certificates of
-    /// the CA in the PEM file `ca`, or else those that the system trusts.
+    /// Creates a connector, which uses TLS if `is_tls` is set. It trusts the CA in the PEM file
+    /// `ca`, or else the system's root certificates.
     pub fn new(is_tls: bool, ca: Option<&Path>) -> io::Result<Connector> {
         if !is_tls {
             return Ok(Connector { tls: None });
@@ -142,7 +142,7 @@ impl Connector {
         self.connect_to(host_of(host_port), &addrs).await.map_err(explained)
     }
 
-    /// Connects to one of these addresses of `host`, which the certificate has to name. If an
+    /// Connects to one of these addresses of `host`, which the certificate must match. If an
     /// address is slow to respond, the next one is tried in parallel (Happy Eyeballs, RFC 8305).
     pub async fn connect_to(&self, host: &str, addrs: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
         let stream = first_to_connect(addrs, TcpStream::connect).await?;
@@ -198,7 +198,7 @@ pub fn host_of(host_port: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Says what to do about the most common error of a handshake.
+/// Adds advice to the most common handshake error.
 fn explained(error: io::Error) -> io::Error {
     let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
     match error.get_ref().and_then(|why| why.downcast_ref::<rustls::Error>()) {

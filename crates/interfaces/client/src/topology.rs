@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 use skein_model::{CellId, HostId, TableId, row_hash};
 use std::collections::BTreeMap;
 
-/// Most peers that are accepted from an answer or a topology file.
+/// The maximum number of peers accepted from a response or a topology file.
 const PEERS_MAX: usize = 16 << 10;
-/// Most cohorts that are accepted from an answer or a topology file.
+/// The maximum number of cohorts accepted from a response or a topology file.
 const COHORTS_MAX: usize = 64 << 10;
-/// Most named tables that are accepted from an answer or a topology file.
+/// The maximum number of named tables accepted from a response or a topology file.
 const TABLES_MAX: usize = 64 << 10;
-/// Most replicas of one cohort; others are ignored.
+/// The maximum number of replicas per cohort. The rest are ignored.
 const HOSTS_MAX: usize = 64;
 
 /// The topology of the cell, as one of its peers reported it.
@@ -40,7 +40,7 @@ pub struct Cohort {
     pub hosts: Vec<HostId>,
 }
 
-/// Why an answer or a topology file is invalid.
+/// Why a response or a topology file is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TopologyError {
     #[error("it is not a valid topology in JSON: {0}")]
@@ -58,7 +58,7 @@ struct TopologyBody {
     atlas_version: u64,
     cohorts: Vec<Cohort>,
     peers: Vec<Reach>,
-    /// Missing in answers from older releases.
+    /// Missing in responses from older releases.
     #[serde(default)]
     tables: BTreeMap<String, TableId>,
 }
@@ -71,7 +71,7 @@ struct Reach {
 }
 
 impl Topology {
-    /// Parses the answer to `GET /flock`. Peers with an invalid address are left out.
+    /// Parses the response to `GET /flock`. Peers with an invalid address are omitted.
     pub(crate) fn parse(json: &[u8]) -> Result<Topology, TopologyError> {
         let TopologyBody { cell, atlas_version, mut cohorts, peers, tables } =
             serde_json::from_slice(json).map_err(|why| TopologyError::Json(why.to_string()))?;
@@ -87,7 +87,7 @@ impl Topology {
         Topology { cell, atlas_version, cohorts, peers, tables }.check()
     }
 
-    /// Checks the limits and rules for a topology from outside.
+    /// Validates an untrusted topology.
     pub(crate) fn check(self) -> Result<Topology, TopologyError> {
         let cohorts = self.cohorts.len();
         if COHORTS_MAX < cohorts {

@@ -1,16 +1,16 @@
 //! Transactions with optimistic concurrency control: read one snapshot, decide, and write if none
 //! of the rows read has changed; otherwise retry.
 //!
-//! All rows that a transaction has read were valid together over a time span: from the latest of
-//! their version times to the earliest of their read times. The first read starts the span. Each
-//! further read narrows it, either with a cached row whose own span intersects it, or with a read
-//! at its end. The write is conditional on that end and holds every row that was only read. So it
-//! happens at a moment at which all of these rows are still as they were read.
+//! The rows that a transaction has read share a validity interval: from the latest of their version
+//! timestamps to the earliest of their read timestamps. The first read starts the interval. Each
+//! later read narrows it, using either a cached row whose own interval intersects it, or a read at
+//! its end. The write is conditional on that end, and holds every row that was only read. It
+//! therefore commits only while all of these rows are unchanged.
 //!
-//! A transaction that writes nothing only needs a time that includes everything acknowledged before
-//! it began. The read time of the first row usually is such a time, and a second read of all rows
-//! proves it. If that fails because the rows are changing, the next run reads at a time that the
-//! cell settles for all cohorts. Such a run needs no proof and cannot conflict.
+//! A read-only transaction only needs a timestamp that covers everything acknowledged before it
+//! began. The read timestamp of the first row usually qualifies, and rereading all rows verifies
+//! this. If the verification fails because the rows are changing, the next run reads at a timestamp
+//! that the cell settles across all cohorts. Such a run needs no verification and cannot conflict.
 
 use crate::batch::{Batch, Kind};
 use crate::client::{Client, Inner, jitter};
@@ -36,14 +36,14 @@ const LOOKS_AT_ONCE: usize = 16;
 /// The options of a transaction.
 #[derive(Debug, Clone)]
 pub struct TransactionOptions {
-    /// Most runs, including the first one; at least 1. A transaction that only reads may need one
-    /// more run, which then succeeds.
+    /// The maximum number of runs, including the first; at least 1. A read-only transaction may
+    /// need one more run, which then succeeds.
     pub tries: u32,
     /// The approximate maximum age of cached rows in the first run. Later runs start from the
     /// current state. A transaction that writes is correct for any value, because the write detects
-    /// outdated rows. One that only reads may return a state of this age. With zero it returns the
-    /// current state: if it has read several rows it checks them again at the end, and if they have
-    /// changed it reads them all at one settled time.
+    /// stale rows. A read-only transaction may return a state of this age. With zero, it returns
+    /// the current state: if it has read several rows, it rechecks them at the end, and if they
+    /// have changed, it reads them all at one settled timestamp.
     pub max_age: Duration,
 }
 
@@ -63,10 +63,10 @@ struct Run {
     client: Client,
     deadline: Instant,
     max_age: Duration,
-    /// Whether to read at a time that is settled for all cohorts.
+    /// Whether to read at a timestamp that is settled across all cohorts.
     settled: bool,
     state: Mutex<State>,
-    /// Held by the first read, which determines the time of all reads.
+    /// Held by the first read, which determines the timestamp of all reads.
     first: tokio::sync::Mutex<()>,
 }
 
@@ -113,10 +113,14 @@ impl Client {
     /// in the meantime. Otherwise it runs `body` again, so `body` should have no effects except
     /// reads and writes through its argument.
     ///
-    /// The client's deadline covers all runs together. Errors: the error of `body`, which ends the
-    /// transaction; [`Error::Contention`] if every run had a conflict; [`Error::Unknown`] if the
-    /// write may have happened, in which case there is no further run; [`Error::Collision`] for a
-    /// created row that exists, if the transaction had not read that it was missing.
+    /// The client's deadline covers all runs together.
+    ///
+    /// # Errors
+    ///
+    /// The error of `body`, which ends the transaction; [`Error::Contention`] if every run had a
+    /// conflict; [`Error::Unknown`] if the write may have happened, in which case it is not run
+    /// again; [`Error::Collision`] if a row to create exists, unless the transaction had read it as
+    /// missing.
     pub async fn transaction_with<T, E, F, R>(&self, options: TransactionOptions, mut body: F) -> Result<T, E>
     where
         F: FnMut(Transaction) -> R,
@@ -189,7 +193,7 @@ impl Client {
 
 /// Why a run did not commit.
 enum Overtaken {
-    /// The run only read, and the rows have changed. A run at a settled time will succeed.
+    /// The run was read-only, and the rows have changed. A run at a settled timestamp will succeed.
     Reading,
     /// A row has changed; the next run may succeed.
     By(Error),
@@ -204,7 +208,7 @@ impl Transaction {
         if let Some(row) = self.run.at_hand(&name)? {
             return Ok(row);
         }
-        // The first read determines the time. Others only wait for that.
+        // The first read determines the timestamp. Other reads wait only until it is known.
         let first = self.run.first.lock().await;
         if let Some(row) = self.run.at_hand(&name)? {
             return Ok(row);
@@ -248,7 +252,8 @@ impl Transaction {
         self.write(table, key.as_ref(), Kind::Delete);
     }
 
-    /// The latest time at which all rows read so far were valid; `None` before the first read.
+    /// The latest timestamp at which all rows read so far were valid, or `None` before the first
+    /// read.
     pub fn snapshot(&self) -> Option<TxClock> {
         self.run.state().span.map(|(_, to)| to)
     }
@@ -293,7 +298,7 @@ impl Run {
         Ok(match state.writes.get(name) {
             Some(Kind::Create(value) | Kind::Update(value)) => Some(own(Some(value.clone()))),
             Some(Kind::Delete) => Some(own(None)),
-            // Transactions read a row and put it. They have no changes.
+            // Transactions use get and put, never partial updates.
             Some(Kind::Hold | Kind::Change(_)) | None => state.reads.get(name).cloned(),
         })
     }
@@ -349,10 +354,10 @@ impl Run {
 
     /// Checks that all rows that were read are still current, for a run that wrote nothing.
     ///
-    /// The rows were read at one time, which is that of the first row's cohort. The clock of
-    /// another cohort may be ahead, so writes that it acknowledged before this run began may be
-    /// missing. A row that is unchanged after all rows were read was in that state at the moment in
-    /// between, and so were all others.
+    /// All rows were read at one timestamp, taken from the first row's cohort. Another cohort's
+    /// clock may be ahead, so writes that it acknowledged before this run began may be missing. If
+    /// every row is unchanged in a second pass, all rows were in that state at the moment between
+    /// the two passes.
     async fn look_again(&self, reads: BTreeMap<Name, Row>) -> Result<(), Overtaken> {
         // This check is necessary even if all rows seem to be in one cohort. The topology may be
         // out of date, and a split leaves two cohorts with two clocks.
@@ -363,7 +368,7 @@ impl Run {
             let (client, deadline) = (self.client.clone(), self.deadline);
             async move {
                 let now = client.read(&table, &key, None, deadline).await.map_err(Overtaken::Not)?;
-                // A deletion may already be discarded, and then has no time.
+                // A deletion may already have been discarded, in which case it has no timestamp.
                 let is_gone = row.value.is_some() && now.value.is_none();
                 if row.time < now.time || is_gone { Err(Overtaken::Reading) } else { Ok(()) }
             }

@@ -22,12 +22,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// A peer that sends nothing for this long has failed. It sends its time every second, unless a
-/// cohort has no leader.
+/// A peer that is silent for this long is considered failed. Peers send their timestamp every
+/// second, unless a cohort has no leader.
 const SILENCE: Duration = Duration::from_secs(15);
 /// The pause before the next peer is asked.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Longest answer to a refused watch that is read, in bytes.
+/// The maximum number of bytes read from the response to a rejected watch.
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
 
 /// Which changes to follow.
@@ -37,18 +37,19 @@ pub struct WatchOptions {
     pub start: Bytes,
     /// Last key, exclusive.
     pub end: Option<Bytes>,
-    /// Only changes after this time. With [`TxClock::ZERO`], the watch begins with all rows. `None`
-    /// is now.
+    /// Selects only changes after this timestamp. With [`TxClock::ZERO`], the watch begins with all
+    /// rows. `None` means now.
     pub since: Option<TxClock>,
 }
 
-/// All changes between two moments. Transactions are never divided.
+/// All changes between two timestamps. Transactions are never split.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
-    /// Everything at or before this time has been received. A later watch can continue from here.
+    /// Everything at or before this timestamp has been received. A later watch can resume from
+    /// here.
     pub until: TxClock,
-    /// The new versions, in the order of time. A deletion has no value. The first changes of a
-    /// watch from an earlier time come in the order of keys.
+    /// The new versions, in timestamp order. A deletion has no value. If the watch starts in the
+    /// past, its first changes are in key order.
     pub rows: Vec<ScannedRow>,
 }
 
@@ -59,11 +60,10 @@ pub struct Watch {
 }
 
 impl Client {
-    /// Follows the changes of a table. Nothing is missing and nothing comes twice, even if peers
-    /// die meanwhile.
+    /// Follows the changes to a table. No change is lost or duplicated, even if peers fail.
     ///
     /// Errors come from [`Watch::next`], and end the watch: [`Error::HistoryGone`] if the table no
-    /// longer has all changes since the given time, or a request that the cell refuses.
+    /// longer has all changes since the given timestamp, or a rejection by the cell.
     pub async fn watch(&self, table: &Table, options: WatchOptions) -> Result<Watch, Error> {
         check_key(&options.start)?;
         options.end.as_deref().map_or(Ok(()), check_key)?;
@@ -84,7 +84,8 @@ impl Client {
 }
 
 impl Watch {
-    /// The next changes, which may be none: then only time has passed. `None` after an error.
+    /// Returns the next changes, which are empty if only the timestamp has advanced. Returns `None`
+    /// after an error.
     pub async fn next(&mut self) -> Option<Result<Changes, Error>> {
         self.changes.recv().await
     }
@@ -109,14 +110,14 @@ struct WatchTask {
 
 /// Why an attempt ended.
 enum Attempt {
-    /// Another one can continue.
+    /// Another attempt can resume the watch.
     Broken(String),
     Refused(Error),
     /// The watch was dropped.
     Dropped,
 }
 
-/// A line that is no row.
+/// A line that is not a row.
 #[derive(Deserialize)]
 struct Mark {
     closed: Option<TxClock>,

@@ -1,4 +1,4 @@
-// The contract between the shell and its pages, and the server's documents (docs/HTTP.md).
+// The contract between the shell and its pages, and the server's documents (docs/http/).
 
 /** What a page may use while it is open. */
 export interface Visit {

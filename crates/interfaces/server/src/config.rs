@@ -9,12 +9,12 @@ use std::time::Duration;
 /// Who may use a server whose cell has no users. Once there is a user, every request needs one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Anyone on this machine. The server refuses requests that reach it through a proxy or under a
-    /// foreign name; see [`crate::http::origin`].
+    /// Any client on this machine. The server rejects requests that reach it through a proxy or
+    /// under a foreign host name; see [`crate::http::origin`].
     ThisMachine,
-    /// Anyone who reaches it.
+    /// Any client that can reach the server.
     Everybody,
-    /// Nobody yet, except with the local key.
+    /// Only clients with the local key, until a user is created.
     Users,
 }
 
@@ -30,44 +30,44 @@ pub struct ServerConfig {
     /// Whether only trusted peers can join the cell: they need certificates, the network is
     /// trusted, or there is no peer port. A cell with users requires it.
     pub trusts_peers: bool,
-    /// Whether TLS ends in a proxy in front of this server, so that tokens may arrive in clear
+    /// Whether a proxy in front of this server terminates TLS, so that tokens may arrive in clear
     /// text.
     pub behind_proxy: bool,
-    /// The certificate for clients that use TLS. Without one, they cannot.
+    /// The certificate presented to clients. Without it, clients cannot use TLS.
     pub https: Option<Https>,
-    /// A token with all rights, for clients on this machine only.
+    /// A token with all permissions, valid only for clients on this machine.
     pub local_key: Option<(TokenId, SecretHash)>,
-    /// The token of the first administrator, who has all rights until the cell has an access list,
-    /// and then stands in it.
+    /// The token of the first administrator, who has all permissions until the cell has an access
+    /// list, and is then added to that list.
     pub first_admin: Option<(TokenId, SecretHash)>,
     /// `host:port` under which clients reach the data port. Web pages from this host may change
     /// rows.
     pub share_http_addr: String,
-    /// The same for the admin port, if its host has another name.
+    /// The advertised address of the admin port, if its host name differs.
     pub share_admin_addr: Option<String>,
     /// The files of the web console, with their paths below `/console/`.
     pub console: &'static [(&'static str, &'static [u8])],
-    /// How long a request waits for a quorum. After that its answer is `timed-out`.
+    /// How long a request waits for a quorum before it fails with `timed-out`.
     pub request_timeout: Duration,
     /// Requests that take at least this long are logged, and listed in `/admin/stats`.
     pub slow_request: Duration,
-    /// Memory for request bodies, answers and scans in progress. If the cell has the same budget,
-    /// requests of other peers count, too. Each user gets a share of it.
+    /// Memory for request bodies, responses and scans in progress. If the cell shares this budget,
+    /// requests from other peers also count. Each user gets a share of it.
     pub memory: MemoryBudget,
     /// How long a connection may be idle.
     pub idle_timeout: Duration,
     /// How long the head of a request may take to arrive, from its first byte.
     pub header_timeout: Duration,
-    /// How long the body of a request may make no progress. The whole body may take this long and
-    /// one second for every 64 KiB.
+    /// How long a request body may stall. The whole body may take this long, plus one second per 64
+    /// KiB.
     pub body_timeout: Duration,
-    /// How long a client may leave an answer unread before its connection is cut.
+    /// How long a client may leave a response unread before its connection is closed.
     pub write_timeout: Duration,
-    /// Most connections on the data port. At the limit, a new connection replaces one that no
-    /// user's quota covers. In a cell without users it replaces the one that has been idle for
-    /// longest; if all were in use lately, the new one gets a 503 and is closed.
+    /// The maximum number of connections on the data port. At the limit, a new connection evicts
+    /// one that no user's quota covers. In a cell without users, it evicts the longest-idle
+    /// connection; if all were used recently, the new connection gets a 503 and is closed.
     pub connections_max: usize,
-    /// Most connections on the admin port.
+    /// The maximum number of connections on the admin port.
     pub admin_connections_max: usize,
     /// How long requests in flight may take to finish when the server stops.
     pub shutdown_grace: Duration,
@@ -96,7 +96,6 @@ impl Default for ServerConfig {
             share_http_addr: "localhost:7070".to_owned(),
             share_admin_addr: None,
             console: &[],
-            // It stays the running program, even if an upgrade replaces the file.
             request_timeout: Duration::from_secs(5),
             slow_request: Duration::from_secs(1),
             memory: MemoryBudget::new(64 << 20),

@@ -22,12 +22,12 @@ use std::future::Future;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Answers the requests that arrive on connections.
+/// Handles the requests that arrive on connections.
 pub(crate) trait Handler: Send + Sync + 'static {
     /// Whether requests need an authenticated user.
     fn requires_users(&self) -> bool;
 
-    /// Answers one request that arrived on `port` over `conn`.
+    /// Handles one request that arrived on `port` over `conn`.
     fn handle(
         &self,
         port: Port,

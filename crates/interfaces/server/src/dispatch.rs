@@ -54,7 +54,7 @@ impl Handler for State {
     }
 }
 
-/// Answers one request.
+/// Handles one request.
 async fn handle(
     state: &State,
     port: Port,
@@ -85,14 +85,15 @@ async fn handle(
     }
     let mut response = match answered {
         Ok(mut response) => {
-            // A watch has to send each change at once, and links compress by themselves.
+            // A watch must send each change immediately, and replication links do their own
+            // compression.
             if label != Label::WATCH && !route.is_some_and(|it| it.is_between_cells) {
                 encoding::compress(&parts.headers, &mut response, memory);
             }
             response
         }
         Err(mut problem) => {
-            // A stranger must not make the server read a large body.
+            // An unauthenticated client must not make the server read a large body.
             let is_large = body.size_hint().exact().is_none_or(|length| STRANGERS_BODY_BYTES_MAX < length);
             if problem.kind == Kind::Unauthenticated && is_large {
                 problem = problem.closing();
@@ -166,9 +167,9 @@ fn log_change(
     );
 }
 
-/// Logs problems of the server. Clients see their own mistakes in the answer.
+/// Logs server errors. Client errors are reported in the response.
 ///
-/// Logs are read by more people than rows are, so warnings name no path, which contains the key.
+/// More people can read logs than rows, so warnings omit the path, which contains the key.
 fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue, label: Label) {
     // The failures of apps are in their own logs, and may show rows.
     if !problem.status.is_server_error()
@@ -184,7 +185,7 @@ fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue
     }
 }
 
-/// Logs a request that its user has no right to, at most once a second for each kind.
+/// Logs a request that was denied for lack of permission, at most once per second for each kind.
 fn log_refusal(
     state: &State,
     conn: &Connection,
@@ -227,7 +228,7 @@ async fn answer<'a>(
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));
         }
-        // Only the start page shows more to a user.
+        // Only the start page shows more to an authenticated user.
         let user = (port == Port::Data && path == "/")
             .then(|| authenticate(state, conn, &headers, &mut seen.memory));
         let user = user.and_then(Result::ok).unwrap_or_else(Principal::without_rights);
@@ -241,12 +242,12 @@ async fn answer<'a>(
     }
     let query = parts.uri.query();
     if verb == Verb::Options && state.asks_for_users() {
-        // Before anything is looked up, so that strangers learn nothing about tables.
+        // Respond before any lookup, so that unauthenticated clients learn nothing about tables.
         return Ok(options(&found));
     }
     let needs = if verb == Verb::Options { &Needs::NoUser } else { &route.needs };
     let user = match authenticate(state, conn, &headers, &mut seen.memory) {
-        // These answers tell more to a user.
+        // These routes need no user, but show more detail to an authenticated one.
         Err(_) if *needs == Needs::NoUser => Principal::without_rights(),
         user => user?,
     };
@@ -290,7 +291,8 @@ async fn answer<'a>(
                 strict::check_no_body(body)?;
             }
             if route.refreshes_catalog {
-                // If the catalog's leader does not answer, the answer shows what this peer knows.
+                // If the catalog's leader is unreachable, the response shows this peer's local
+                // state.
                 let deadline = view.deadline().min(Instant::now() + REFRESH_WITHIN);
                 let _ = Box::pin(view.refresh_catalog(deadline)).await;
             }
@@ -483,8 +485,8 @@ mod tests {
         ) -> usize {
             size_of::<F>()
         }
-        // Every connection, idle or not, has room for one such future. Thousands of them have to be
-        // cheap.
+        // Every connection, even an idle one, reserves space for this future, so it must stay small
+        // enough for thousands of connections.
         let size = size_of_future(handle);
         assert!(size <= 6 << 10, "{size} bytes");
     }

@@ -1,25 +1,25 @@
 //! The HTTP server of a cell: connections, authentication, the route table, and the routes of
 //! rows, batches, scans and watches.
 //!
-//! The modules lie on floors, and each imports only from the floors below it. From the top:
+//! The modules form layers, and each imports only from the layers below it. From top to bottom:
 //!
-//! 1. `server`: binds both ports, and runs until the last answer is sent;
-//! 2. `dispatch`: finds the route of a request, calls its handler, and completes the answer;
+//! 1. `server`: binds both ports, and runs until the last response is sent;
+//! 2. `dispatch`: finds the route of a request, calls its handler, and completes the response;
 //! 3. `handlers`: one module for each family of routes;
 //! 4. `state`: what all requests share, and the view through which one request reaches the cell;
-//! 5. `connection`: accepts connections, keeps their limits, and reads requests from them;
+//! 5. `connection`: accepts connections, enforces their limits, and reads requests from them;
 //! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the table of routes.
 //!
 //! Features add routes and hooks through [`Extensions`]. The server imports none of them.
 //!
-//! `docs/HTTP.md` defines the interface. The table that routes requests also builds
-//! `/openapi.json`.
+//! `docs/http/` defines the API. The route table also generates `/openapi.json`.
 //!
-//! Each connection is one task on hyper's HTTP/1 core, or answers many requests at a time. One
-//! sweeper keeps the time limits of all connections, so a request that is neither slow nor large
-//! sets no timer. Bodies and scans count against a [`MemoryBudget`](skein_cell::MemoryBudget). Past
-//! it the server refuses requests rather than run out of memory. Each user has a quota of this
-//! memory and of the connections (`connection::quota`).
+//! Each connection is one task, which either runs hyper's HTTP/1 core or multiplexes many requests.
+//! One sweeper enforces the timeouts of all connections, so a request that is neither slow nor
+//! large sets no timer. Bodies and scans count against a
+//! [`MemoryBudget`](skein_cell::MemoryBudget). When it is exhausted, the server rejects requests
+//! rather than run out of memory. Each user has a quota of this memory and of the connections
+//! (`connection::quota`).
 #![forbid(unsafe_code)]
 
 mod config;

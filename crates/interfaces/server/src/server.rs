@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-/// Sweeps between two upkeeps of the metrics, which makes one upkeep a second.
+/// The number of sweeps between metrics upkeep calls, which results in one call per second.
 const SWEEPS_PER_UPKEEP: u32 = 4;
 
 /// A port could not be bound. The server serves nothing.
@@ -42,8 +42,8 @@ pub struct BindError {
 const OPEN_FILES_FOR_OTHERS: usize = 512;
 /// Connections allowed even if the limit of open files is very low.
 const CONNECTIONS_MIN: usize = 64;
-/// Length of the queue of connections to accept. When many clients connect at once, a client past
-/// the queue's end has to wait a second for its system's next attempt.
+/// The listen backlog. When it overflows, a client must wait a second for its operating system to
+/// retry.
 const BACKLOG: u32 = 4096;
 
 /// An HTTP server that has bound its ports but does not serve yet.
@@ -56,8 +56,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Binds both ports. Clients may connect from now on, and get answers once the server runs.
-    /// Needs a tokio runtime.
+    /// Binds both ports. Clients can connect immediately, and are served once the server runs.
+    /// Requires a tokio runtime.
     ///
     /// Raises the process's limit of open files as far as permitted. If the limit is still too low,
     /// the server allows fewer connections than configured, so that the store has enough files.
@@ -90,9 +90,9 @@ impl Server {
         self.admin_addr
     }
 
-    /// Serves until `shutdown` completes. Then `/health/ready` turns 503 and the data port accepts
-    /// no more connections. Requests in flight may finish within the grace period, and the rest is
-    /// cut. The admin port answers until the data port has no connections left.
+    /// Serves until `shutdown` completes. Then `/health/ready` returns 503 and the data port stops
+    /// accepting connections. Requests in flight may finish within the grace period, after which
+    /// they are aborted. The admin port keeps serving until the data port has no connections left.
     pub fn run(self, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, ()> {
         // Without the boxes, each calling crate would compile all handlers again.
         Box::pin(self.serve_until(shutdown))
@@ -132,7 +132,7 @@ impl Server {
     }
 }
 
-/// Raises the limit of open files as far as this process may, and gives the resulting limit.
+/// Raises the open file limit as far as permitted, and returns the resulting limit.
 fn raise_open_files() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

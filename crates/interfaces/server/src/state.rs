@@ -106,8 +106,8 @@ impl State {
         }
     }
 
-    /// The view for one request of a client, which reserves from `memory`. Only `dispatch.rs` makes
-    /// it, once it knows what is asked for.
+    /// The view for one client request, which reserves from `memory`. Only `dispatch.rs` creates
+    /// it, after routing the request.
     pub(crate) fn view<'a>(
         &'a self,
         user: &'a Principal,
@@ -122,12 +122,12 @@ impl State {
         self.view(user, &Needs::User, &self.config.memory)
     }
 
-    /// The cell's present time.
+    /// The cell's current timestamp.
     pub(crate) fn now(&self) -> TxClock {
         self.cell.current_time()
     }
 
-    /// Makes long waits end and `/health/ready` answer 503.
+    /// Ends long waits, and makes `/health/ready` return 503.
     pub(crate) fn stop(&self) {
         self.stopping.send_replace(true);
     }
@@ -137,13 +137,13 @@ impl State {
         self.extensions.on_stop.iter().for_each(|stop| stop());
     }
 
-    /// Counts a request as in flight until the guard is dropped, also if its client goes away.
+    /// Counts a request as in flight until the guard is dropped, even if its client disconnects.
     pub(crate) fn enter_flight(&self) -> InFlight<'_> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         InFlight(&self.in_flight)
     }
 
-    /// Sets the gauges whose values are read when `/metrics` is.
+    /// Updates the gauges that are sampled when `/metrics` is read.
     fn refresh_gauges(&self) {
         self.gauges.in_flight.set(self.in_flight.load(Ordering::Relaxed) as f64);
         self.gauges.memory.set(self.config.memory.used() as f64);

@@ -14,13 +14,13 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
-/// Interval between two looks at the log and the file.
+/// The polling interval for the log and the file.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Peers answer at different moments, so a line may arrive after a later one of another peer. Each
-/// request therefore reaches this many microseconds behind the newest line.
+/// Peers respond at different times, so a line may arrive after a newer line from another peer.
+/// Each request therefore starts this many microseconds before the newest line.
 const OVERLAP: u64 = 3_000_000;
 
-/// The time of the last line of each peer that has been shown.
+/// The timestamp of the last line shown for each peer.
 #[derive(Default)]
 struct LogCursor(BTreeMap<String, u64>);
 
@@ -51,7 +51,7 @@ fn print(lines: &[LogLine]) -> io::Result<()> {
     })
 }
 
-/// The last error of a step that is repeated, so that a lasting one is printed once.
+/// The last error of a repeated step, so that a persistent error is printed only once.
 #[derive(Default)]
 struct LastTrouble(Option<CliError>);
 
@@ -87,7 +87,8 @@ pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool) -> Result
     Ok(Exit::Interrupted)
 }
 
-/// What a save changes. `None` while the file is missing, as it is during some editors' saves.
+/// The file's modification time and size. `None` while the file is missing, as happens when some
+/// editors save.
 fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
     let metadata = std::fs::metadata(file).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
@@ -96,17 +97,17 @@ fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
 pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, CliError> {
     let (app, file) = (app_name(args), &args.file);
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
-    // A wrong path, address or token ends the command. Wrong code does not.
+    // A wrong path, address or token ends the command, but an error in the code does not.
     read(file)?;
     let mut exists = admin.apps().await?.iter().any(|it| it.name == app);
     if exists {
-        // The old lines belong to other code.
+        // Skip the old lines, which came from earlier code.
         cursor.next(admin, &app).await?;
     }
     output::err(format_args!("uploading {} at every save; Ctrl-C ends this", file.display()));
     let (mut seen, mut tried) = (stamp(file), None);
     loop {
-        // A file that has changed since the last look may be half written.
+        // A file that has changed since the last poll may be only partly written.
         let before = std::mem::replace(&mut seen, stamp(file));
         if seen == before && seen != tried {
             tried = seen;

@@ -96,7 +96,7 @@ fn cells((name, handler): (&String, &HandlerStatus)) -> [String; 10] {
     ]
 }
 
-/// A number with a decimal only where that matters.
+/// Formats a number, with a decimal place only where it is significant.
 fn figure(number: f64) -> String {
     format!("{number:.*}", usize::from(0.0 < number && number < 10.0))
 }

@@ -16,7 +16,7 @@ Examples:
   skein group strays shop --take all                write again what ams accepted too late
   skein group check shop                            compare the rows; exits with 1 if any differ
 
-A group copies tables between cells. Each cell gets the same document (more in docs/GROUPS.md):
+A group copies tables between cells. Each cell gets the same document (more in docs/groups/):
   {\"cells\":  {\"ams\": {\"cell\": \"0xA1\", \"at\": [\"https://ams:7070\"]},
               \"osl\": {\"cell\": \"0xB2\", \"at\": [\"https://osl:7070\"]}},
    \"tables\": [{\"table\": \"orders\", \"writer\": \"ams\"}, {\"table\": \"carts\", \"writer\": \"all\"}]}

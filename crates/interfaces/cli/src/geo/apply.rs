@@ -13,7 +13,7 @@ use skein_api::geo::document::GeoDocument;
 use skein_api::geo::status::GeoLine;
 use skein_api::geo::survey::{GeoPlan, RangePlan};
 
-/// The pace of a first copy that the plan assumes. Only its order of magnitude matters.
+/// The assumed rate of an initial copy. Only its order of magnitude matters.
 const ROWS_PER_SECOND: u64 = 50_000;
 const BYTES_PER_SECOND: u64 = 20 << 20;
 
@@ -75,7 +75,7 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resu
     Ok(exit)
 }
 
-/// Reads the document, and has each cell plan it.
+/// Reads the document, and requests a plan from each cell.
 async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDocument, CliError> {
     let unusable = || CliError::new(Exit::Config, format!("cannot use {}", args.file.display()));
     let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
@@ -94,7 +94,7 @@ async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDoc
     Ok(CheckedDocument { name, text, document, plans })
 }
 
-/// Why two plans do not go together.
+/// The reason why two plans are incompatible, if any.
 fn fault(one: &GeoPlan, other: &GeoPlan) -> Option<String> {
     if one.cell == other.cell {
         return Some(format!("two of the admin URLs lead to {}; give one for each cell", one.cell));
@@ -127,7 +127,7 @@ impl CheckedDocument {
     }
 }
 
-/// One line for each first copy.
+/// One line for each initial copy.
 fn copies(plans: &[GeoPlan], limit: Option<u64>) -> Vec<Vec<String>> {
     let has_had = |plan: &GeoPlan, name: &str| plan.ranges.iter().any(|it| it.range == name && !it.is_new);
     let mut lines = Vec::new();
@@ -149,7 +149,7 @@ fn copies(plans: &[GeoPlan], limit: Option<u64>) -> Vec<Vec<String>> {
     lines
 }
 
-/// The rows, the bytes and the time of a copy.
+/// The row count, size and estimated duration of a copy.
 fn amount(range: &RangePlan, limit: Option<u64>) -> Vec<String> {
     let Some((rows, bytes)) = range.rows.zip(range.bytes) else { return vec!["rows not counted".to_owned()] };
     let pace = limit.map_or(BYTES_PER_SECOND, |limit| limit.min(BYTES_PER_SECOND));

@@ -1,5 +1,5 @@
-//! `skein group check` and `skein group repair`: anti-entropy between cells, on demand. They drive
-//! the short steps of the server.
+//! `skein group check` and `skein group repair`: on-demand anti-entropy between cells. The commands
+//! drive the server through a series of short steps.
 
 use super::{CellAdmin, call, go_on, thousands};
 use crate::args::CompareArgs;
@@ -16,10 +16,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::Instant;
 
-/// How many differences the text names, and how many the JSON.
+/// The maximum number of differences listed in text output and in JSON output.
 const SHOWN_MAX: usize = 20;
 const LISTED_MAX: usize = 1_000;
-/// How many named rows one request takes, and how many bytes of their names.
+/// The maximum number of rows listed in one request, and the maximum total size of their names.
 const NAMED_MAX: usize = 1_000;
 const NAMED_BYTES_MAX: usize = 1 << 20;
 
@@ -55,8 +55,8 @@ pub(super) async fn check(cells: Vec<CellAdmin>, args: &CompareArgs) -> Result<E
     CheckRun::new(args, false)?.run(cells).await
 }
 
-/// Repairs each cell from the others. With `yes_delete`, it only gives merges their consent, if
-/// any of them waits for it.
+/// Repairs each cell from the others. With `yes_delete`, if any full sync is waiting for
+/// confirmation, only gives that confirmation.
 pub(super) async fn repair(
     mut cells: Vec<CellAdmin>,
     args: &CompareArgs,
@@ -97,7 +97,7 @@ impl<'a> CheckRun<'a> {
 
     async fn run(mut self, mut cells: Vec<CellAdmin>) -> Result<Exit, CliError> {
         let (name, mut exit) = (&self.args.name, Exit::Done);
-        // The later repair of a pair has the last word.
+        // For each pair of cells, the report of the later repair wins.
         let mut reports: BTreeMap<BTreeSet<String>, PairReport> = BTreeMap::new();
         let is_alone = cells.len() == 1;
         for cell in &mut cells {

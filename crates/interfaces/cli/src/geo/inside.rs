@@ -11,7 +11,7 @@ use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::task::JoinSet;
 
-/// Has each named peer sum up its replicas at the same time.
+/// Asks each given peer to checksum its replicas at the same timestamp.
 pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, CliError> {
     let what = &format!("cannot compare the replicas of group {name}");
     let ask_all = async |query: &str| {

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// How many characters of a value the text shows.
 const SHOWN_MAX: usize = 200;
 
-/// Visits the entries of all pages. Ends with a failure if a cell did not answer.
+/// Visits the entries of all pages. Reports a failure at the end if a cell did not respond.
 async fn walk<T: DeserializeOwned>(
     cell: &mut CellAdmin,
     what: &str,

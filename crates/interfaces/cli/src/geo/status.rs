@@ -18,7 +18,8 @@ fn list_call() -> Call {
     Call::new(Method::GET, "/admin/groups")
 }
 
-/// The line about groups in `skein status`. `None` if the cell has none, or does not tell.
+/// The line about replication groups in `skein status`. `None` if the cell has none, or does not
+/// report them.
 pub async fn summary(admin: &mut Connection) -> Option<String> {
     let groups: Vec<GeoLine> = serde_json::from_slice(&admin.call(list_call()).await.ok()?.body).ok()?;
     let groups: Vec<String> = groups
@@ -137,7 +138,7 @@ fn link_line(status: &GeoStatus, link: &LinkStatus) -> Vec<String> {
     ]
 }
 
-/// The table, and the keys unless it is whole.
+/// The table's name, followed by the key range unless it covers the whole table.
 pub(super) fn range_name(range: &RangeStatus) -> String {
     match (&range.key[..], &range.end) {
         ("", None) => range.table.clone(),

@@ -32,7 +32,7 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
     let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot take over", args);
     if !yes {
         let status: GeoStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
-        // Otherwise the cell refuses the request, and says why.
+        // Otherwise the cell rejects the request with an explanation.
         if let Some(warning) = warning(&status, args) {
             output::out(warning);
             if !confirmed()? {
@@ -61,7 +61,7 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
     Ok(Exit::Done)
 }
 
-/// What an operator should know before a take-over. `None` if it is meant for another cell.
+/// The warning to show before a failover. `None` if the request is meant for another cell.
 fn warning(status: &GeoStatus, args: &TakeOverArgs) -> Option<String> {
     let ranges = status.ranges.iter().filter(|range| {
         args.lost.contains(&range.writer) && args.table.as_ref().is_none_or(|table| *table == range.table)

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 pub struct Load {
     /// Table name or ID.
     pub table: String,
-    /// JSON member or CSV column that is the row's key.
+    /// The JSON field or CSV column that contains the row's key.
     pub key: String,
     /// The file.
     pub file: PathBuf,
@@ -70,7 +70,7 @@ impl ImportLock {
         self.found.as_ref().and_then(|(note, _)| note.progress.clone())
     }
 
-    /// Reads the key. The error says why that is not possible now.
+    /// Reads the key. The error describes why it is currently unreadable.
     async fn look(&mut self) -> Result<(), String> {
         let answer = self.catalog.call(Call::new(Method::GET, self.path.clone())).await;
         let answer = answer.map_err(|error| error.to_string())?;
@@ -90,8 +90,11 @@ impl ImportLock {
         Ok(())
     }
 
-    /// Saves this peer's progress. Errors: [`ProgressError::TakenOver`] if another peer has taken
-    /// over the import.
+    /// Saves this peer's progress.
+    ///
+    /// # Errors
+    ///
+    /// [`ProgressError::TakenOver`] if another peer has taken over the import.
     pub(super) async fn renew(&mut self, progress: &Progress) -> Result<(), ProgressError> {
         self.put(Some(progress.clone())).await
     }

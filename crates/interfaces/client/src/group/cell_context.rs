@@ -16,10 +16,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The problem of a row that a cell has in no group.
+/// The problem type for a row that is not in any of the cell's replication groups.
 pub(super) const IN_GROUP: &str = "in-group";
 
-/// The work of a group's client in one cell.
+/// The context of a group client's requests to one cell.
 pub(crate) struct CellContext {
     pub(super) cells: Arc<Cells>,
     /// The position of the cell.
@@ -44,13 +44,13 @@ pub(super) enum Failover {
 }
 
 impl CellContext {
-    /// Whether the request is right only if a group has its rows. A table of the same name is
-    /// another table otherwise.
+    /// Whether the request is valid only for rows in a replication group. Outside a group, tables
+    /// with the same name are unrelated.
     fn needs_group(&self) -> bool {
         self.cell != 0 && self.failover != Failover::Never
     }
 
-    /// When the request gives the cell up.
+    /// When the request gives up on this cell.
     fn leaves(&self, after: Duration, deadline: Instant) -> Instant {
         if self.failover == Failover::Never { deadline } else { deadline.min(Instant::now() + after) }
     }
@@ -69,7 +69,7 @@ impl CellContext {
         request.call = client.inner.pool.in_cell(request.call);
         let plain = request.call.clone();
         if let Some(write) = awaited.filter(|_| self.failover != Failover::NeverAndNoWait) {
-            // The answer that the cell is behind has to arrive before the client gives it up.
+            // A `behind` response must arrive before the client gives up on the cell.
             let within = request.deadline.saturating_duration_since(Instant::now()).min(patience) / 2;
             let within = within.min(client.inner.config.attempt / 2);
             request.call = request.call.header("after", format!("{write}; within={}ms", within.as_millis()));
@@ -83,7 +83,7 @@ impl CellContext {
             Err(error) => super::kind_of(error) == IN_GROUP,
         };
         if is_outside && !self.needs_group() {
-            // The awaited write was one of another row, in a part of the table that a group has.
+            // The awaited write was to another row, in a replicated part of the table.
             request.call = plain;
             answer = client.inner.run(&request).await;
         }
@@ -104,7 +104,7 @@ impl CellContext {
         answer.inspect_err(|error| *locked(&self.trouble) = Some(error.clone()))
     }
 
-    /// Sends a write. It leaves the cell early only if it may be sent to another one.
+    /// Sends a write. Gives up on the cell early only if the write may be sent to another cell.
     pub(crate) async fn write(
         &self,
         client: &Client,
@@ -114,7 +114,7 @@ impl CellContext {
         deadline: Instant,
     ) -> Result<(Written, Bytes), Error> {
         if self.needs_group() && client.copies.is_none() {
-            // The cell refuses this for rows outside of a group.
+            // The cell rejects this header for rows outside a replication group.
             call = call.header("copies", 1);
         }
         let (call, inner) = (client.inner.pool.in_cell(call), &client.inner);
@@ -125,7 +125,7 @@ impl CellContext {
             && self.failover == Failover::IfNotApplied
             && Instant::now() < deadline
         {
-            // Further requests need not wait for this one.
+            // Later requests need not wait for this request.
             self.cells.fail(self.cell, None);
             result = inner.write_and_answer(&call, scope, Some(&id.clone()), deadline).await;
         }

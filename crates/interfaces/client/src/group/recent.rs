@@ -1,8 +1,8 @@
 //! Read-your-writes consistency across cells: tracks a client's latest writes, which its reads in
 //! other cells wait for.
 //!
-//! They are kept by row. A write that a lost cell has not passed on then holds up the reads of its
-//! own row only.
+//! Writes are tracked per row, so a write that a lost cell never replicated blocks only reads of
+//! its own row.
 
 use skein_model::Origin;
 use std::collections::{BTreeMap, HashMap};
@@ -17,14 +17,14 @@ pub(super) struct PastWrite {
     pub(super) origin: Origin,
     /// The position of the cell.
     pub(super) cell: usize,
-    /// How often a cell had failed before.
+    /// The number of cell failures before this write.
     pub(super) failures: u64,
 }
 
 #[derive(Default)]
 pub(super) struct RecentWrites {
     hasher: std::hash::RandomState,
-    /// By the hashes of table and key.
+    /// Keyed by the hashes of the table and the key.
     newer: HashMap<(u64, u64), PastWrite>,
     older: HashMap<(u64, u64), PastWrite>,
     /// For each table and cell, the newest write that is no longer remembered by its row.
@@ -47,8 +47,8 @@ impl RecentWrites {
         keep_later(self.newer.entry(name).or_insert(known), write);
     }
 
-    /// The write that a read of this row in this cell has to wait for. A cell has its own writes,
-    /// unless a take-over has left them out after a failure.
+    /// The write for which a read of this row in this cell must wait. A cell has its own writes,
+    /// unless a failover excluded them.
     pub(super) fn awaited(&self, table: &str, key: &[u8], cell: usize, failures: u64) -> Option<Origin> {
         let name = self.name(table, key);
         let is_open = |write: &&PastWrite| write.cell != cell || write.failures != failures;
@@ -62,7 +62,8 @@ impl RecentWrites {
     }
 }
 
-/// Answers may overtake each other. A write after a failure is later whatever the clocks say.
+/// Responses may arrive out of order. A write made after a failure is later, regardless of
+/// timestamps.
 fn keep_later(known: &mut PastWrite, write: PastWrite) {
     if known.cell != write.cell || known.origin < write.origin {
         *known = write;

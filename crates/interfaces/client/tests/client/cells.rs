@@ -1,4 +1,4 @@
-//! The client of a group against cells that the test plays.
+//! Tests of the group client against mock cells.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests are tests")]
 

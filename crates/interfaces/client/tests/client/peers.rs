@@ -1,4 +1,4 @@
-//! The client against peers that fail, send wrong answers or break off. The test plays each peer.
+//! Tests of the client against mock peers that fail, send invalid responses or disconnect.
 
 use crate::stage::{Asked, Peer, Reply, topology_json};
 use skein_client::{
@@ -259,7 +259,7 @@ async fn a_transaction_reads_at_one_time_holds_what_it_read_and_runs_again_when_
     assert_eq!((sum, runs.load(Ordering::SeqCst)), (2, 2));
     let asked = peer.rows();
     let said: Vec<_> = asked.iter().map(|a| (a.method.as_str(), a.header("read-txclock"))).collect();
-    // The second run reads after the time in the refusal: 101.
+    // The second run reads at 101, just after the timestamp in the rejection.
     let get = |at| ("GET", at);
     assert_eq!(
         said,

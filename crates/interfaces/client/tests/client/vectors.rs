@@ -1,4 +1,4 @@
-//! The client against the vectors that all clients share. `clients/vectors/README.md` has their
+//! Runs the test vectors that all clients share. `clients/vectors/README.md` describes their
 //! format.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests are tests")]

@@ -28,16 +28,16 @@ use tokio::sync::watch;
 /// Longest head of a request in bytes: room for the longest key, percent-encoded, and other
 /// headers.
 const HEAD_BYTES_MAX: usize = 96 << 10;
-/// Pause after a failure to accept, which mostly means that file descriptors ran out.
+/// The delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The answer to a connection past the limit.
+/// The response to a connection that exceeds the limit.
 const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/problem+json\r\n\
     content-length: 141\r\nretry-after: 1\r\nconnection: close\r\n\r\n\
     {\"type\":\"urn:skein:problem:overloaded\",\"title\":\"The server is overloaded\",\"status\":503,\
     \"detail\":\"Too many connections. Try another peer.\"}  \n";
 
-/// Accepts connections on a port until `stop` changes, and has `handler` answer their requests.
-/// With a certificate, clients may use TLS.
+/// Accepts connections on a port until `stop` changes, and passes their requests to `handler`. With
+/// a certificate, clients may use TLS.
 pub(crate) async fn accept<H: Handler>(
     handler: Arc<H>,
     connections: Arc<Connections>,
@@ -55,8 +55,8 @@ pub(crate) async fn accept<H: Handler>(
         match accepted {
             Ok((stream, from)) => match connections.open(port, from.ip(), handler.requires_users()) {
                 Some(slot) => {
-                    // Answers leave when they are ready, not when they fill a packet. Without this
-                    // option they are only slower.
+                    // Send responses immediately instead of waiting to fill a packet. A failure
+                    // here only adds latency.
                     let _ = stream.set_nodelay(true);
                     tokio::spawn(open(handler.clone(), https.clone(), stream, slot));
                     if connections.is_full(port) {
@@ -75,7 +75,7 @@ pub(crate) async fn accept<H: Handler>(
 }
 
 fn refuse(stream: TcpStream) {
-    // The socket does not block, and a new one has room for so short an answer.
+    // The socket is non-blocking, and a new socket has buffer space for this short response.
     let _ = stream.into_std().and_then(|mut stream| stream.write(REFUSAL));
 }
 
@@ -106,7 +106,7 @@ async fn serve<H: Handler, S: ByteStream>(handler: Arc<H>, stream: S, slot: Slot
     }
 }
 
-/// Serves HTTP/1.1 until the connection ends, or goes on with what it leaves in `upgrade`.
+/// Serves HTTP/1.1 until the connection ends or is upgraded. An upgrade is stored in `upgrade`.
 async fn serve_http1<H: Handler, S: ByteStream>(
     handler: &H,
     socket: Watched<S>,
@@ -118,8 +118,8 @@ async fn serve_http1<H: Handler, S: ByteStream>(
     let mut connection = pin!(
         http1::Builder::new()
             .header_read_timeout(None)
-            // A client may close its side after its request and still gets the answer. Writing
-            // fails if the client is gone altogether.
+            // A client may half-close the connection after its request and still receive the
+            // response. Writing fails if the client has disconnected completely.
             .half_close(true)
             .max_header_size(HEAD_BYTES_MAX)
             .max_buf_size(BUFFER_BYTES_MAX)
@@ -167,7 +167,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufStream, DuplexStream};
 
-    /// Answers each request with its path.
+    /// Responds to each request with its path.
     struct Echo;
 
     impl Handler for Echo {
@@ -188,7 +188,8 @@ mod tests {
     async fn read_until(client: &mut DuplexStream, end: &str) -> String {
         let mut text = BytesMut::new();
         while !text.ends_with(end.as_bytes()) {
-            // The clock runs only while all tasks wait, so a missing answer fails at once.
+            // The clock advances only while all tasks are idle, so a missing response fails
+            // immediately.
             let bytes = tokio::time::timeout(Duration::from_secs(1), client.read_buf(&mut text));
             assert_ne!(bytes.await.expect(end).unwrap(), 0);
         }

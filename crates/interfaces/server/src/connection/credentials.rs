@@ -46,15 +46,16 @@ impl UpgradeHeaders {
 }
 
 impl Credentials {
-    /// The user of this value of `Authorization`, if the lookup is cached. The caller still has to
-    /// check everything that depends on the request or on the time.
+    /// The cached user for this `Authorization` value, if any. The caller must still check
+    /// everything that depends on the request or on the current time.
     pub(crate) fn cached(&self, authorization: &HeaderValue) -> Option<Principal> {
         if let Some(upgrade) = self.inherited_from(authorization) {
             return locked(&upgrade.user).clone();
         }
         let cache = locked(&self.cache);
         let (value, user) = cache.as_ref()?;
-        // The cached token may be another client's, so the time must not tell how much is right.
+        // The cached token may belong to another client, so timing must not reveal how much of it
+        // matches.
         constant_time_eq(value, authorization.as_bytes()).then(|| user.clone())
     }
 
@@ -92,7 +93,7 @@ impl Credentials {
         }
     }
 
-    /// The client has shown this certificate.
+    /// Records the certificate that the client presented.
     pub(crate) fn certified(&self, certificate: ClientCertificate) {
         // A connection has one handshake.
         let _ = self.certificate.set(certificate);

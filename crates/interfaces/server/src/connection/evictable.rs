@@ -12,11 +12,11 @@ use std::net::IpAddr;
 /// Each class has its own limit, so a flood of one kind of connections evicts no other kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Class {
-    /// It has completed neither a TLS handshake nor the head of a request.
+    /// The connection has completed neither a TLS handshake nor a request head.
     Opening,
-    /// It has completed one of them.
+    /// The connection has completed a TLS handshake or a request head.
     Established,
-    /// Its buffers have grown.
+    /// The connection's buffers have grown.
     Large,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct PoolKey {
     sequence: u64,
 }
 
-/// Connections, each with the bytes that it counts for.
+/// A pool of connections, each with the number of bytes charged for it.
 pub(super) struct EvictablePool<T> {
     sources: HashMap<PoolSource, BTreeMap<u64, (usize, T)>>,
     next_sequence: u64,
@@ -50,8 +50,8 @@ impl<T> EvictablePool<T> {
         Self { sources: HashMap::new(), next_sequence: 0, bytes: [0; 3], bytes_max }
     }
 
-    /// Adds a connection, or updates the one at `previous`, which keeps its age within its class.
-    /// Passes the connections that have to make room to `evicted`.
+    /// Adds a connection, or updates the entry at `previous`, which keeps its age within its class.
+    /// Calls `evicted` for each connection that is evicted to make room.
     pub(super) fn put(
         &mut self,
         previous: Option<PoolKey>,

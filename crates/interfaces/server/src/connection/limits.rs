@@ -23,13 +23,13 @@ use tokio::sync::Notify;
 
 /// The unit in which waiting is measured, and the interval of the sweeper.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
-/// What a client has to read, on average over the time for which the server waits for it: 16 KiB a
-/// second. Its answer holds memory.
+/// The minimum average rate at which a client must read while the server waits for it: 16 KiB per
+/// second. An unread response holds memory.
 const ANSWER_BYTES_PER_TICK_MIN: usize = 4 << 10;
 /// At the limit, a connection that has been idle for this long is closed in favour of a new one.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
 
-/// How long requests may go on after the client's certificate has ended.
+/// How long requests may continue after the client's certificate has expired.
 const CERTIFICATE_GRACE: Duration = Duration::from_secs(10);
 
 const RUN: u8 = Order::Run as u8;
@@ -73,7 +73,7 @@ pub(crate) struct Connection {
     pub(super) account: Mutex<Account>,
 }
 
-/// What a connection has to do. An order never replaces a later one of this list.
+/// An instruction to a connection. An order never replaces one that comes later in this list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
     Run,
@@ -131,7 +131,7 @@ impl Connection {
         Busy(self.clone())
     }
 
-    /// Notes that bytes arrived, and gives the phase to which they belong.
+    /// Records that bytes arrived, and returns the phase to which they belong.
     pub(crate) fn bytes_arrived(&self) -> Phase {
         let phase = self.phase().0;
         if phase == Phase::Idle {
@@ -159,14 +159,14 @@ impl Connection {
         self.is_encrypted.load(Ordering::Relaxed)
     }
 
-    /// Notes that a write waits for the client.
+    /// Records that a write is blocked on the client.
     pub(crate) fn write_waits(&self) {
         let since = self.tick() + 1;
         // Only the first wait counts. It ends when bytes move.
         let _ = self.blocked.compare_exchange(0, since, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Notes that the client took some bytes.
+    /// Records that the client has read some bytes.
     pub(crate) fn write_moved(&self, bytes: usize) {
         // Only the connection's own task adds. A sweep that resets the sum between load and store
         // is undone, which at worst gives a slow reader one more period.
@@ -198,7 +198,7 @@ impl Connection {
         self.order.load(Ordering::Relaxed) == CUT
     }
 
-    /// What the connection has to do. Wakes the task when that changes.
+    /// The connection's current order. Wakes the task when the order changes.
     pub(crate) fn poll_order(&self, cx: &Context<'_>) -> Order {
         self.waker.register(cx.waker());
         match self.order.load(Ordering::Acquire) {
@@ -213,12 +213,12 @@ impl Connection {
         self.fragment.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the request being handled had one. Resets the note.
+    /// Whether the current request had a `#` in its first line. Clears the flag.
     pub(crate) fn take_fragment(&self) -> bool {
         self.fragment.load(Ordering::Relaxed) && self.fragment.swap(false, Ordering::Relaxed)
     }
 
-    /// Why the sweeper has to cut this connection, if it has to. Called once a tick.
+    /// The reason why the sweeper must close this connection, if any. Called once per tick.
     fn overdue(&self, now: u32, limits: &Limits) -> Option<&'static str> {
         let blocked = self.blocked.load(Ordering::Relaxed);
         if blocked != 0 && limits.write < now.saturating_sub(blocked - 1) {
@@ -313,7 +313,7 @@ impl Connections {
     }
 
     fn live(&self) -> MutexGuard<'_, HashMap<u64, Arc<Connection>>> {
-        // Single calls change the map, so a panic elsewhere leaves it whole.
+        // Each change to the map is a single call, so a panic elsewhere leaves it consistent.
         locked(&self.live)
     }
 
@@ -329,14 +329,14 @@ impl Connections {
                 tracing::debug!(reason, "a connection is cut");
                 conn.give(CUT);
             } else if let Some(span) = stranger_for {
-                // Requests under way may finish, but a watch never does.
+                // Requests in progress may finish, but a watch never does.
                 conn.give(if span < CERTIFICATE_GRACE { DRAIN } else { CUT });
             }
         }
         self.quotas.prune();
     }
 
-    /// Whether a new connection on this port has to replace another one.
+    /// Whether a new connection on this port must evict another.
     pub(crate) fn is_full(&self, port: Port) -> bool {
         self.max(port) <= self.count(port)
     }
@@ -348,8 +348,8 @@ impl Connections {
         }
     }
 
-    /// Takes a slot on a port for a new connection. `None` if the port is full and all its
-    /// connections were in use lately, which happens only in a cell without users.
+    /// Takes a slot on a port for a new connection. Returns `None` if the port is full and all its
+    /// connections were used recently, which happens only in a cell without users.
     pub(crate) fn open(self: &Arc<Self>, port: Port, from: IpAddr, requires_users: bool) -> Option<Slot> {
         // Only the port's accept task adds connections, so the count cannot grow between check and
         // addition. A connection that makes room may count for a moment longer.
@@ -371,8 +371,8 @@ impl Connections {
         self.live().values().filter(|conn| conn.port == port && !conn.is_cut()).count() < self.max(port)
     }
 
-    /// Closes the connection on a port that has been idle for longest. False if all of them were in
-    /// use lately. A request that arrives on it at the same moment is still answered.
+    /// Closes the longest-idle connection on a port. Returns false if all connections were used
+    /// recently. A request that arrives on it at the same moment is still served.
     fn make_room(&self, port: Port) -> bool {
         let now = self.clock.load(Ordering::Relaxed);
         let live = self.live();

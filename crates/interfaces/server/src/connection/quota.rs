@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 
 /// The memory of a connection with the smallest buffers.
 const CONNECTION_BYTES: usize = 16 << 10;
-/// What a connection counts for in addition once its I/O buffers have grown. They never shrink.
+/// The additional charge for a connection whose I/O buffers have grown. They never shrink.
 const GROWTH_BYTES: usize = 128 << 10;
 
 /// Who makes a request.
@@ -73,7 +73,7 @@ pub(super) struct Quotas {
     /// The grown I/O buffers that quotas may cover. Idle connections hold them, so they must not
     /// take the memory of requests.
     growth: MemoryBudget,
-    /// By name: ordinary users, and administrators.
+    /// The quotas of ordinary users and of administrators, keyed by name.
     users: [Mutex<HashMap<String, Arc<Quota>>>; 2],
     pool: Mutex<EvictablePool<Arc<Connection>>>,
     evicted: Counter,
@@ -276,8 +276,9 @@ impl Connection {
         self.settle(&mut account);
     }
 
-    /// Takes the connection away from a user whose credentials have ended, and out of the pool if
-    /// its user has room again. `renew` returns a user with its current permissions.
+    /// Stops charging the connection to a user whose credentials are no longer valid, and removes
+    /// it from the pool if its user has spare quota again. `renew` returns a user with current
+    /// permissions.
     pub(super) fn review(
         self: &Arc<Self>,
         requires_users: bool,
@@ -302,7 +303,7 @@ impl Connection {
         }
     }
 
-    /// Has either the payer or the pool cover the connection. False if neither does.
+    /// Charges the connection to its payer or to the pool. Returns false if neither covers it.
     fn settle(self: &Arc<Self>, account: &mut Account) -> bool {
         let quotas = &*self.quotas;
         let is_covered = account.reserve(quotas, self.port);

@@ -1,10 +1,10 @@
 //! Request multiplexing: a connection that many concurrent requests share.
 //!
-//! A client that names [`PROTOCOL`] in the header `Upgrade` of a request continues in frames
-//! ([`skein_model::frames`]), provided that the request succeeds and its answer is whole. The first
-//! frame, with the number 0, holds that answer. Requests mean the same as elsewhere, except that
-//! watches and scans without a limit are refused, as they may have no end. Answers leave in the
-//! order in which they become ready, and all that are ready leave in one write.
+//! A client that sends [`PROTOCOL`] in the `Upgrade` header continues in frames
+//! ([`skein_model::frames`]), provided that the request succeeds and its response is not streamed.
+//! The first frame, number 0, carries that response. Requests have their usual meaning, except that
+//! watches and unlimited scans are rejected, because they may never end. Responses are sent in the
+//! order in which they become ready, and all ready responses share one write.
 //!
 //! Frames inherit the token and the forwarding headers of the upgrade request ([`UpgradeHeaders`]).
 
@@ -37,20 +37,20 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 
-/// Most requests in flight on one connection. Further ones are read when some of these are done.
+/// The maximum number of requests in flight on one connection. Reading resumes when some complete.
 const REQUESTS_MAX: usize = 1024;
-/// What each of them counts for in the memory budget, besides its body.
+/// The memory charged for each request, in addition to its body.
 const REQUEST_BYTES: usize = 8 << 10;
-/// With this many unsent bytes of answers, the connection takes no further answer.
+/// The connection queues no more responses while this many bytes are unsent.
 const ANSWERS_BYTES_MAX: usize = 256 << 10;
 /// Bodies of at least this length are sent without a copy.
 const BODY_BYTES_COPIED: usize = 16 << 10;
 /// Free space in the read buffer before each read.
 const READ_BYTES: usize = 16 << 10;
-/// Most headers of one request.
+/// The maximum number of headers per request.
 const HEADERS_MAX: usize = 100;
 
-/// What a connection continues with after HTTP/1.1.
+/// A pending upgrade from HTTP/1.1 to a shared connection.
 pub(crate) struct Upgrade {
     request: UpgradeRequest,
     first: Response<Body>,
@@ -65,7 +65,7 @@ pub(crate) struct UpgradeRequest {
 /// Takes the future socket out of a request whose client wants to share the connection.
 pub(crate) fn requested<B>(request: &mut Request<B>) -> Option<UpgradeRequest> {
     let named = request.headers().get(UPGRADE)?;
-    // The first answer is sent with its body.
+    // The first response is sent with its body.
     if !named.as_bytes().eq_ignore_ascii_case(PROTOCOL.as_bytes()) || request.method() == Method::HEAD {
         return None;
     }
@@ -73,8 +73,8 @@ pub(crate) fn requested<B>(request: &mut Request<B>) -> Option<UpgradeRequest> {
     Some(UpgradeRequest { socket, headers: UpgradeHeaders::of(request.headers()) })
 }
 
-/// Answers the request that asked to share the connection. If `first` is whole and a success, the
-/// connection is shared from now on, and `first` goes into `upgrade`.
+/// Responds to an upgrade request. If `first` is successful and not streamed, the connection
+/// becomes shared, and `first` is stored in `upgrade`.
 pub(crate) fn accept(
     request: UpgradeRequest,
     first: Response<Body>,
@@ -90,8 +90,8 @@ pub(crate) fn accept(
     response
 }
 
-/// Answers requests until the client has sent its last one, or the connection is cut. `S` is the
-/// stream that was accepted.
+/// Serves requests until the client stops sending or the connection is closed. `S` is the type of
+/// the accepted stream.
 pub(crate) async fn serve<H: Handler, S: ByteStream>(
     handler: &H,
     conn: &Arc<Connection>,
@@ -139,8 +139,8 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
                 }
                 return Poll::Pending;
             }
-            // Requests that arrive together are mostly answered together, so the others may be
-            // ready after one more turn of the executor.
+            // Requests that arrive together usually complete together, so the others may be ready
+            // after one more turn of the executor.
             if !gathered && !in_flight.is_empty() && !line.outbox.is_full() {
                 gathered = true;
                 cx.waker().wake_by_ref();
@@ -165,7 +165,7 @@ struct Line<S> {
     outbox: Outbox,
     /// The client has closed its side.
     ended: bool,
-    /// The client knows that it has to send its further requests elsewhere.
+    /// The client has been told to send new requests elsewhere.
     closing: bool,
 }
 
@@ -219,7 +219,7 @@ impl<S: ByteStream> Line<S> {
     }
 }
 
-/// A request and its answer.
+/// A request and its response.
 struct Answered {
     number: u32,
     response: Response<Body>,
@@ -304,7 +304,7 @@ pub(crate) fn parse(message: &Bytes) -> Result<Request<RequestBody>, Malformed> 
     Ok(request)
 }
 
-/// Answers that wait to be sent.
+/// Responses waiting to be sent.
 #[derive(Default)]
 struct Outbox {
     /// Complete pieces, sent before `tail`.
@@ -322,8 +322,8 @@ impl Outbox {
         ANSWERS_BYTES_MAX <= self.whole_bytes + self.tail.len()
     }
 
-    /// Adds an answer, without its body if `bare` is set. A streaming body may have no end, so a
-    /// refusal takes its place.
+    /// Adds a response, omitting the body if `bare` is set. A streaming body may never end, so it
+    /// is replaced by an error.
     fn put(&mut self, number: u32, response: Response<Body>, bare: bool) -> io::Result<()> {
         let (head, body) = response.into_parts();
         let Body::Bytes(body) = body else { return self.put(number, endless(), bare) };

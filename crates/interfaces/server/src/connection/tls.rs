@@ -1,5 +1,5 @@
-//! Protocol detection, which serves TLS on the same port as plain HTTP. The first byte of a
-//! connection tells which one it is.
+//! Protocol detection, which serves TLS and plain HTTP on the same port. The first byte of a
+//! connection identifies the protocol.
 
 use crate::connection::ByteStream;
 use crate::connection::limits::{Connection, Order};
@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use tokio::net::TcpStream;
 
-/// What a TLS connection counts for in the memory budget: its keys and buffers.
+/// The memory charged for a TLS connection's keys and buffers.
 const SESSION_BYTES: usize = 32 << 10;
 
-/// Waits for the first byte and, if it begins a handshake, for the end of that. A handshake may
-/// take as long as the head of a request.
+/// Waits for the first byte and, if it starts a TLS handshake, completes the handshake. The
+/// handshake has the same timeout as a request head.
 pub(crate) async fn open(
     https: &Https,
     stream: TcpStream,

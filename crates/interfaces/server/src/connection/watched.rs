@@ -1,9 +1,9 @@
 //! A stream that reports to its [`Connection`] when bytes arrive and when a write waits, and counts
 //! the memory of unfinished requests.
 //!
-//! It also looks for a `#` in the first line of a request. Some programs send a `#` in a key
-//! unescaped. hyper takes the part before it for the whole target, which is another row. A
-//! pipelined request, sent before the previous answer, escapes this check.
+//! It also looks for a `#` in the request line. Some programs send a `#` in a key unescaped, and
+//! hyper then truncates the target, which selects a different row. A pipelined request, sent before
+//! the previous response, bypasses this check.
 
 use crate::connection::ByteStream;
 use crate::connection::limits::{Connection, Phase};
@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes of a head that do not count against the memory budget: the size of hyper's first buffer.
 const HEAD_BYTES_FREE: usize = 8 << 10;
-/// Most bytes that a connection reads ahead or holds back.
+/// The maximum size of a connection's read or write buffer.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 
 /// A stream that reports to its [`Connection`].
@@ -95,7 +95,8 @@ impl<S> Watched<S> {
         self.hold(bytes)
     }
 
-    /// Sets the number of unfinished bytes. Only unusually many count against the memory budget.
+    /// Sets the number of unfinished bytes. Only unusually large amounts count against the memory
+    /// budget.
     fn hold(&mut self, bytes: usize) -> io::Result<()> {
         let was_long = HEAD_BYTES_FREE < std::mem::replace(&mut self.unfinished_bytes, bytes);
         match (was_long, HEAD_BYTES_FREE < bytes) {

@@ -59,8 +59,8 @@ pub(crate) async fn batch_write(
     commit(view, headers, client_id, condition, (ops, Vec::new()), &rows).await
 }
 
-/// Parses the operations with the schema that this peer knows. Also gives a table that is missing
-/// there. `ttl` is the TTL rule of operations that have none.
+/// Parses the operations with this peer's schema. Also returns a table that is missing from the
+/// schema, if any. `ttl` is the default TTL rule for the operations.
 fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (Answer<Vec<RowOp>>, Option<String>) {
     let schema = view.schema();
     let unknown = RefCell::new(None);
@@ -318,8 +318,8 @@ impl<'a> Element<'a> {
         })
     }
 
-    /// Whether members beside `value` say that it is not JSON, or that it stands for such a value,
-    /// as in the output of scans.
+    /// Whether sibling fields mark `value` as non-JSON, or as the encoding of a non-JSON value, as
+    /// in scan output.
     fn is_encoded(&self) -> bool {
         let is_json =
             |raw| string(raw).is_some_and(|it| matches!(content_type_of(&it), Ok(ContentType::Json)));

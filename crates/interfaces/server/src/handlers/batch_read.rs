@@ -83,7 +83,7 @@ pub(crate) fn parse_rows(body: &[u8]) -> Answer<Vec<Wanted>> {
     Ok(wanted)
 }
 
-/// Answers with the rows in the order of the request, and `null` for each that has no value.
+/// Returns the rows in request order, with `null` for each row that has no value.
 pub(crate) async fn batch_read(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,

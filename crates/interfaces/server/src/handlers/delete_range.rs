@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// How many rows are deleted together.
 const ROWS_AT_ONCE: usize = 1000;
-/// How long a request goes on. Many clients and proxies wait for half a minute.
+/// The time limit of one request. Many clients and proxies time out after 30 seconds.
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
 /// Deletes the rows of the range that the parameters name.
@@ -31,8 +31,8 @@ pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams
     delete_rows(view, table, range).await
 }
 
-/// Deletes the rows that a range has now. Rows that are written meanwhile stay. If it takes long,
-/// the answer says that there are more.
+/// Deletes the rows that are currently in a range. Rows written concurrently are kept. If time runs
+/// out, the response reports that more rows remain.
 async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer {
     let until = Instant::now() + GO_ON_FOR;
     let mut scan = view.scan(ScanRequest::keys(table, range.start.clone(), range.end.clone())).await?;
@@ -60,8 +60,8 @@ async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer
     Ok(response)
 }
 
-/// Deletes the rows that are still as the scan has found them, and returns their number. A commit
-/// does not tell which operations it has skipped, so a changed row splits the transaction instead.
+/// Deletes the rows that are unchanged since the scan, and returns their number. A commit does not
+/// report which operations it skipped, so a changed row splits the transaction instead.
 async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> Answer<usize> {
     let (mut pending, mut deleted) = (vec![ops], ops.len());
     while let Some(ops) = pending.pop() {

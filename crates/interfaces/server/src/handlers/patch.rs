@@ -95,7 +95,8 @@ pub(crate) async fn requested(
     .map(Requested::Change)
 }
 
-/// The media type of bytes that are `done` with a value, as in "appended to".
+/// The media type of the bytes in a partial write. `done` describes the operation for error
+/// messages, as in "appended to".
 pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<str>> {
     let ContentType::Other(name) = content_type else {
         return Err(Problem::bad_request(format!(
@@ -133,7 +134,7 @@ pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
     Ok(Patch::Json(patch))
 }
 
-/// A whole number with an optional sign. A `+` arrives as a blank.
+/// Parses an integer with an optional sign. A `+` arrives as a space.
 pub(crate) fn whole_number(name: &str, text: &str) -> Answer<i64> {
     text.trim_start().parse().map_err(|_| {
         Problem::bad_request(format!("Bad number for {name}: {}. It must be a 64-bit integer.", clip(text)))

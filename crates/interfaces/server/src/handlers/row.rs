@@ -29,7 +29,7 @@ use skein_model::{
 use std::slice;
 
 impl RowName {
-    /// Refuses a key that is too long.
+    /// Rejects a key that is too long.
     pub fn check(&self) -> Answer<()> {
         if KEY_BYTES_MAX < self.key.len() {
             return Err(Problem::too_large("A key", KEY_BYTES_MAX, "bytes"));
@@ -48,7 +48,8 @@ impl RowName {
 
 const VARY_READ_CLOCK: HeaderValue = HeaderValue::from_static("Read-TxClock");
 
-/// Reads a row: at the time `at`, or as old as `Cache-Control` allows, or as it is now.
+/// Reads a row at the timestamp `at`, with the staleness that `Cache-Control` allows, or in its
+/// current state.
 pub async fn get(
     view: &View<'_>,
     verb: Verb,
@@ -72,7 +73,7 @@ pub async fn get(
         if !view.concerns_groups(row.table, &row.key, headers) && headers.cache_control.is_empty() {
             (view.read_row(row.table, row.key.clone(), at, true).await?, GeoHeaders::new())
         } else {
-            // Rare. Boxed, it takes no room in the future that each connection has.
+            // This path is rare. Boxing keeps it out of the per-connection future.
             Box::pin(read_with_headers(view, &row, at, headers)).await?
         };
     let read_time = reply.read_time;
@@ -99,7 +100,7 @@ pub async fn get(
     answer
 }
 
-/// Reads a row that may be in a group, or may be somewhat old.
+/// Reads a row that may be in a replication group, or may be slightly stale.
 async fn read_with_headers(
     view: &View<'_>,
     row: &RowName,
@@ -117,7 +118,7 @@ async fn read_with_headers(
     Ok((reply, more))
 }
 
-/// The answer to a read without its body, and the value to send.
+/// The response to a read, without its body, and the value to send.
 fn show_read(
     view: &View<'_>,
     (row, scope): (&RowName, TagScope),
@@ -184,7 +185,8 @@ fn show_read(
 
 fn put_read(headers: &mut HeaderMap, read_time: TxClock) {
     headers.insert(&READ_TX_CLOCK, number_value(read_time.0));
-    // The answer shows the row at its read time, so caches have to compute its age from there.
+    // The response shows the row as of its read timestamp, so caches must compute its age from
+    // there.
     if let Some(date) = date_value(read_time.seconds()) {
         headers.insert(DATE, date);
     }
@@ -200,7 +202,7 @@ fn with_latest(problem: Box<Problem>, scope: TagScope, latest: TxClock) -> Box<P
 }
 
 impl WriteOptions {
-    /// Writes a value, together with operations on its hidden parts.
+    /// Writes a value, together with the operations on its hidden chunks.
     pub fn commit<'a>(
         self,
         view: &'a View<'a>,
@@ -230,7 +232,7 @@ pub(crate) async fn write(
     body: &mut RequestBody,
 ) -> Answer {
     row.check()?;
-    // Checked again before the write. Here it spares the body.
+    // Checked again before the write. This early check avoids reading the body.
     view.check(&Action::Write(TableRef::Table(row.table), &row.key))?;
     if headers.upload_length.is_some() && headers.upload_complete.is_none() {
         return Err(Problem::bad_request("Upload-Length needs Upload-Complete. Nothing changed."));
@@ -238,7 +240,8 @@ pub(crate) async fn write(
     let is_partial = verb == Verb::Patch || headers.content_range.is_some();
     let options = WriteOptions {
         id: headers.transaction_id()?,
-        // The condition time does not restrict a POST: a new row has no version to compare with.
+        // The condition timestamp does not restrict a POST: a new row has no version to compare
+        // with.
         condition: headers.condition_clock()?,
         expect: Conditions::of_write(headers, view.tag_scope(row.table))?,
         ttl: headers.ttl(view.expire(row.table), is_partial)?,
@@ -297,7 +300,7 @@ async fn write_in_part(
     view.pass_on(headers, ValueRequest::Splice(row, options, media_type, body)).await
 }
 
-/// Has the leader compute the new value.
+/// Applies a partial update. The leader computes the new value.
 pub async fn change(
     view: &View<'_>,
     row: RowName,
@@ -317,8 +320,8 @@ pub async fn change(
     }
 }
 
-/// Adds the new value, or one of its members, to the answer to a change. It comes from the history:
-/// so a client that repeats a request gets the same answer.
+/// Adds the new value, or one of its fields, to the response. The value is read from the history,
+/// so a retry gets the same response.
 async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response<Body>) -> Answer {
     let time = written.headers().get(&VALUE_TX_CLOCK).and_then(|time| time.to_str().ok()?.parse().ok());
     let value = match written.extensions_mut().remove::<skein_model::Value>() {
@@ -345,8 +348,8 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
     Ok(written)
 }
 
-/// Runs a transaction and answers with its outcome. `rows` are the rows of `ops`, in the same
-/// order. `hidden` are operations on the parts of large values.
+/// Runs a transaction and responds with its outcome. `rows` are the rows of `ops`, in the same
+/// order. `hidden` contains operations on the chunks of large values.
 pub(crate) async fn commit(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
@@ -408,7 +411,7 @@ pub(crate) async fn commit(
     Err(problem)
 }
 
-/// The problem of creating a row that exists. `row` is from [`RowName::display`].
+/// The error for creating a row that already exists. `row` comes from [`RowName::display`].
 pub fn collision(row: &str) -> Box<Problem> {
     Problem::new(
         Kind::Collision,
@@ -416,7 +419,7 @@ pub fn collision(row: &str) -> Box<Problem> {
     )
 }
 
-/// The problem of a write whose conditions do not hold for the version `latest`.
+/// The error for a write whose conditions do not hold for the version `latest`.
 pub fn stale(
     view: &View<'_>,
     row: &RowName,
@@ -428,7 +431,7 @@ pub fn stale(
     with_latest(Problem::new(Kind::Stale, detail), view.tag_scope(row.table), latest)
 }
 
-/// The problem of a patch that cannot be applied, or of a value that an index rejects.
+/// The error for a patch that cannot be applied, or for a value that an index rejects.
 pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem> {
     let schema = view.schema();
     // The index may have been removed since.
@@ -466,8 +469,8 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
     if let Some(time) = condition.filter(|time| *time < latest) {
         return format!("changed at {latest}, after Condition-TxClock {time}. Nothing was written. {AGAIN}");
     }
-    // The refusal does not say whether the row has a value. So look first for a condition that
-    // fails in both cases, then for one that fails in either.
+    // The rejection does not indicate whether the row has a value. Look first for a condition that
+    // fails in both cases, then for one that fails in either case.
     let fails = |live| expect.iter().find(move |it| !it.holds(latest, live));
     let certain = expect.iter().find(|it| !it.holds(latest, true) && !it.holds(latest, false));
     match certain.or_else(|| fails(true)).or_else(|| fails(false)) {
@@ -489,7 +492,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
     }
 }
 
-/// The chunks of an upload are no longer as its request knows them.
+/// The error for an upload whose chunks have changed since the request read them.
 pub fn upload_overtaken() -> Box<Problem> {
     let why = "the upload has expired, or another request has continued or cancelled it";
     Problem::new(

@@ -23,7 +23,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// Most rows in one chunk from the cell.
+/// The maximum number of rows per chunk from the cell.
 const CHUNK_ROWS_MAX: usize = 2048;
 /// Approximate bytes of values in one chunk from the cell.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -31,7 +31,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const TEXT_RESERVED_BYTES: usize = 2 * CHUNK_BYTES;
 /// Why a stream ends early.
 const NO_MEMORY: &str = "there is no request memory for the next rows; retry later";
-/// What a scan counts for in the memory budget: one chunk as rows and one as text, with a margin.
+/// The memory charged for a scan: one chunk as rows and one as text, plus a margin.
 const SCAN_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
 /// A page ends after the row with which it reaches this many bytes, whatever its limit.
 pub(crate) const PAGE_BYTES_MAX: usize = 16 << 20;
@@ -48,15 +48,15 @@ pub(crate) struct ScanParams {
     pub slice: Slice,
     pub limit: Option<i32>,
     pub order: Order,
-    /// Whether the answer has only keys and times.
+    /// Whether the response has only keys and timestamps.
     pub keys_only: bool,
-    /// The most bytes of each value in the answer.
+    /// The maximum number of bytes returned for each value.
     pub clip: Option<usize>,
 }
 
 impl ScanParams {
-    /// Parses the parameters in the order that `docs/HTTP.md` promises. `at` is the end of a scan
-    /// without `until`. If it is `None`, too, the scan ends at the present.
+    /// Parses the parameters in the order documented in `docs/http/scans.md`. `at` is the default
+    /// for `until`. If both are absent, the scan ends at the current timestamp.
     pub fn parse(raw: &RawParams<'_>, at: Option<TxClock>) -> Answer<ScanParams> {
         let (key, end) = raw.range()?;
         let mut from = raw.time.map_or(Ok(TxClock::MAX), |t| time("time", t))?;
@@ -158,7 +158,8 @@ pub(crate) async fn scan(
     let mut params = ScanParams::parse(&raw, headers.read_clock()?)?;
     let shape = Shape::new(flag("count", raw.count)?, params.limit, params.keys_only, params.clip)?;
     params.keys_only |= shape.counts;
-    // `Read-TxClock` also bounds a scan without `until`, which would else show the present.
+    // `Read-TxClock` also bounds a scan without `until`, which would otherwise show the current
+    // state.
     params.until = headers.read_clock_and(params.until)?;
     let keys = KeyRange { start: params.key.clone(), end: params.end.clone() };
     let more = view.prepare_range(table, keys.clone(), headers).await?;
@@ -176,7 +177,7 @@ pub(crate) async fn scan(
     respond(view, Rows::Table(scan), (table, keys), shape, &link, headers, more).await
 }
 
-/// The rows of an answer.
+/// The rows of a response.
 pub enum Rows {
     /// The rows of a table, in key order.
     Table(Scan),
@@ -216,7 +217,7 @@ pub(crate) fn counted_text(meter: &MemoryMeter, text: Bytes) -> Option<Bytes> {
     if text.len() <= TEXT_RESERVED_BYTES { Some(text) } else { meter.count(text) }
 }
 
-/// What an answer shows of its rows.
+/// Which parts of its rows a response includes.
 #[derive(Clone, Copy)]
 pub struct Shape {
     counts: bool,
@@ -240,11 +241,11 @@ impl Shape {
     }
 }
 
-/// Gives the address of the page that begins with a row. It also gets the key of the index row.
+/// Builds the URL of the page that begins with a row, given that row and the key of its index row.
 type NextLink<'a> = &'a (dyn Fn(&Bytes, &ScanRow) -> String + Sync);
 
-/// Answers with the number of rows, a page of them, or a stream. The user needs the right to read
-/// `keys` for as long as the stream lasts.
+/// Responds with a row count, a page or a stream. The user must have permission to read `keys` for
+/// the whole duration of the stream.
 pub async fn respond(
     view: &View<'_>,
     rows: Rows,
@@ -297,7 +298,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     };
     let mut rows = 0;
     let next = 'page: loop {
-        // One row more than fits tells whether there is a next page.
+        // Fetch one extra row to detect whether there is a next page.
         let wanted = (limit - rows).saturating_add(1).min(CHUNK_ROWS_MAX);
         let (positions, chunk) = scan.next(wanted).await?;
         if chunk.is_empty() {
@@ -333,8 +334,8 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     Ok(response)
 }
 
-/// Streams all rows. The first chunk is read before the answer begins, so that an early error still
-/// has a status.
+/// Streams all rows. The first chunk is read before the response begins, so that an early error can
+/// still set the status code.
 async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer) -> Answer {
     let (_, rows) = scan.next(CHUNK_ROWS_MAX).await?;
     if rows.is_empty() {
@@ -430,7 +431,7 @@ pub(crate) struct ScanBody {
 }
 
 impl ScanBody {
-    /// The next piece of the answer.
+    /// The next piece of the response.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BrokenOff>>> {
         loop {
             self.fetch_ahead(cx);
@@ -443,7 +444,7 @@ impl ScanBody {
             match self.fetched.take() {
                 None => return Poll::Pending,
                 Some(Some(Ok(rows))) => {
-                    // The store reads the next chunk while this one becomes text.
+                    // The store reads the next chunk while this chunk is serialised.
                     self.fetch_ahead(cx);
                     rows.into_iter().for_each(|row| self.writer.push(&row));
                     self.chunk = counted_text(&self.meter, self.writer.take());
@@ -580,8 +581,8 @@ mod tests {
         assert_eq!(lines.lines().count(), 2);
     }
 
-    /// The bytes that a client receives from a real HTTP/1.1 connection whose answer is a scan of
-    /// these chunks.
+    /// The bytes that a client receives when a scan of these chunks is sent over a real HTTP/1.1
+    /// connection.
     async fn sent(format: Format, chunks: Vec<Result<Vec<ScanRow>, BrokenOff>>) -> String {
         use futures_util::StreamExt;
         use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -15,7 +15,7 @@ use skein_model::access::Principal;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A request whose answer is ready.
+/// A request whose response is ready.
 pub(crate) struct Ended<'a> {
     pub(crate) port: Port,
     pub(crate) parts: &'a Parts,
@@ -46,7 +46,7 @@ pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, 
     let row = table.zip(key);
     let (cohort, leader) = row.as_ref().and_then(|(table, key)| view.cohort_of(*table, key)).unzip();
     let leader = leader.flatten();
-    // A failure of the server has a line of its own.
+    // Server errors are logged separately.
     if !status.is_server_error()
         && let Some(held_back) = state.slow_log.may_log(Instant::now())
     {
@@ -55,7 +55,7 @@ pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, 
             cohort, leader = leader.map(|host| host.to_string()), held_back, "a slow request"
         );
     }
-    // Other requests may wait on purpose, and those of strangers must not fill the list.
+    // Other requests may wait deliberately, and unauthenticated requests must not fill the list.
     if route.is_some_and(|it| it.shows_server_clock || it.accepts("After"))
         && status != StatusCode::UNAUTHORIZED
     {

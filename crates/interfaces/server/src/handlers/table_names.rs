@@ -43,7 +43,7 @@ pub fn name_in(segment: &str) -> Option<String> {
     Some(name).filter(|name| !looks_like_an_id(name))
 }
 
-/// Rejects a read that began on another table than the one that the path now leads to.
+/// Rejects a read if the path now resolves to a different table than when the read began.
 pub(crate) fn check_identity(
     view: &View<'_>,
     (segment, table): (&str, TableId),
@@ -76,17 +76,17 @@ pub async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
     in_path(view, segment, true).await
 }
 
-/// The table with this name, also if another peer has created it just now.
+/// Finds a table by name, even if another peer has only just created it.
 pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> Answer<Option<TableId>> {
     if let Some(id) = known(view, name, or_id) {
         return Ok(Some(id));
     }
-    // A right to a table comes with the catalog that names it, so there is nothing to learn. The
-    // time of an answer must not tell whether the table exists.
+    // A permission on a table arrives in the same catalog as its name, so a refresh would not help.
+    // Response timing must not reveal whether the table exists.
     if !sees_all(view) {
         return Err(view.forbidden_table());
     }
-    // Rare. Boxed, it takes no room in the future that each connection has.
+    // This path is rare. Boxing keeps it out of the per-connection future.
     Box::pin(learn(view, name)).await?;
     Ok(known(view, name, or_id))
 }
@@ -96,7 +96,7 @@ pub(crate) fn sees_all(view: &View<'_>) -> bool {
     view.user().allows(&Action::Observe) || view.user().allows(&Action::Schema)
 }
 
-/// Refuses a table of which the user may see no row.
+/// Rejects a table in which the user may not see any row.
 fn may_know(view: &View<'_>, id: TableId) -> Answer<TableId> {
     if view.user().knows(TableRef::Table(id)) { Ok(id) } else { Err(view.forbidden_table()) }
 }

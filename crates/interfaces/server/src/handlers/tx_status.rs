@@ -11,8 +11,8 @@ use http::StatusCode;
 use http::header::HeaderValue;
 use skein_cell::{RequestError, TxStatus};
 
-/// Answers with the outcome of a transaction. Without the parameter `look`, a transaction without
-/// an outcome is aborted first.
+/// Returns the outcome of a transaction. Without the `look` parameter, an undecided transaction is
+/// aborted first.
 pub(crate) async fn tx_status(view: &View<'_>, query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer {
     let id = headers.transaction_id()?.ok_or_else(|| {
         Problem::bad_request("The header Transaction-ID is missing. Send the ID of the transaction.")

@@ -24,14 +24,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Most rows in one chunk.
+/// The maximum number of rows per chunk.
 const ROWS_MAX: usize = 2048;
 /// Approximate bytes of values in one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// What a watch counts for in the memory budget: the rows that it holds of each cohort, and one
-/// chunk as text.
+/// The memory charged for a watch: the rows that it buffers from each cohort, and one chunk as
+/// text.
 const WATCH_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
-/// A client that takes longer than this for one chunk is cut.
+/// A client that takes longer than this to read one chunk is disconnected.
 const SLOW: Duration = Duration::from_secs(20);
 
 /// The format of the events.
@@ -52,7 +52,8 @@ impl Style {
     }
 }
 
-/// Watches a table. If the request gives its `name`, the watch ends when the table loses that.
+/// Watches a table. If the request uses a `name`, the watch ends when the table no longer has that
+/// name.
 pub(crate) async fn watch(
     view: &View<'_>,
     table: TableId,
@@ -100,7 +101,7 @@ pub(crate) async fn watch(
     Ok(response)
 }
 
-/// Adds the next step to the problem of a client whose history is gone.
+/// Adds recovery advice to the error for history that is no longer retained.
 fn way_out(mut problem: Box<Problem>) -> Box<Problem> {
     if problem.kind == Kind::HistoryGone {
         problem.detail.push_str(
@@ -262,7 +263,7 @@ pub(crate) struct WatchBody {
 }
 
 impl WatchBody {
-    /// The next piece of the answer.
+    /// The next piece of the response.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         if self.over {
             return Poll::Ready(None);

@@ -6,7 +6,7 @@ use std::mem;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// What is sent after the headers.
+/// The body of a response.
 pub enum Body {
     /// The whole body.
     Bytes(Bytes),
@@ -41,8 +41,8 @@ impl Body {
     }
 }
 
-/// The answer ends here unfinished. hyper then drops the connection without the mark of a proper
-/// end, so the client does not take the answer for a whole one.
+/// Aborts the response. hyper then drops the connection without the end-of-body marker, so the
+/// client cannot mistake the response for a complete one.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the answer broke off after it had begun: {0}")]
 pub struct BrokenOff(pub String);
@@ -77,7 +77,7 @@ impl http_body::Body for Body {
     }
 }
 
-/// A stream with something that lives as long as it.
+/// A stream with a guard that is dropped together with it.
 struct Guarded<G> {
     stream: BoxedStream,
     _guard: G,

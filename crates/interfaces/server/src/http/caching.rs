@@ -5,15 +5,15 @@ use crate::http::body::Body;
 use http::Response;
 use http::header::{CACHE_CONTROL, HeaderValue, VARY};
 
-/// Caches may store the response, but have to revalidate it. Without this, they would reuse it for
-/// a tenth of its age (section 4.2.2), or for their configured default.
+/// Caches may store the response, but must revalidate it. Without this, they would reuse it for a
+/// tenth of its age (section 4.2.2), or for their configured default.
 pub(crate) const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
 
 /// Completes the headers of a response.
 ///
-/// Unless the handler has decided otherwise, caches have to revalidate. The exception is a row at a
-/// named timestamp, which never changes. In a cell with users, only a private cache may store it:
-/// nginx does not look at `Authorization`, and no cache sees a client certificate.
+/// Unless the handler has decided otherwise, caches must revalidate. The exception is a row at an
+/// explicit timestamp, which never changes. In a cell with users, only a private cache may store
+/// it: nginx ignores `Authorization`, and no cache sees a client certificate.
 pub(crate) fn complete(response: &mut Response<Body>, is_row: bool, has_users: impl FnOnce() -> bool) {
     let is_value = is_row && response.status().as_u16() < 400;
     let headers = response.headers_mut();

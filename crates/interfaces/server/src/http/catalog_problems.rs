@@ -11,7 +11,7 @@ use skein_model::access::AccessRefusal;
 use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use std::time::Duration;
 
-/// When to ask a catalog without a leader again: about the length of an election.
+/// The retry delay when the catalog has no leader: about the duration of an election.
 const ELECTION: Duration = Duration::from_secs(1);
 
 impl From<CatalogError> for Box<Problem> {
@@ -82,8 +82,8 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
         Refusal::Access(AccessRefusal::BadList { .. }) => Problem::new(Kind::InvalidAccess, said),
         Refusal::Access(_) => nothing(Kind::BadRequest),
         Refusal::TooManyKeys => nothing(Kind::CatalogFull).member("limit", KEYS_MAX as u64),
-        // The catalog changed while this request was on its way. A repeated request is judged by
-        // the new state.
+        // The catalog changed while this request was in flight. A retry is evaluated against the
+        // new state.
         Refusal::AlreadyBootstrapped { .. }
         | Refusal::NothingToAdvance
         | Refusal::TooOld { .. }
@@ -92,11 +92,11 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
     }
 }
 
-/// The hint in the answer to a faulty schema.
+/// The hint in the response to an invalid schema.
 const GRAMMAR: &str = "Define a table as: table users { id: 0x2000; retain: 7d; }; The last semicolon is needed, retain is not. A name has \
      ASCII letters, digits, _ and $ and begins with no digit: user_sessions rather than user-sessions. Nothing changed.";
 
-/// The problem of a text that is not a schema.
+/// The error for text that is not a valid schema.
 fn invalid(why: &SchemaError) -> Box<Problem> {
     Problem::new(Kind::InvalidSchema, why.to_string()).text("hint", GRAMMAR)
 }

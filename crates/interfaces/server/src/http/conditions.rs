@@ -61,7 +61,7 @@ pub struct Conditions {
     pub(crate) unmodified_since: Option<u64>,
 }
 
-/// What a read answers under its conditions.
+/// The result of evaluating a read's conditions.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Send,
@@ -88,7 +88,7 @@ impl Conditions {
         })
     }
 
-    /// Evaluates the conditions of a read for a value with this time, in the order of RFC 9110
+    /// Evaluates the conditions of a read for a value with this timestamp, in the order of RFC 9110
     /// §13.2.2.
     pub(crate) fn weigh(&self, time: TxClock) -> Verdict {
         match (&self.if_match, self.unmodified_since) {
@@ -165,7 +165,7 @@ pub(crate) fn latest_in(expect: &Expect) -> Option<TxClock> {
     }
 }
 
-/// The conditions of one operation of a batch, as members instead of headers.
+/// The conditions of one batch operation, given as JSON fields instead of headers.
 pub(crate) fn expects_of(
     if_match: Option<&str>,
     if_none_match: Option<&str>,

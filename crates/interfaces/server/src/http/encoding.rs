@@ -17,14 +17,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use zstd::stream::raw::{DParameter, Operation};
 
-/// Smaller answers are sent as they are.
+/// Smaller responses are not compressed.
 const COMPRESSED_BYTES_MIN: u64 = 1 << 10;
-/// So many bytes are compressed or produced before other requests get their turn.
+/// The number of bytes compressed or decompressed before yielding to other requests.
 const PIECE_BYTES: usize = 64 << 10;
-/// The windows of zstd, as powers of two: of answers, and the largest of bodies (RFC 9659).
+/// zstd window sizes, as powers of two: for responses, and the maximum for request bodies (RFC
+/// 9659).
 const WINDOW_LOG: u32 = 18;
 const WINDOW_LOG_MAX: u32 = 23;
-/// What an encoder counts for in the memory budget.
+/// The memory charged for an encoder.
 const ENCODER_BYTES: usize = 1 << 20;
 
 /// A content coding.
@@ -66,8 +67,8 @@ fn is_text(media_type: &str) -> bool {
         || ["json", "xml", "javascript", "yaml"].iter().any(|end| essence.ends_with(end))
 }
 
-/// Compresses an answer if the client has asked for that, and it pays. Without memory to spare, the
-/// answer stays plain.
+/// Compresses a response if the client accepts it and it is worthwhile. If memory is short, the
+/// response is sent uncompressed.
 pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memory: &MemoryBudget) {
     if response.status() == StatusCode::NOT_MODIFIED {
         // A cache copies the headers of a 304 to its stored response, which may be compressed.
@@ -78,7 +79,7 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
         }
         return;
     }
-    // Clients of a large value want to know its size, and to resume.
+    // Clients that download a large value need its size, and must be able to resume.
     let size = response.body().size_hint().exact();
     if size.is_some_and(|size| !(COMPRESSED_BYTES_MIN..=VALUE_BYTES_MAX as u64).contains(&size)) {
         return;
@@ -90,7 +91,7 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
     let Some(permit) = memory.try_reserve_for_answer(ENCODER_BYTES) else { return };
     let Ok(mut encoder) = Encoder::new(coding, size) else { return };
     *response.body_mut() = match response.body_mut() {
-        // A small answer keeps its `Content-Length`, and gives the encoder back at once.
+        // A small response keeps its `Content-Length`, and releases the encoder immediately.
         Body::Bytes(plain) if plain.len() <= PIECE_BYTES => {
             let Ok(bytes) = encoder.write(plain).and_then(|first| Ok([first, encoder.finish()?].concat()))
             else {
@@ -204,7 +205,7 @@ pub struct Decoder {
 }
 
 enum DecoderState {
-    /// Also whether the last frame has ended.
+    /// The flag records whether the last frame has ended.
     Zstd(zstd::stream::raw::Decoder<'static>, bool),
     Gzip(Box<flate2::write::MultiGzDecoder<Vec<u8>>>),
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 pub(crate) static SERVER_TX_CLOCK: HeaderName = HeaderName::from_static("server-txclock");
 pub(crate) static READ_TX_CLOCK: HeaderName = HeaderName::from_static("read-txclock");
 pub(crate) static VALUE_TX_CLOCK: HeaderName = HeaderName::from_static("value-txclock");
-/// How long a value lasts, in seconds.
+/// The TTL of a value, in seconds.
 pub(crate) static EXPIRES_IN: HeaderName = HeaderName::from_static("expires-in");
 /// The user that wrote the value.
 pub(crate) static VALUE_BY: HeaderName = HeaderName::from_static("value-by");
 /// The ID of a transaction, in a request or a response.
 pub const TRANSACTION_ID: HeaderName = HeaderName::from_static("transaction-id");
-/// How an answer from the catalog was read: `linearizable` or `local`.
+/// The consistency of a catalog read: `linearizable` or `local`.
 pub static CATALOG_READ: HeaderName = HeaderName::from_static("catalog-read");
 pub(crate) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) static TABLE_ID: HeaderName = HeaderName::from_static("table-id");
@@ -45,8 +45,8 @@ pub(crate) const BINDING: [&str; 17] = [
     "Idempotency-Key",
 ];
 
-/// The binding header that an unknown one, in lower case, was probably meant to be. Proxies and
-/// tracing systems add headers such as `X-Transaction-ID`, so the first letter has to agree.
+/// The binding header of which a lower-case unknown header is probably a misspelling. Proxies and
+/// tracing systems add headers such as `X-Transaction-ID`, so the first letter must match.
 #[cold]
 fn resembled(unknown: &str) -> Option<&'static str> {
     match unknown {
@@ -102,11 +102,11 @@ pub struct RequestHeaders<'a> {
     pub fetch_dest: Option<&'a HeaderValue>,
     pub forwarded_for: Vec<&'a HeaderValue>,
     pub content_encoding: Option<&'a HeaderValue>,
-    /// About ranges of values (RFC 9110 §14).
+    /// Headers for range requests (RFC 9110 §14).
     pub range: Option<&'a HeaderValue>,
     pub if_range: Option<&'a HeaderValue>,
     pub content_range: Option<&'a HeaderValue>,
-    /// About uploads that can be resumed.
+    /// Headers for resumable uploads.
     pub upload_complete: Option<&'a HeaderValue>,
     pub upload_offset: Option<&'a HeaderValue>,
     pub upload_length: Option<&'a HeaderValue>,
@@ -121,8 +121,8 @@ pub struct RequestHeaders<'a> {
 }
 
 impl<'a> RequestHeaders<'a> {
-    /// Collects the headers. Lists may continue over several lines. Any other repeated header has
-    /// to have the same value.
+    /// Collects the headers. Lists may span several lines. Any other repeated header must have the
+    /// same value each time.
     pub fn pick(headers: &'a HeaderMap) -> Self {
         let mut picked = RequestHeaders { are_plain: true, ..RequestHeaders::default() };
         for (name, value) in headers {
@@ -213,7 +213,7 @@ impl<'a> RequestHeaders<'a> {
         self.prefer.iter().any(wants)
     }
 
-    /// Refuses a request whose headers contradict each other.
+    /// Rejects a request whose headers contradict each other.
     pub fn check(&self) -> Answer<()> {
         match self.torn {
             None => Ok(()),
@@ -223,8 +223,8 @@ impl<'a> RequestHeaders<'a> {
         }
     }
 
-    /// Whether the request has each of the [`BINDING`] headers. A read may ignore the last three:
-    /// they only spare a body, or a second effect.
+    /// Whether the request has each of the [`BINDING`] headers. A read may ignore the last three,
+    /// which only avoid sending a body or applying an effect twice.
     #[inline]
     pub(crate) fn binding(&self, changes: bool) -> [bool; BINDING.len()] {
         [
@@ -253,7 +253,8 @@ impl<'a> RequestHeaders<'a> {
         self.read.map_or(Ok(self.at), |value| clock("Read-TxClock", value).map(Some))
     }
 
-    /// The timestamp of a read that may also name one in a `parameter`. Different ones are a 400.
+    /// The read timestamp, which may also be given in a `parameter`. Conflicting timestamps cause a
+    /// 400.
     pub fn read_clock_and(&self, parameter: Option<TxClock>) -> Answer<Option<TxClock>> {
         const DIFFER: &str = "Read-TxClock, at and until name different timestamps. Send only one of them.";
         match (self.read_clock()?, parameter) {
@@ -289,8 +290,8 @@ impl<'a> RequestHeaders<'a> {
             .transpose()
     }
 
-    /// How old an answer may be, by `Cache-Control: max-age`. `None` if it has to be current.
-    /// Malformed directives are ignored, as caches do.
+    /// The staleness that `Cache-Control: max-age` allows, or `None` if the response must be
+    /// current. Malformed directives are ignored, as in caches.
     pub(crate) fn max_age(&self) -> Option<Duration> {
         let mut age: Option<u64> = None;
         let lines = self.cache_control.iter().filter_map(|value| value.to_str().ok());
@@ -367,7 +368,7 @@ fn clock(name: &str, value: &HeaderValue) -> Answer<TxClock> {
     text.parse().map_err(|why| Problem::bad_request(format!("Bad time for {name}: {} ({why})", clip(&text))))
 }
 
-/// At most the first 80 characters, so that a hostile request cannot make the answer grow.
+/// Truncates to 80 characters, so that a hostile request cannot inflate the response.
 pub fn clip(text: &str) -> &str {
     text.char_indices().nth(80).map_or(text, |(end, _)| &text[..end])
 }

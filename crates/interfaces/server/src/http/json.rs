@@ -11,7 +11,7 @@ use skein_model::{ContentType, Value};
 /// Why the server does not accept bytes as a JSON value.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
-    /// JSON has to be UTF-8.
+    /// JSON must be UTF-8.
     #[error("the text is not UTF-8 from byte {offset} on")]
     NotUtf8 { offset: usize },
     /// The bytes are not exactly one JSON value.
@@ -95,12 +95,13 @@ impl Format {
 /// not have are left out.
 ///
 /// A key that is not UTF-8 becomes `keyBase64`. A value that is not JSON becomes an object with
-/// `contentType` and `base64`. The member `"encoded":true` beside it tells it from stored JSON of
-/// the same form. [`Format::Lines`] replaces line breaks inside a value by blanks: in well-formed
-/// JSON they can only be white space between tokens. Without a format, `value` is left out.
+/// `contentType` and `base64`. The sibling field `"encoded":true` distinguishes it from stored JSON
+/// of the same form. [`Format::Lines`] replaces line breaks inside a value with spaces: in
+/// well-formed JSON they can only be white space between tokens. Without a format, `value` is
+/// omitted.
 ///
-/// Of a value longer than `clip`, only that many bytes are written, and `clipped` is its size. The
-/// beginning of JSON is not JSON, so it is always encoded.
+/// A value longer than `clip` is truncated to that many bytes, and `clipped` gives its full size.
+/// Truncated JSON is not valid JSON, so it is always encoded.
 pub(crate) fn push_row(
     out: &mut BytesMut,
     row: &ScanRow,
@@ -146,7 +147,7 @@ pub(crate) fn push_row(
         if json.is_some_and(|it| it.bytes.trim_ascii() == b"null") {
             out.extend_from_slice(b",\"exists\":true");
         }
-        // The value comes last: `skein export` finds its exact bytes by that.
+        // The value must come last: `skein export` relies on this to find its exact bytes.
         out.extend_from_slice(b",\"value\":");
         match &row.value {
             None => out.extend_from_slice(b"null"),

@@ -1,13 +1,13 @@
 //! Protection against cross-site request forgery (CSRF) and DNS rebinding.
 //!
-//! A page of any site can make its visitor's browser send a request to `localhost` or into a
-//! private network. For forms, pictures and plain text the browser needs no permission. Browsers
-//! tell where a request comes from in `Sec-Fetch-Site` and `Origin`. Other programs send neither
-//! header. So changes are only accepted from pages of this server's own site.
+//! Any web page can make its visitor's browser send a request to `localhost` or to a private
+//! network. For forms, images and plain text, the browser needs no permission. Browsers report a
+//! request's source in `Sec-Fetch-Site` and `Origin`, while other programs send neither header.
+//! Changes from browsers are therefore accepted only from pages of this server's own site.
 //!
-//! A server that listens on this machine only has no users and no TLS, so it checks more. It also
-//! refuses reads by pages of other sites, requests under a name that others may control (DNS
-//! rebinding), and requests that a proxy forwards for another machine.
+//! A server that listens only on this machine has no users and no TLS, so it is stricter. It also
+//! rejects cross-site reads, requests under a host name that others may control (DNS rebinding),
+//! and requests that a proxy forwards for another machine.
 
 use crate::config::{Access, ServerConfig};
 use crate::http::headers::{RequestHeaders, clip};
@@ -16,8 +16,8 @@ use crate::http::route::Port;
 use http::header::HeaderValue;
 use std::net::{IpAddr, SocketAddr};
 
-/// Refuses a request that comes from an unexpected place. `changes` tells whether it may change
-/// something, and `checks_tokens` whether the server asks for users.
+/// Rejects a request from an unexpected origin. `changes` is whether the request may change
+/// something, and `checks_tokens` is whether the server requires authentication.
 pub(crate) fn check(
     headers: &RequestHeaders<'_>,
     changes: bool,
@@ -36,15 +36,15 @@ pub(crate) fn check(
         check_host(headers.host, shared)?;
         check_proxy(headers)?;
     }
-    // A link from another site shows its visitor a value, and nothing to that site. A frame or an
-    // `<object>` navigates, too, but tells its page whether it has loaded.
+    // A link from another site shows a value to the visitor, but reveals nothing to that site. A
+    // frame or an `<object>` also navigates, but its page can observe whether it loaded.
     let is_link = headers.fetch_mode.is_some_and(|mode| mode == "navigate")
         && headers.fetch_dest.is_some_and(|destination| destination == "document");
     if changes || (is_private && !is_link) { check_site(headers, shared) } else { Ok(()) }
 }
 
-/// Refuses to give a browser stored values as a page, a script or a style. On the admin port they
-/// would share their origin with the console, and so could use its token.
+/// Prevents a browser from loading stored values as a page, script or style sheet. On the admin
+/// port they would share the console's origin, and could use its token.
 pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> Answer<()> {
     if headers.fetch_dest.is_none_or(|destination| destination == "empty") {
         return Ok(());
@@ -56,7 +56,7 @@ pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> Answer<()> {
     ))
 }
 
-/// Refuses what a page of another site asks for.
+/// Rejects cross-site requests.
 fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> Answer<()> {
     let own = match (headers.fetch_site.map(HeaderValue::as_bytes), headers.origin) {
         // The browser knows the address that the user sees, even if a proxy has changed `Host`.

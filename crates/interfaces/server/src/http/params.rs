@@ -23,7 +23,7 @@ pub struct BadEscape {
     offset: usize,
 }
 
-/// The part of the URL that a text comes from. In a query, `+` means a blank.
+/// The part of the URL that contains a string. In a query, `+` means a space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// In the path.
@@ -232,7 +232,7 @@ impl<'a> RawParams<'a> {
         self.key.map(|raw| key_bytes("the parameter key", raw, Place::Query)).transpose()
     }
 
-    /// The most bytes of each value that the client wants, if it has a limit.
+    /// The client's limit on the bytes returned for each value, if any.
     pub fn clip_bytes(&self) -> Answer<Option<usize>> {
         clip_bytes(self.clip)
     }
@@ -281,7 +281,7 @@ pub fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
     }
 }
 
-/// A time in the grammar of clocks. A leading `+` arrives as a blank, which is accepted.
+/// Parses a timestamp in `TxClock` syntax. A leading `+` arrives as a space, which is accepted.
 pub fn time(name: &str, raw: &str) -> Answer<TxClock> {
     let value = text(name, raw)?;
     plus_restored(&value)

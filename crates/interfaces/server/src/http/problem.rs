@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Defines [`Kind`] from rows of a variant, a status, the end of the `type` URN, and the `title`.
 macro_rules! kinds {
     ($($kind:ident = $status:ident, $name:literal, $title:literal;)+) => {
-        /// The types of problems. `docs/HTTP.md` describes each of them.
+        /// The problem types. `docs/http/errors.md` describes each of them.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Kind {
             $(#[doc = $title] $kind,)+
@@ -137,15 +137,15 @@ impl Kind {
 pub struct Problem {
     /// The field `type`.
     pub kind: Kind,
-    /// That of its kind, unless an app has chosen it.
+    /// The HTTP status: the default for `kind`, unless an app has chosen another.
     pub status: StatusCode,
-    /// Names what is wrong, and says what to do next.
+    /// Describes what is wrong and what to do next.
     pub detail: String,
-    /// Additional members of the document, with their values as JSON.
+    /// Additional fields of the document, with their values as JSON.
     pub members: Vec<(&'static str, Bytes)>,
-    /// Further headers of the response.
+    /// Additional response headers.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// The connection has to close, because part of the request's body was not read.
+    /// Whether the connection must close, because part of the request body was not read.
     pub(crate) close: bool,
 }
 
@@ -208,7 +208,7 @@ impl Problem {
         .closing()
     }
 
-    /// The memory budget has no room for an answer.
+    /// The memory budget has no room for a response.
     pub fn no_memory_for_answer() -> Box<Problem> {
         Problem::overloaded(
             "Responses in progress use all the memory that is available for them. Retry later.",
@@ -249,7 +249,7 @@ impl Problem {
         self
     }
 
-    /// The answer to the request `request_id`.
+    /// Builds the response to the request `request_id`.
     pub(crate) fn into_response(self, request_id: &str) -> Response<Body> {
         let bytes = self.document(request_id);
         let mut response = Response::new(Body::full(bytes));

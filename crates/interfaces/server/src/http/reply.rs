@@ -29,7 +29,8 @@ pub fn number_value(number: u64) -> HeaderValue {
 /// Seconds since the Unix epoch as an HTTP date. `None` after the year 9999.
 pub(crate) fn date_value(seconds: u64) -> Option<HeaderValue> {
     thread_local! {
-        // An answer has two dates: that of its row, and the present, which is needed again soon.
+        // A response has two dates: the row's date, and the current date, which will be needed
+        // again soon.
         static KNOWN: RefCell<[Option<(u64, HeaderValue)>; 2]> = const { RefCell::new([None, None]) };
     }
     if DATE_SECONDS_END <= seconds {
@@ -76,7 +77,7 @@ pub(crate) fn put_version(headers: &mut HeaderMap, time: TxClock) {
     }
 }
 
-/// An answer without a body.
+/// A response without a body.
 pub fn empty(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
@@ -93,7 +94,7 @@ pub fn whole(content_type: &'static str, bytes: impl Into<Bytes>) -> Response<Bo
 /// Longest ETag in bytes: `"0x`, sixteen digits, `"`.
 pub(crate) const ETAG_BYTES_MAX: usize = 20;
 
-/// Writes the ETag of a version: its time in upper-case hexadecimal, quoted.
+/// Writes the ETag of a version: its timestamp in upper-case hexadecimal, quoted.
 pub(crate) fn write_etag(buffer: &mut [u8; ETAG_BYTES_MAX], time: TxClock) -> &[u8] {
     let digits = (64 - time.0.leading_zeros() as usize).div_ceil(4).max(1);
     buffer[..3].copy_from_slice(b"\"0x");

@@ -15,25 +15,26 @@ use std::time::{Duration, Instant};
 
 /// The slowest body that the server waits for, beyond `body_timeout`, in bytes a second.
 const BODY_BYTES_PER_SECOND_MIN: usize = 64 << 10;
-/// Most bytes that are reserved for a body before they arrive, because the client may lie about its
-/// length.
+/// The maximum number of bytes reserved for a body before they arrive, because the declared length
+/// may be false.
 const BODY_BYTES_TRUSTED: usize = 256 << 10;
 
-/// The same for a piece of a long body.
+/// Like `BODY_BYTES_TRUSTED`, for one piece of a long body.
 const PIECE_BYTES_TRUSTED: usize = CHUNK_BYTES;
 
-/// Most bytes of a refused body that the server reads and discards, so that the client reads why.
+/// The maximum number of bytes of a rejected body that the server reads and discards, so that the
+/// client receives the error.
 const DISCARD_BYTES_MAX: usize = 128 << 20;
-/// The longest time that this may take.
+/// The time limit for discarding a body.
 const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The body of a request.
 pub enum RequestBody {
-    /// It is still arriving, over a connection of its own.
+    /// The body is still arriving over a dedicated connection.
     Arriving(Incoming),
-    /// It arrived with its request, over a shared connection.
+    /// The body arrived with its request, over a shared connection.
     Whole(Bytes),
-    /// It is decompressed while it arrives. The decoder is gone after the end.
+    /// The body is decompressed as it arrives. The decoder is dropped at the end.
     Compressed(Box<(RequestBody, Option<Decoder>)>),
 }
 
@@ -247,8 +248,8 @@ impl<'a> Pieces<'a> {
         self.declared
     }
 
-    /// `start` with the next bytes, up to `size` in all. It is shorter only at the end of the body.
-    /// Its memory stays reserved as in [`read_body`].
+    /// Returns `start` followed by the next bytes, up to `size` bytes in total. The result is
+    /// shorter only at the end of the body. Its memory stays reserved as in [`read_body`].
     pub async fn next(&mut self, start: Bytes, size: usize) -> Answer<Bytes> {
         let mut permit =
             self.config.memory.try_reserve(start.len()).ok_or_else(Problem::no_memory_for_request)?;
@@ -283,7 +284,7 @@ async fn next_frame<B: http_body::Body>(mut body: Pin<&mut B>) -> Option<Result<
     poll_fn(|cx| body.as_mut().poll_frame(cx)).await
 }
 
-/// Reads and discards the rest of a body, up to a limit. Most clients read the answer only after
+/// Reads and discards the rest of a body, up to a limit. Most clients read the response only after
 /// they have sent everything. If the server closed the connection earlier, they would see a
 /// connection error instead of the reason.
 pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut B>) {

@@ -12,10 +12,10 @@ pub const ADMIN: &[Port] = &[Port::Admin];
 /// GET and HEAD.
 pub const READ: &[Verb] = &[Verb::Get, Verb::Head];
 
-/// Who may make a request, as far as its route tells.
+/// The authorisation that a route requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
-    /// Anyone, also without a token.
+    /// Any client, even without a token.
     NoUser,
     /// Any user. The handler checks the permissions that depend on the request.
     User,
@@ -81,11 +81,11 @@ impl Verb {
 /// A part of the path, a query parameter or a request header that a route accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parameter {
-    /// Its name.
+    /// The parameter's name.
     pub name: &'static str,
     /// `path`, `query` or `header`, as in OpenAPI.
     pub place: &'static str,
-    /// Whether every request has to have it.
+    /// Whether every request must include the parameter.
     pub is_required: bool,
     /// Whether a request may have it more than once.
     pub repeats: bool,
@@ -109,7 +109,7 @@ impl Parameter {
         Parameter { name, place: "header", is_required: false, repeats: false, description }
     }
 
-    /// The same, but required.
+    /// Makes the parameter required.
     pub const fn required(self) -> Parameter {
         Parameter { is_required: true, ..self }
     }

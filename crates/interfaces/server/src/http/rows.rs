@@ -21,7 +21,7 @@ pub struct RowName {
     pub key: Bytes,
 }
 
-/// What the head of a request says about the write of one row.
+/// The options of a single-row write, from the request head.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WriteOptions {
     /// The ID that the client has chosen.
@@ -36,15 +36,15 @@ pub struct WriteOptions {
     pub creates: bool,
 }
 
-/// The headers that a response about replicated rows has in addition.
+/// The additional response headers for replicated rows.
 pub type GeoHeaders = Vec<(HeaderName, HeaderValue)>;
 
-/// A header, unless the text is no valid value.
+/// Builds a header, or returns `None` if the text is not a valid header value.
 pub fn header(name: HeaderName, value: impl ToString) -> Option<(HeaderName, HeaderValue)> {
     Some((name, HeaderValue::try_from(value.to_string()).ok()?))
 }
 
-/// Adds headers to an answer.
+/// Adds headers to a response.
 pub(crate) fn add_headers(response: &mut Response<Body>, headers: GeoHeaders) {
     for (name, value) in headers {
         response.headers_mut().append(name, value);

@@ -73,8 +73,7 @@ fn names(parameters: &[Parameter], place: &'static str) -> impl Iterator<Item = 
     parameters.iter().filter(move |it| it.place == place).map(|it| it.name)
 }
 
-/// The problem of a parameter, header or field that a request must not have. It names the nearest
-/// of the `valid` ones.
+/// The error for an unexpected parameter, header or field. It suggests the closest name in `valid`.
 #[cold]
 pub(crate) fn unknown<'a>(what: &str, name: &str, valid: impl Iterator<Item = &'a str>) -> Box<Problem> {
     let (name, valid) = (clip(name), Vec::from_iter(valid));
@@ -91,7 +90,7 @@ pub(crate) fn unknown<'a>(what: &str, name: &str, valid: impl Iterator<Item = &'
     ))
 }
 
-/// The problem of a parameter that a request has more than once.
+/// The error for a duplicate parameter.
 #[cold]
 pub fn repeated(what: &str, name: &str) -> Box<Problem> {
     Problem::bad_request(format!("The {what} {} is repeated. Send it once. Nothing changed.", clip(name)))

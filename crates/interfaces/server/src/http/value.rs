@@ -15,7 +15,7 @@ use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use skein_model::{ContentType, Value};
 use std::time::Duration;
 
-/// The name of a value that has to fit into its row, for the error if it does not.
+/// How error messages describe a value that must fit in its row.
 pub const JSON_VALUE: &str = "A value without a Content-Type such as application/octet-stream is JSON, and";
 /// Length of the excerpt from a faulty value in an error message, in bytes.
 const EXCERPT_BYTES: usize = 40;
@@ -53,7 +53,7 @@ pub fn content_type_of(text: &str) -> Answer<ContentType> {
     Ok(ContentType::Other(text.into()))
 }
 
-/// Says why a value is not JSON, and what to do about it.
+/// Explains why a value is not valid JSON, and what to do about it.
 fn not_json(why: &JsonError, bytes: &[u8]) -> String {
     if bytes.is_empty() {
         return "The value is not JSON: the body is empty. Send the value as the body, as in curl -X PUT -d '{\"n\":1}'; DELETE removes a \
@@ -104,8 +104,8 @@ pub fn put_value(response: &mut Response<Body>, value: Value) {
             if let Ok(name) = HeaderValue::from_str(name) {
                 headers.insert(CONTENT_TYPE, name);
             }
-            // A browser must not take a stored value for a more dangerous type than its own, and no
-            // script in it may act for the person who looks at it.
+            // A browser must not sniff a stored value as a more dangerous type, and scripts in the
+            // value must not run with the viewer's privileges.
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
             // The browser's own player requests the URL again, so it needs the server's origin.
             let is = |kind| name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(kind));

@@ -30,7 +30,7 @@ pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) ->
     }
 }
 
-/// The answer with its version as `ETag`, or a 304 if the client has that version.
+/// Returns the response with its version as `ETag`, or a 304 if the client has that version.
 pub fn unless_known(
     headers: &RequestHeaders<'_>,
     version: u64,
@@ -43,7 +43,7 @@ pub fn unless_known(
     Ok(response)
 }
 
-/// The problem of a request whose `If-Match` does not name the version `current` of `what`.
+/// The error for a request whose `If-Match` does not list the version `current` of `what`.
 pub fn stale(what: &str, current: u64) -> Box<Problem> {
     let detail = format!(
         "The condition of the request is not met: {what} is at version {current}. Nothing changed; GET it again."

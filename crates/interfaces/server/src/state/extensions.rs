@@ -19,18 +19,18 @@ use std::sync::{Arc, Weak};
 type Pages = fn(&View<'_>, Port, &str, &HeaderMap) -> Option<Response<Body>>;
 type StartHook = Box<dyn FnOnce(Weak<State>) + Send + Sync>;
 
-/// What features add to a server. Each feature has a function `install` that fills it.
+/// The routes and hooks that features add to a server, each through its `install` function.
 #[derive(Default)]
 pub struct Extensions {
     /// Rows for the route table.
     pub routes: Vec<Route>,
     /// The state of features, by its type. Handlers get it from [`View::shared`].
     pub shared: http::Extensions,
-    /// Without it, a request that concerns other cells is rejected.
+    /// The replication hook. Without it, requests that involve other cells are rejected.
     pub replication: Option<Box<dyn Replication>>,
-    /// Without it, a request that concerns a large value or an index is rejected.
+    /// The hook for large values and indexes. Without it, requests that involve them are rejected.
     pub values: Option<Box<dyn ValueRequests>>,
-    /// Answers a GET of a path without a route with a web page, if there is one.
+    /// Serves a web page, if one exists, for a GET of a path that has no route.
     pub pages: Option<Pages>,
     /// Called once the ports are bound, for work that needs a [`View`] outside of a request.
     pub on_start: Vec<StartHook>,
@@ -42,11 +42,11 @@ pub struct Extensions {
 pub type AwaitCopies =
     Box<dyn for<'a> FnOnce(&'a View<'a>, TxClock, &'a mut Response<Body>) -> BoxFuture<'a, ()> + Send + Sync>;
 
-/// What requests for rows need from replication between cells. The server has checked the user's
-/// permissions for these rows.
+/// The hook through which row requests use replication between cells. The server has already
+/// checked the user's permissions for these rows.
 pub trait Replication: Send + Sync {
-    /// Rejects ranges whose first copy is not complete. Then waits for the write that the header
-    /// `After` names.
+    /// Rejects ranges whose initial copy is incomplete, then waits for the write given in the
+    /// `After` header.
     fn await_readable<'a>(
         &'a self,
         view: &'a View<'a>,
@@ -90,9 +90,10 @@ pub struct FoundValue {
     pub read_time: TxClock,
 }
 
-/// What requests for rows need from large values and indexes.
+/// The hook through which row requests use large values and indexes.
 pub trait ValueRequests: Send + Sync {
-    /// Answers a request, after checking the user's permissions. For a download the server has.
+    /// Checks the user's permissions and handles a request. For a download, the server has already
+    /// checked them.
     fn answer<'a>(
         &self,
         view: &'a View<'a>,

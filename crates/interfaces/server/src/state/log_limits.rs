@@ -18,14 +18,14 @@ pub(crate) struct ProblemLogLimits {
     limits: [LogLimit; Kind::ALL.len()],
 }
 
-/// Lets one line a second into the log.
+/// Limits logging to one line per second.
 #[derive(Debug, Default)]
 pub(crate) struct LogLimit(Mutex<Option<LastLine>>);
 
 #[derive(Debug, Clone, Copy)]
 struct LastLine {
     at: Instant,
-    /// Lines left out since.
+    /// The number of lines suppressed since then.
     held_back: u64,
 }
 
@@ -44,7 +44,8 @@ impl ProblemLogLimits {
 }
 
 impl LogLimit {
-    /// `None` if the line has to be left out; else the number of lines left out since the last one.
+    /// Returns `None` if the line must be suppressed, and otherwise the number of lines suppressed
+    /// since the last one.
     pub(crate) fn may_log(&self, now: Instant) -> Option<u64> {
         match &mut *locked(&self.0) {
             Some(last) if now.saturating_duration_since(last.at) < INTERVAL => {

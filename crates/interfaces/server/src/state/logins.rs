@@ -89,9 +89,9 @@ pub(crate) struct Issuers(Arc<RwLock<KnownKeys>>);
 
 #[derive(Default)]
 struct KnownKeys {
-    /// By path.
+    /// The key files, by path.
     files: BTreeMap<String, KeyFile>,
-    /// Rises whenever the keys of a file have changed.
+    /// Increases whenever the keys in a file change.
     version: u64,
 }
 
@@ -135,7 +135,7 @@ struct Unverified {
 #[derive(Deserialize)]
 struct Claims {
     sub: String,
-    /// In seconds, perhaps with a fraction.
+    /// The expiry time in seconds, possibly fractional.
     exp: f64,
     #[serde(flatten)]
     others: serde_json::Map<String, serde_json::Value>,
@@ -172,7 +172,7 @@ impl Issuers {
         }
     }
 
-    /// The same user with its present rights. `now` is the cell's clock.
+    /// Returns the same user with current permissions. `now` is the cell's clock.
     pub(crate) fn renewed(
         &self,
         access: &AccessState,
@@ -186,7 +186,7 @@ impl Issuers {
         renewed.map_err(Rejection::invalid)
     }
 
-    /// What a token says, by the present keys and rules of its issuer.
+    /// Re-evaluates a token against its issuer's current keys and rules.
     fn renew(&self, access: &AccessState, login: &Arc<Login>) -> Result<Arc<Login>, Rejection> {
         let is_current = login.keys_version == read_locked(&self.0).version && access.has_rules_of(login);
         if is_current { Ok(login.clone()) } else { self.check(access, &login.token).map(Arc::new) }

@@ -9,10 +9,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A user may make the requests of this time at once.
+/// The burst allowance: a user may send this interval's worth of requests at once.
 const BURST: Duration = Duration::from_secs(1);
 
-/// When each limited user has used up its requests so far (the generic cell rate algorithm).
+/// The theoretical arrival time (as defined by GCRA) of each rate-limited user.
 #[derive(Default)]
 pub(crate) struct RateLimits(Mutex<HashMap<UserNumber, Instant>>);
 

@@ -24,7 +24,7 @@ pub struct Request<'a> {
     /// The segment that stands for the first `{…}` of the route's path, not decoded. Empty if there
     /// is none.
     pub name: &'a str,
-    /// The same for a `{key}` that follows it.
+    /// Like `name`, for a subsequent `{key}` segment.
     pub key: &'a str,
     /// The query string.
     pub query: Option<&'a str>,
@@ -72,7 +72,7 @@ pub struct Description {
 pub struct Route {
     ports: &'static [Port],
     paths: &'static [&'static str],
-    /// The methods. OPTIONS is answered for every path.
+    /// The methods. Every path also supports OPTIONS.
     pub verbs: &'static [Verb],
     /// The parameters and responses.
     pub description: Description,
@@ -181,7 +181,7 @@ impl Route {
         self
     }
 
-    /// Says that responses have no body.
+    /// Declares that responses have no body.
     pub fn returns_nothing(mut self) -> Route {
         self.description.returns = None;
         self
@@ -211,13 +211,13 @@ impl Route {
         self
     }
 
-    /// Has the peer fetch the newest catalog before the handler runs, if it can.
+    /// Makes the peer try to refresh its catalog before the handler runs.
     pub fn refreshes_catalog(mut self) -> Route {
         self.refreshes_catalog = true;
         self
     }
 
-    /// Says that the conditional headers contain timestamps, and not version numbers.
+    /// Declares that the conditional headers contain timestamps rather than version numbers.
     pub fn takes_timestamps(mut self) -> Route {
         self.takes_timestamps = true;
         self
@@ -263,7 +263,7 @@ impl Resource {
         self.routes.iter().find(|route| route.verbs.contains(&verb)).unwrap_or(&self.routes[other])
     }
 
-    /// The segment for the `{…}`, if a path is this one.
+    /// The segment for the `{…}`, if the path matches this resource.
     fn matches<'a>(&self, path: &'a str) -> Option<&'a str> {
         let rest = path.strip_prefix(self.pattern.0)?;
         let Some(suffix) = self.pattern.1 else { return matches!(rest, "" | "/").then_some("") };

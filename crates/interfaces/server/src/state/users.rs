@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// After so many tokens that are not valid, the server closes the connection.
+/// The server closes a connection after this many invalid tokens.
 const REFUSALS_MAX: u32 = 10;
 
 impl State {
@@ -25,10 +25,13 @@ impl State {
         self.config.access == Access::Users || self.catalog.borrow().access.has_users()
     }
 
-    /// The user of a request, with its present rights. In a cell without users, anybody.
+    /// The user of a request, with current permissions. In a cell without users, this is the
+    /// anonymous user.
     ///
-    /// Errors: 401 without a valid token, 403 for a token that others may have read, 503 for a
-    /// token that cannot be checked yet.
+    /// # Errors
+    ///
+    /// 401 without a valid token, 403 for a token that others may have read, and 503 for a token
+    /// that cannot be verified yet.
     pub(crate) fn user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Answer<Principal> {
         if !self.asks_for_users() {
             return Ok(self.anybody.clone());
@@ -55,7 +58,11 @@ impl State {
         Ok(user)
     }
 
-    /// Counts a request against its user's rate limit. Errors: 429 beyond the limit.
+    /// Counts a request against its user's rate limit.
+    ///
+    /// # Errors
+    ///
+    /// 429 if the limit is exceeded.
     pub(crate) fn check_rate(&self, user: &Principal) -> Answer<()> {
         if let Some(limit) = user.limit()
             && !self.rates.admit(user, limit)
@@ -83,7 +90,7 @@ impl State {
         });
     }
 
-    /// The same user with its present rights.
+    /// Returns the same user with current permissions.
     pub(super) fn present<'a>(&self, user: &'a Principal) -> Answer<Cow<'a, Principal>> {
         let access = self.catalog.borrow().access.clone();
         let is_locked = self.config.access == Access::Users || access.has_users();
@@ -134,7 +141,7 @@ impl State {
         Ok(user)
     }
 
-    /// Refuses a token that came in clear text from another machine.
+    /// Rejects a token that was sent in clear text from another machine.
     fn check_encrypted(&self, conn: &Connection, user: &Principal, way_out: &str) -> Answer<()> {
         if conn.is_local() || conn.is_encrypted() || self.config.behind_proxy {
             return Ok(());
@@ -173,7 +180,8 @@ fn recognise(
     }
 }
 
-/// The same user with the rights that `access` gives it now. In a locked cell, users need a token.
+/// Returns the same user with the permissions that `access` now grants. In a locked cell, users
+/// need a token.
 fn renew<'a>(
     access: &AccessState,
     issuers: &Issuers,
@@ -226,7 +234,7 @@ fn refuse(conn: &Connection, why: &str) -> Box<Problem> {
     if REFUSALS_MAX <= conn.credentials.refuse() { problem.closing() } else { problem }
 }
 
-/// Names the users that wrote versions.
+/// Resolves the authors of versions to user names.
 pub(crate) struct Authors(watch::Receiver<Arc<CatalogState>>);
 
 impl Authors {
@@ -250,8 +258,8 @@ impl Default for Authors {
     }
 }
 
-/// A long answer, such as a scan or a watch, and the right to it. The right may end before the
-/// answer does.
+/// The authorisation of a long-running response, such as a scan or a watch. The permission may end
+/// before the response does.
 pub struct LongRead {
     catalog: watch::Receiver<Arc<CatalogState>>,
     cell: skein_cell::Cell,
@@ -298,7 +306,7 @@ impl LongRead {
         self.renew() && self.user.allows(&Action::Get(TableRef::Table(self.table), &self.start))
     }
 
-    /// Takes the user's present permissions. Returns whether its credentials are still valid.
+    /// Refreshes the user's permissions. Returns whether the credentials are still valid.
     fn renew(&mut self) -> bool {
         let access = self.catalog.borrow().access.clone();
         let user = renew(&access, &self.issuers, &self.user, access.has_users(), || self.cell.now());

@@ -62,8 +62,8 @@ impl<'a> View<'a> {
         self.user
     }
 
-    /// Refuses what the user has no right to. Looks at the present rights, because the body of a
-    /// request may arrive long after its head.
+    /// Rejects an action for which the user lacks permission. Uses the current permissions, because
+    /// a request's body may arrive long after its head.
     pub fn check(&self, action: &Action<'_>) -> Answer<()> {
         if let Action::Get(TableRef::Table(table), _) | Action::Read { table: TableRef::Table(table), .. } =
             action
@@ -79,7 +79,7 @@ impl<'a> View<'a> {
         })
     }
 
-    /// The user with its present permissions.
+    /// The user with current permissions.
     pub fn present_user(&self) -> Answer<Cow<'a, Principal>> {
         self.state.present(self.user)
     }
@@ -91,9 +91,9 @@ impl<'a> View<'a> {
         if actions.iter().any(|action| user.allows(action)) { Ok(()) } else { self.check(first) }
     }
 
-    /// The cell, which records changes under the user's name. Checks the route's permission again,
-    /// because the user may have lost it while the body arrived. If the route needs none, the
-    /// caller has to call [`View::check`]. The error says that nothing has changed, so a handler
+    /// The cell, which records changes under the user's name. Rechecks the route's permission,
+    /// because it may have been revoked while the body arrived. If the route requires none, the
+    /// caller must call [`View::check`]. The error states that nothing has changed, so a handler
     /// calls this before its first change.
     pub fn cell(&self) -> Answer<Cell> {
         self.check_route().map(|()| self.state.cell.on_behalf_of(self.user.name()))
@@ -124,7 +124,7 @@ impl<'a> View<'a> {
         self.state.extensions.values.as_deref().ok_or_else(|| not_installed("large values"))
     }
 
-    /// Has a request about a large value or an index answered.
+    /// Delegates a request that involves a large value or an index.
     pub(crate) fn pass_on(
         &'a self,
         headers: &'a RequestHeaders<'a>,
@@ -136,7 +136,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The limits of this request. All its memory has to be reserved from here.
+    /// The limits of this request. All of its memory must be reserved through them.
     pub fn config(&self) -> RequestConfig<'a> {
         RequestConfig { memory: self.memory, body_timeout: self.state.config.body_timeout }
     }
@@ -146,7 +146,8 @@ impl<'a> View<'a> {
         &self.state.config
     }
 
-    /// When a call that begins now has waited long enough. The request is in the cell from now on.
+    /// The deadline for a call that starts now. From this point, the request's time is attributed
+    /// to the cell.
     pub fn deadline(&self) -> Instant {
         let now = Instant::now();
         RequestPhase::Replica.enter(now);
@@ -158,7 +159,7 @@ impl<'a> View<'a> {
         *self.state.stopping.borrow()
     }
 
-    /// Waits until the server stops. Requests that wait for long end then.
+    /// Waits until the server is stopping. Long-waiting requests end at that point.
     pub async fn stopped(&self) {
         // The state holds the sender, so waiting cannot fail.
         let _ = self.watch_stopping().wait_for(|stopping| *stopping).await;
@@ -172,8 +173,8 @@ impl<'a> View<'a> {
 
 /// Rows and transactions.
 impl View<'_> {
-    /// Reads a row as it was at a time, or as it is now. `is_use` says that a client reads it,
-    /// which extends a sliding TTL.
+    /// Reads a row at a timestamp, or in its current state. `is_use` marks a client read, which
+    /// extends a sliding TTL.
     pub async fn read_row(
         &self,
         table: TableId,
@@ -209,12 +210,12 @@ impl View<'_> {
         Ok(self.state.cell.record_use((table, key), reply, true, self.deadline()).await)
     }
 
-    /// A time at which these rows can be read together: the present.
+    /// A current timestamp at which these rows can be read together.
     pub(crate) async fn present_of(&self, rows: &[(TableId, Bytes)]) -> Answer<TxClock> {
         Ok(self.state.cell.present_of(rows, self.deadline()).await?)
     }
 
-    /// How long new values of a table last, unless their write says something else.
+    /// The table's default TTL.
     pub(crate) fn expire(&self, table: TableId) -> Option<Ttl> {
         self.state.catalog.borrow().schema.expire(table)
     }
@@ -225,17 +226,17 @@ impl View<'_> {
         version.author.map(name)
     }
 
-    /// Names the users that wrote versions.
+    /// A resolver for the user names of versions' authors.
     pub(crate) fn authors(&self) -> Authors {
         Authors::new(self.state)
     }
 
-    /// Draws an ID for a transaction whose client gave none.
+    /// Generates an ID for a transaction whose client supplied none.
     pub fn draw_tx_id(&self, ops: &[RowOp]) -> TxId {
         self.state.cell.draw_tx_id(ops)
     }
 
-    /// Sends a transaction to the disk or to the memory, as the schema says.
+    /// Writes a transaction to disk or to memory, according to the schema.
     async fn write(&self, transaction: Transaction) -> Result<(TxOutcome, Option<Value>), RequestError> {
         let size = transaction.ops.first().and_then(|op| self.state.catalog.borrow().schema.memory(op.table));
         match size {
@@ -244,7 +245,7 @@ impl View<'_> {
         }
     }
 
-    /// Refuses a table that clients must not change.
+    /// Rejects a table that clients must not change.
     pub fn check_writable(&self, table: TableId) -> Answer<()> {
         check_not_reserved(table)?;
         let schema = &self.state.catalog.borrow().schema;
@@ -261,7 +262,7 @@ impl View<'_> {
     /// Writes all rows of a transaction, or none. For a table in memory, which has no history to
     /// read it from, also returns the result of a change.
     ///
-    /// `hidden` are operations on the parts of the large values that it writes.
+    /// `hidden` contains the operations on the chunks of the large values being written.
     pub async fn commit(
         &self,
         mut transaction: Transaction,
@@ -274,7 +275,7 @@ impl View<'_> {
                 WriteOp::Hold => Action::Hold(table, &op.key),
                 _ => Action::Write(table, &op.key),
             };
-            // The answer to a change tells about the value.
+            // The response to a partial update reveals information about the value.
             let get = matches!(op.op, WriteOp::Change(_)).then_some(Action::Get(table, &op.key));
             for action in get.iter().chain([&action]) {
                 if let Err(why) = user.check(action) {
@@ -293,14 +294,14 @@ impl View<'_> {
         transaction.author = user.author();
         let mut written = transaction.ops.iter().filter(|op| op.op != WriteOp::Hold);
         if let Err(refusal) = written.try_for_each(|op| self.check_writable(op.table)) {
-            // The request may repeat one that was written before the table was closed.
+            // This may be a retry of a request that committed before the table was closed.
             let known = Box::pin(self.state.cell.tx_look(transaction.id.clone(), self.deadline())).await;
             known.map_err(|error| error.about(&id))?.ok_or(refusal)?;
         }
         self.distrust_undone_times(&mut transaction);
         self.restrict_conditions(&mut transaction);
         if !hidden.is_empty() {
-            // The client's condition time is not about the hidden rows, which are newer.
+            // The client's condition timestamp does not apply to the hidden rows, which are newer.
             let is_bound = |op: &&mut RowOp| !matches!(op.op, WriteOp::Create(_));
             let condition = transaction.condition.take();
             transaction
@@ -326,7 +327,8 @@ impl View<'_> {
         )
     }
 
-    /// The same for a table of which the user may see no row, and for one that does not exist.
+    /// The error for a table in which the user may not see any row. A missing table gets the same
+    /// error.
     pub(crate) fn forbidden_table(&self) -> Box<Problem> {
         let user = self.user.name();
         Problem::new(
@@ -338,7 +340,8 @@ impl View<'_> {
         )
     }
 
-    /// The user with its present rights. A user of an issuer gets a number with its first write.
+    /// The user with current permissions. A user from an external issuer is assigned a number at
+    /// the first write.
     async fn numbered<'a>(&'a self, user: Cow<'a, Principal>) -> Answer<Cow<'a, Principal>> {
         if user.number().is_some() || user.login().is_none() {
             return Ok(user);
@@ -364,7 +367,7 @@ impl View<'_> {
     pub async fn transaction_status(&self, id: &TxId) -> Answer<Result<Option<TxStatus>, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() {
-            // A user of an issuer gets a number before its first transaction.
+            // A user from an external issuer is assigned a number before the first transaction.
             return Ok(Ok(None));
         }
         let id_of_user = stored_id(&user, id)?;
@@ -383,14 +386,14 @@ impl View<'_> {
     pub async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
         if OUTCOMES <= table {
-            // They concern the rows of all tables.
+            // Reserved tables contain data about the rows of all tables.
             check_not_reserved(table)?;
         }
         self.audit_read(table, start, Some(end));
         Ok(self.check_not_dropped(table).await?)
     }
 
-    /// Refuses a dropped table. Cohorts still serve its past, because a running backup needs it.
+    /// Rejects a dropped table. Cohorts still serve its history, because a running backup needs it.
     async fn check_not_dropped(&self, table: TableId) -> Result<(), RequestError> {
         let state = self.state.cell.state();
         let has_lost_its_name = !state.schema.has(table) && state.table_ids.has(table);
@@ -402,18 +405,20 @@ impl View<'_> {
         Ok(())
     }
 
-    /// Logs who reads a row, or with `end` a range, if the schema wants that for the table.
+    /// Logs a read of a row or, with `end`, of a range, if the schema enables read auditing for the
+    /// table.
     pub fn audit_read(&self, table: TableId, key: &[u8], end: Option<Option<&[u8]>>) {
         if !self.state.catalog.borrow().schema.audits_reads(table) {
             return;
         }
-        // As texts they are quoted, so a key cannot look like another field.
+        // Strings are quoted in the log, so a key cannot be mistaken for another field.
         let escaped = |key: &[u8]| key.escape_ascii().to_string();
         let (key, end) = (escaped(key), end.map(|end| escaped(end.unwrap_or_default())));
         tracing::info!(target: "audit", user = self.user.name(), %table, key, end, "rows were read");
     }
 
-    /// Checks during a long answer that the user may still read these rows.
+    /// Returns a handle for rechecking, during a long response, that the user may still read these
+    /// rows.
     pub fn long_read(&self, table: TableId, start: Bytes, end: Option<Bytes>) -> LongRead {
         LongRead::new(self.state, self.user, table, start, end)
     }
@@ -431,7 +436,7 @@ impl View<'_> {
         Ok(self.state.cell.watch(request, self.deadline()).await?)
     }
 
-    /// Refuses a user who may not read the whole table.
+    /// Rejects a user who may not read the whole table.
     pub fn check_may_read_all(&self, table: TableId) -> Answer<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start: b"", end: None })
     }
@@ -486,7 +491,7 @@ impl View<'_> {
         Ok(self.state.cell.await_timestamp(time, self.deadline()).await.map(drop)?)
     }
 
-    /// The cell's present time.
+    /// The cell's current timestamp.
     pub fn now(&self) -> TxClock {
         self.state.cell.now()
     }
@@ -502,13 +507,13 @@ impl View<'_> {
         refreshed
     }
 
-    /// The schema in force.
+    /// The current schema.
     pub fn schema(&self) -> Arc<Schema> {
         self.state.cell.schema()
     }
 }
 
-/// Administration and monitoring. The routes require the rights to look.
+/// Administration and monitoring. The routes check the required permissions.
 impl View<'_> {
     /// This peer.
     pub fn host(&self) -> HostId {
@@ -539,8 +544,8 @@ fn check_not_reserved(table: TableId) -> Answer<()> {
     Ok(())
 }
 
-/// The ID under which the cell knows a transaction of this user. A user can neither repeat nor
-/// settle the transaction of another one, even if it guesses the ID.
+/// The internal ID of this user's transaction. A user can neither retry nor settle another user's
+/// transaction, even by guessing its ID.
 fn stored_id(user: &Principal, id: &TxId) -> Answer<TxId> {
     let Some(number) = user.number() else { return Ok(id.clone()) };
     id.of_user(number.0).map_err(|why| Problem::bad_request(format!("Bad Transaction-ID: {why}")))

@@ -1,4 +1,4 @@
-//! The server over HTTP, in this process.
+//! HTTP tests against an in-process server.
 
 #![allow(clippy::unwrap_used)]
 

@@ -91,7 +91,7 @@ fn what_is_too_large_is_refused_with_the_limit_before_it_is_read() {
     let reply = parse_reply(&bytes, false);
     assert_eq!((reply.problem().as_str(), reply.json()["limit"].as_u64()), ("too-large", Some(16 << 20)));
 
-    // Without `Expect`, the client sends the whole body and still receives the answer.
+    // Without `Expect`, the client sends the whole body and still receives the response.
     let long = ask(server.data, "PUT", "/table/1?key=a", &[], &vec![b'1'; (16 << 20) + 1]);
     assert_eq!((long.status, long.problem().as_str()), (413, "too-large"));
     assert_eq!(server.get("/table/1?key=a").status, 404);
@@ -166,7 +166,7 @@ fn heads_that_are_too_long_are_refused() {
     assert_eq!(server.ask("GET", "/table/1?key=a", &many).status, 431);
     let long = "y".repeat(200_000);
     let mut stream = connect(server.data);
-    // The server may answer and close before the client has sent everything.
+    // The server may respond and close before the client has sent everything.
     let _ = stream.write_all(format!("GET / HTTP/1.1\r\nhost: x\r\nx: {long}\r\n\r\n").as_bytes());
     let bytes = read_to_end(&mut stream);
     assert!(bytes.is_empty() || bytes.starts_with(b"HTTP/1.1 431"), "{:?}", String::from_utf8_lossy(&bytes));
@@ -221,11 +221,11 @@ fn a_reader_that_stops_reading_is_cut_before_the_end_of_the_scan() {
 #[test]
 fn over_its_memory_budget_the_server_sheds_load_and_recovers() {
     let server = Running::with(true, |config| config.memory = MemoryBudget::new(200_000));
-    // Answers may take half of the budget.
+    // Responses may use half of the budget.
     let small = "1".repeat(90_000);
     let large = "1".repeat(210_000);
     assert_eq!(server.put("/table/1?key=a", &small).status, 200);
-    // The server frees a request's memory a moment after the client has the answer.
+    // The server frees a request's memory shortly after the client receives the response.
     server.until_no_memory_is_held();
     let shed = server.put("/table/1?key=a", &large);
     assert_eq!((shed.status, shed.problem().as_str(), shed.said("retry-after")), (503, "overloaded", "1"));
@@ -257,7 +257,7 @@ fn connections_past_the_limit_are_refused_and_places_come_free() {
     within("a place comes free", || {
         let mut stream = connect(server.data);
         let _ = stream.write_all(b"GET /health/live HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-        // The refusal can get lost if the connection closes before the server reads the request.
+        // The rejection can be lost if the connection closes before the server reads the request.
         read_to_end(&mut stream).starts_with(b"HTTP/1.1 200")
     });
 }

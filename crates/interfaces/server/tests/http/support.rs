@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// The longest time that an answer may take on a slow machine. A test that waits longer has failed.
+/// The response timeout, which allows for a slow machine. A test that exceeds it fails.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Polls until `done` returns true.
@@ -116,7 +116,7 @@ impl Drop for Running {
     }
 }
 
-/// A complete answer.
+/// A complete response.
 #[derive(Debug)]
 pub struct Reply {
     pub status: u16,
@@ -166,7 +166,7 @@ pub fn ask(addr: SocketAddr, method: &str, target: &str, headers: &[(&str, &str)
     head.push_str("\r\n");
     let mut stream = connect(addr);
     stream.write_all(head.as_bytes()).unwrap();
-    // The server may answer and close without reading the body.
+    // The server may respond and close without reading the body.
     let _ = stream.write_all(body);
     read_reply(&mut stream, method == "HEAD")
 }
@@ -196,7 +196,7 @@ pub fn read_reply(stream: &mut TcpStream, head_only: bool) -> Reply {
     parse_reply(&read_to_end(stream), head_only)
 }
 
-/// Splits an answer into status, headers and body.
+/// Splits a response into status, headers and body.
 pub fn parse_reply(bytes: &[u8], head_only: bool) -> Reply {
     let split = bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap_or_else(|| {
         panic!("no end of the head in {:?}", String::from_utf8_lossy(&bytes[..bytes.len().min(500)]))

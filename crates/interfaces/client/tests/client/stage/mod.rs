@@ -1,4 +1,4 @@
-//! Peers that the test plays: a function returns the reply to each request.
+//! Mock peers, in which a function returns the reply to each request.
 
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -15,7 +15,7 @@ pub struct Asked {
 }
 
 impl Asked {
-    /// A header; the name in lower case.
+    /// Looks up a header by its lower-case name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
     }
@@ -27,7 +27,7 @@ pub struct Reply {
     status: u16,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
-    /// The connection closes after this many bytes of the body, or before the answer begins.
+    /// The connection closes after this many bytes of the body, or before the response begins.
     cut: Option<Option<usize>>,
 }
 
@@ -45,7 +45,7 @@ impl Reply {
         Reply { body: body.into(), ..Reply::status(status) }
     }
 
-    /// Closes the connection instead of answering.
+    /// Closes the connection instead of responding.
     pub fn cut() -> Reply {
         Reply { cut: Some(None), ..Reply::status(200) }
     }
@@ -102,7 +102,7 @@ impl Peer {
         self.address.clone()
     }
 
-    /// Sets the peer's answer about the topology.
+    /// Sets the topology that the peer reports.
     pub fn set_topology(&self, topology: &str) {
         *self.topology.lock().unwrap() = topology.to_owned();
     }
@@ -113,7 +113,7 @@ impl Peer {
     }
 }
 
-/// The answer to `GET /flock`, with one cohort.
+/// The response to `GET /flock`, with one cohort.
 pub fn topology_json<S: AsRef<str>>(cell: &str, peers: &[(&str, S)], leader: Option<&str>) -> String {
     let hosts: Vec<&str> = peers.iter().map(|(host, _)| *host).collect();
     let peers: Vec<_> = peers

@@ -12,12 +12,12 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// After so many samples in a window, the sample is thinned by half.
+/// After this many samples in a window, the sampling rate is halved.
 const SAMPLES_PER_STAGE: u32 = 2048;
-/// A row with fewer samples in a thinned window may be any row of an even load.
+/// At a reduced sampling rate, a row with fewer samples is indistinguishable from uniform load.
 const SAMPLES_MIN: u32 = 3;
 
-/// The samples of the window that is under way. Its rates are still totals.
+/// The samples of the current window. Its rates are still totals.
 #[derive(Default)]
 struct OpenWindow {
     samples: u32,
@@ -86,7 +86,7 @@ impl HotRows {
         }
     }
 
-    /// Ends the window, which took so long, and returns its load.
+    /// Ends the window, which lasted `seconds`, and returns its load.
     pub fn finish_window(&self, seconds: f64) -> Arc<Load> {
         let (window, was_thinned) = {
             let mut open = locked(&self.open);

@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// The most requests that are kept.
+/// The maximum number of requests kept.
 pub const SLOW_REQUESTS_MAX: usize = 200;
 
 /// What a slow request was, and why it was slow.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs)] // `docs/HTTP.md` describes the fields.
+#[allow(missing_docs)] // `docs/http/monitoring.md` describes the fields.
 pub struct SlowRequest {
     /// When it ended, in microseconds since 1970.
     pub time: u64,
@@ -39,8 +39,8 @@ pub(crate) struct SlowPhase {
     seconds: f64,
 }
 
-/// Names the phases of a request, and explains the longest. `disk` is how long writes to this
-/// peer's disk have lately taken.
+/// Names the phases of a request, and explains the longest. `disk` is the recent write latency of
+/// this peer's disk.
 pub(crate) fn explain_phases(
     phases: &[(RequestPhase, Duration)],
     disk: Duration,
@@ -104,7 +104,7 @@ impl SlowRequests {
         requests.push_front(request);
     }
 
-    /// The newest first.
+    /// Lists the requests, newest first.
     pub fn list(&self) -> Vec<SlowRequest> {
         locked(&self.0).iter().cloned().collect()
     }

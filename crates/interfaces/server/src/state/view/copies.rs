@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 pub struct GeoWrite(Option<AwaitCopies>);
 
 impl View<'_> {
-    /// Refuses a request that is meant for another cell.
+    /// Rejects a request that is meant for another cell.
     pub(crate) fn check_cell(&self, value: &HeaderValue) -> Answer<()> {
         let (text, own) = (String::from_utf8_lossy(value.as_bytes()), self.state.cell.cell());
         match text.parse::<CellId>() {
@@ -45,7 +45,7 @@ impl View<'_> {
         headers.after.is_some() || self.state.catalog.borrow().geo.range_of(table, key).is_some()
     }
 
-    /// Refuses rows whose first copy is not complete, and waits for the write in `After`.
+    /// Rejects rows whose initial copy is incomplete, and waits for the write in `After`.
     pub(crate) async fn prepare_rows(
         &self,
         rows: &[(TableId, Bytes)],
@@ -65,7 +65,7 @@ impl View<'_> {
         Ok(if are_all_copied { found } else { Vec::new() })
     }
 
-    /// The same for a scan or a watch.
+    /// Like `prepare_rows`, for a scan or a watch.
     pub async fn prepare_range(
         &self,
         table: TableId,
@@ -107,14 +107,14 @@ impl View<'_> {
                 (!geo.groups.is_empty() && ops.iter().any(is_copied)).then(|| Box::new(GeoWrite(None)))
             );
         };
-        // A refusal tells of the groups.
+        // A rejection would reveal information about the replication groups.
         for op in ops.iter().filter(|op| op.op.writes()) {
             self.check(&Action::Write(TableRef::Table(op.table), &op.key))?;
         }
         Ok(Some(Box::new(GeoWrite(Some(self.replication()?.plan_copies(ops, copies)?)))))
     }
 
-    /// Waits for the copies of a write that got this time, and completes its answer.
+    /// Waits for the copies of the write committed at `time`, and completes its response.
     pub(crate) async fn finish_write(&self, write: GeoWrite, time: TxClock, response: &mut Response<Body>) {
         add_headers(response, self.describe_write(time));
         if let Some(await_copies) = write.0 {
@@ -122,7 +122,8 @@ impl View<'_> {
         }
     }
 
-    /// The cell and the origin of a write that got this time. Empty if the cell is in no group.
+    /// The cell and the origin of the write committed at `time`. Empty if the cell is not in a
+    /// group.
     pub(crate) fn describe_write(&self, time: TxClock) -> GeoHeaders {
         let catalog = self.state.catalog.borrow();
         if catalog.geo.groups.is_empty() {
@@ -132,7 +133,8 @@ impl View<'_> {
         header(CELL, self.state.cell.cell()).into_iter().chain(header(ORIGIN_TX_CLOCK, origin)).collect()
     }
 
-    /// The problem of a write that has failed. If another cell accepts it, the problem says where.
+    /// The error for a failed write. If another cell accepts the write, the error identifies that
+    /// cell.
     #[cold]
     pub(super) fn write_problem(&self, error: RequestError) -> Box<Problem> {
         let RequestError::WrittenElsewhere { group, writer } = &error else { return error.into() };
@@ -146,8 +148,8 @@ impl View<'_> {
         problem
     }
 
-    /// For requests that write what a scan finds. In a copy, a scan that finds nothing would look
-    /// like a success.
+    /// Checks that this cell accepts writes to a range, for requests that write what a scan finds.
+    /// Otherwise, an empty scan of a read-only copy would look like a success.
     pub async fn check_written_here(&self, table: TableId, keys: KeyRange) -> Answer<()> {
         let catalog = self.catalog();
         for group in catalog.geo.groups.values() {

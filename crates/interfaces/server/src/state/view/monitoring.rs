@@ -18,7 +18,7 @@ impl<'a> View<'a> {
         self.state.monitor.hot.note(table, key, writes, || Some(self.cohort_of(table, key)?.0));
     }
 
-    /// How long a durable write has lately taken on this peer.
+    /// The recent latency of durable writes on this peer.
     pub(crate) fn disk_delay(&self) -> Duration {
         self.state.cell.monitor().disk_delay()
     }

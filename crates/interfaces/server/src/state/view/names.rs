@@ -12,7 +12,7 @@ impl View<'_> {
         TagScope { table, taken_over: self.state.catalog.borrow().table_names.taken_over(table) }
     }
 
-    /// Whether a client may have got this timestamp from another table that had this one's name.
+    /// Whether a client may have obtained this timestamp from an earlier table with the same name.
     pub(crate) fn predates_name(&self, table: TableId, time: TxClock) -> bool {
         time != TxClock::ZERO && time < self.tag_scope(table).taken_over
     }

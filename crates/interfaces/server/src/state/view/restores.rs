@@ -5,12 +5,13 @@ use crate::http::problem::{Answer, Kind, Problem};
 use skein_model::{Expect, Transaction, TxClock};
 
 impl View<'_> {
-    /// Whether a client that saw a row at this time may have seen writes that a restore has undone.
+    /// Whether a client that saw a row at this timestamp may have seen writes that a restore has
+    /// undone.
     pub(crate) fn is_undone(&self, time: TxClock) -> bool {
         self.state.catalog.borrow().backups.is_undone(time)
     }
 
-    /// Refuses to read at such times, or from them on.
+    /// Rejects reads at, or starting from, a timestamp that a restore has undone.
     pub fn check_not_undone<const N: usize>(&self, times: [Option<TxClock>; N]) -> Answer<()> {
         let backups = &self.state.catalog.borrow().backups;
         let undone = times.into_iter().flatten().find(|time| backups.is_undone(*time));
@@ -22,7 +23,7 @@ impl View<'_> {
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", start.0))
     }
 
-    /// Makes conditions on such times fail.
+    /// Makes conditions on undone timestamps fail.
     pub(super) fn distrust_undone_times(&self, transaction: &mut Transaction) {
         let of_rows =
             transaction.ops.iter_mut().flat_map(|op| &mut op.expect).filter_map(|expect| match expect {
@@ -30,7 +31,7 @@ impl View<'_> {
                 _ => None,
             });
         for time in of_rows.chain(&mut transaction.condition).filter(|time| self.is_undone(**time)) {
-            // Every row is later, and so is the horizon, which stands for a missing one.
+            // Every row is later than this, as is the horizon, which is used for a missing row.
             *time = TxClock(1);
         }
     }

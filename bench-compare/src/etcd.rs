@@ -1,4 +1,4 @@
-//! etcd as a target, over its gRPC interface with the client its Rust users use.
+//! The etcd benchmark target, accessed over gRPC with the usual Rust client.
 
 use etcd_client::{Client as EtcdConnection, Compare, CompareOp, Error, GetOptions, KvClient, Txn, TxnOp};
 use skein_bench::request::Key;
@@ -6,23 +6,23 @@ use skein_bench::shared::Shared;
 use skein_bench::tally::Done;
 use skein_bench::{BenchError, Client, Failure, Op, Outcome, Target, Values, Workload};
 
-/// Most puts of one transaction: etcd refuses more than 128 unless told otherwise.
+/// Maximum puts per transaction. By default, etcd rejects more than 128.
 const TXN_PUTS_MAX: u64 = 100;
-/// Most bytes of values in one transaction: etcd refuses requests above 1.5 MiB.
+/// Maximum value bytes per transaction. etcd rejects requests above 1.5 MiB.
 const TXN_BYTES_MAX: u64 = 1 << 20;
-/// Rows of one page of a scan.
+/// Rows per scan page.
 const PAGE_ROWS: i64 = 1000;
-/// Before all keys of the key spread, and after them.
+/// The lower and upper bounds of the benchmark's key range.
 const SPREAD: [&str; 2] = ["k", "l"];
 
-/// The nodes of one etcd.
+/// The nodes of an etcd cluster.
 #[derive(Clone)]
 pub struct EtcdTarget {
     nodes: Shared<KvClient>,
 }
 
 impl EtcdTarget {
-    /// What it is asked: everything.
+    /// The supported workloads: all of them.
     pub const ASKED: &[Workload] = &[
         Workload::Put,
         Workload::Get,
@@ -34,7 +34,7 @@ impl EtcdTarget {
         Workload::Scan,
     ];
 
-    /// The etcd whose nodes are at `urls`, each asked over at most `connections` connections per
+    /// Targets the etcd nodes at `urls`, with at most `connections` connections per node and
     /// thread.
     pub fn new(urls: &[String], connections: u64) -> Self {
         EtcdTarget { nodes: Shared::new(urls, connections) }
@@ -79,8 +79,7 @@ impl EtcdClient {
         Ok(Done::default())
     }
 
-    /// Reads from `from` to before `end`, `limit` rows at most; gives the last key if there are
-    /// more.
+    /// Reads up to `limit` rows in `from..end`. Returns the last key if more rows remain.
     async fn page(
         &mut self,
         from: Vec<u8>,
@@ -90,7 +89,7 @@ impl EtcdClient {
     ) -> Result<Option<Vec<u8>>, Failure> {
         let options = GetOptions::new().with_range(end).with_limit(limit).with_revision(*revision);
         let answer = self.kv.get(from, Some(options)).await.map_err(failure)?;
-        // What follows is read as it was when the first page was.
+        // Later pages are read at the revision of the first page.
         if let (0, Some(header)) = (*revision, answer.header()) {
             *revision = header.revision();
         }
@@ -109,7 +108,7 @@ impl Client for EtcdClient {
                 self.kv.put(Key::Spread(key).spell(), values.next_value(), None).await.map_err(failure)?;
                 Ok(Done::default())
             }
-            // Linearizable unless asked otherwise, as Skein's.
+            // Reads are linearizable by default, as in Skein.
             Op::Get { key } => {
                 let answer = self.kv.get(Key::Spread(key).spell(), None).await.map_err(failure)?;
                 let Some(found) = answer.kvs().first() else { return Err(Failure::Named("no such key")) };
@@ -123,8 +122,8 @@ impl Client for EtcdClient {
             Op::Fill { first, count } => self.put_all(first..first + count, values).await,
             Op::Conditional => {
                 let mut txn = Txn::new();
-                // Taken: should the outcome stay unknown, the next update has to do without a
-                // condition.
+                // Clear the revision: if the outcome is unknown, the next update must be
+                // unconditional.
                 if let Some(revision) = self.own_revision.take() {
                     let unchanged = Compare::mod_revision(self.own_key.clone(), CompareOp::Equal, revision);
                     txn = txn.when([unchanged]);

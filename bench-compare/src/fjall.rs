@@ -1,6 +1,6 @@
-//! fjall in this process as a target: what an LSM store does with the same operations and syncs
-//! when no network, no protocol and no consensus stands before it. A limit to hold Skein against,
-//! which keeps its rows in the engine inside fjall.
+//! The in-process fjall benchmark target. It measures an LSM store on the same operations and
+//! syncs, without network, protocol or consensus. This is an upper bound for Skein, which stores
+//! its rows in fjall's underlying engine.
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use skein_bench::request::Key;
@@ -10,17 +10,16 @@ use skein_bench::{BenchError, Client, Failure, Op, Outcome, Target, Values, Work
 use std::path::Path;
 use tokio::sync::{mpsc, oneshot};
 
-/// Rows of one batch while filling.
+/// Rows per batch during the initial load.
 const FILL_ROWS: u64 = 1000;
 
-/// Rows that are written together, and who waits for the sync.
+/// Rows that are written together, and the client waiting for the sync.
 struct Write {
     rows: Vec<(Vec<u8>, Vec<u8>)>,
     synced: oneshot::Sender<bool>,
 }
 
-/// A database in a directory. Its writes go through one thread, which takes all that wait into one
-/// batch and one sync.
+/// A database in a directory. One thread combines all pending writes into a single batch and sync.
 #[derive(Clone)]
 pub struct FjallTarget {
     rows: Keyspace,
@@ -28,10 +27,10 @@ pub struct FjallTarget {
 }
 
 impl FjallTarget {
-    /// What it is asked: everything.
+    /// The supported workloads: all of them.
     pub const ASKED: &[Workload] = crate::etcd::EtcdTarget::ASKED;
 
-    /// Opens or makes the database in `dir`.
+    /// Opens or creates the database in `dir`.
     pub fn open(dir: &Path) -> Result<Self, BenchError> {
         let failed = |error: fjall::Error| unreachable(&dir.display().to_string(), error);
         let database = Database::builder(dir).open().map_err(failed)?;
@@ -46,7 +45,7 @@ impl FjallTarget {
     }
 }
 
-/// Commits what waits, batch by batch, until nobody can ask any more.
+/// Commits pending writes in batches until the channel closes.
 fn write(database: &Database, rows: &Keyspace, mut waiting: mpsc::UnboundedReceiver<Write>) {
     while let Some(first) = waiting.blocking_recv() {
         let mut batch = database.batch().durability(Some(PersistMode::SyncData));
@@ -58,7 +57,7 @@ fn write(database: &Database, rows: &Keyspace, mut waiting: mpsc::UnboundedRecei
             next = waiting.try_recv().ok();
         }
         let done = batch.commit().is_ok();
-        // A client that was told to stop hears nothing, and needs nothing.
+        // A client that has stopped does not need the result.
         for writer in writers {
             let _ = writer.send(done);
         }
@@ -77,7 +76,7 @@ impl Target for FjallTarget {
     }
 }
 
-/// One task that asks.
+/// One client task.
 pub struct FjallClient {
     target: FjallTarget,
     own_key: Vec<u8>,
@@ -119,8 +118,8 @@ impl Client for FjallClient {
                 Ok(Done { rows: 0, bytes: bytes as u64 })
             }
             Op::Conditional => {
-                // No other client writes this row, so that the condition always holds; it costs the
-                // read.
+                // No other client writes this row, so the condition always holds. Its only cost is
+                // the read.
                 self.target.rows.get(&self.own_key).map_err(|_| DISK_ERROR)?;
                 self.put_all(vec![(self.own_key.clone(), values.next_value().to_vec())]).await
             }

@@ -1,10 +1,10 @@
-//! Garage as a target, over K2V, its key-value interface: HTTP with signed requests. Its own client
-//! library is under a licence that would cover this program, too, so the few requests that it takes
-//! are made here.
+//! The Garage benchmark target, accessed through K2V, its key-value API (HTTP with signed
+//! requests). The licence of Garage's client library would extend to this program, so the few
+//! requests needed are implemented here.
 //!
-//! K2V has no order of writes. A writer that has not read a key adds a value beside the
-//! others, which then all have to be kept. So a put reads first, as applications have to. Reads see
-//! what a quorum has, and may miss a write that is under way, or see it and then not.
+//! K2V does not order writes. A write without a prior read adds a sibling value, and all siblings
+//! must be kept. A put therefore reads first, as applications must. Reads return what a quorum has,
+//! so they may miss a write in progress, or see it once and miss it later.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -31,12 +31,12 @@ const BUCKET: &str = "/bench";
 const KEY_ID: &str = "GK000000000000000000000001";
 const SECRET: &str = "0101010101010101010101010101010101010101010101010101010101010101";
 
-/// All rows are in one partition, in which they have an order.
+/// All rows are in one partition, within which they are sorted.
 const PARTITION: &str = "rows";
 const ROWS: &str = "/bench/rows";
 /// Names the version that a read found.
 const TOKEN: &str = "x-garage-causality-token";
-/// Rows of one request while filling.
+/// Rows per request during the initial load.
 const FILL_ROWS: u64 = 500;
 
 /// The servers of one Garage cluster.
@@ -46,11 +46,11 @@ pub struct GarageTarget {
 }
 
 impl GarageTarget {
-    /// What it is asked. It has neither conditions nor transactions.
+    /// The supported workloads. Garage has neither conditional writes nor transactions.
     pub const ASKED: &[Workload] = &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Range];
 
-    /// The servers at `urls` (`http://HOST:PORT`), to which clients are dealt out in turn, each
-    /// with a connection of its own.
+    /// Targets the servers at `urls` (`http://HOST:PORT`). Clients are assigned round-robin, each
+    /// with its own connection.
     pub fn new(urls: &[String]) -> Self {
         GarageTarget { urls: urls.into() }
     }
@@ -77,13 +77,12 @@ async fn open(host: &str) -> Result<Sender, Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // It ends with the sender; what goes wrong, the sender hears, too.
+    // The task ends when the sender is dropped. Errors also reach the sender.
     tokio::spawn(connection);
     Ok(sender)
 }
 
-/// Signs requests as Amazon's services want them ("AWS Signature Version 4"), with the key of a day
-/// made once.
+/// Signs requests with AWS Signature Version 4, deriving each day's key only once.
 #[derive(Default)]
 struct Signer {
     day: String,
@@ -104,7 +103,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 impl Signer {
-    /// The hash of the body, the moment, and the authorization.
+    /// Returns the body hash, the timestamp and the authorisation header.
     fn sign(&mut self, method: &Method, host: &str, path: &str, query: &str, body: &[u8]) -> [String; 3] {
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
         let (day, hash) = (&now[..8], hex(&Sha256::digest(body)));
@@ -129,7 +128,7 @@ impl Signer {
     }
 }
 
-/// What a search of one partition finds.
+/// The result of searching one partition.
 #[derive(Deserialize)]
 struct Found {
     items: Vec<Item>,
@@ -148,7 +147,7 @@ pub struct GarageClient {
 }
 
 impl GarageClient {
-    /// Asks, and reads the answer to its end.
+    /// Sends a request and reads the whole response.
     async fn ask(
         &mut self,
         (method, path, query): (Method, &str, &str),
@@ -180,7 +179,7 @@ impl GarageClient {
         }
     }
 
-    /// The row, or an answer with status 404.
+    /// Returns the row, or a 404 response.
     async fn read(&mut self, key: &str) -> Result<Response<Bytes>, Failure> {
         let query = format!("sort_key={key}");
         // As JSON, since there may be several values.
@@ -199,7 +198,7 @@ fn spell(row: u64) -> String {
     String::from_utf8_lossy(&Key::Spread(row).spell()).into_owned()
 }
 
-/// Bytes of the first value of several, in Base64 as they come.
+/// The size in bytes of the first of several Base64-encoded values.
 fn measure(values: &[Option<String>], expected: usize) -> Result<u64, Failure> {
     let value = values.iter().flatten().next().ok_or(Failure::Named("no such key"))?;
     match BASE64.decode(value) {

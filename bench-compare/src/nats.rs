@@ -1,7 +1,7 @@
 //! NATS JetStream's key-value store as a target, with NATS's own client.
 //!
-//! Reads are what that client does: from any replica, so they may be stale, where Skein's and
-//! etcd's are linearizable.
+//! That client reads from any replica, so its reads may be stale, whereas reads from Skein and etcd
+//! are linearizable.
 
 use async_nats::jetstream::kv::{Config, Store, UpdateErrorKind};
 use async_nats::jetstream::stream::StorageType;
@@ -24,13 +24,13 @@ pub struct NatsTarget {
 }
 
 impl NatsTarget {
-    /// What it is asked. It has no transactions over several keys that its client offers, and no
-    /// order of keys.
+    /// The supported workloads. The client offers no multi-key transactions, and keys are
+    /// unordered.
     pub const ASKED: &[Workload] =
         &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Hot, Workload::Cond];
 
-    /// Makes the bucket on the servers at `urls`, a replica on each; they are asked over at most
-    /// `connections` connections per thread.
+    /// Creates the bucket with a replica on each server in `urls`. Uses at most `connections`
+    /// connections per thread.
     pub async fn open(urls: &[String], connections: u64) -> Result<Self, BenchError> {
         let first = urls.first().map_or("", String::as_str);
         make_bucket(first, urls.len()).await.map_err(|error| unreachable(first, error))?;
@@ -107,8 +107,8 @@ impl Client for NatsClient {
             }
             Op::Conditional => {
                 let key = spell(Key::Own(self.number));
-                // Taken: should the outcome stay unknown, the next update has to do without a
-                // condition.
+                // Clear the revision: if the outcome is unknown, the next update must be
+                // unconditional.
                 let revision = match self.own_revision.take() {
                     Some(revision) => {
                         self.store.update(key, next(values), revision).await.map_err(|error| {

@@ -17,7 +17,7 @@ const TABLE: &str = "CREATE TABLE IF NOT EXISTS skein_bench \
     (key text COLLATE \"C\" PRIMARY KEY, value bytea NOT NULL, version bigint NOT NULL DEFAULT 0)";
 const UPDATE: &str =
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = skein_bench.version + 1";
-/// Rows of one statement while filling, and their bytes.
+/// Maximum rows and bytes per statement during the initial load.
 const FILL_ROWS_MAX: u64 = 1000;
 const FILL_BYTES_MAX: u64 = 4 << 20;
 
@@ -28,11 +28,12 @@ pub struct PostgresTarget {
 }
 
 impl PostgresTarget {
-    /// What it is asked: everything.
+    /// The supported workloads: all of them.
     pub const ASKED: &[Workload] = crate::etcd::EtcdTarget::ASKED;
 
-    /// Makes the table on the server at the first of `urls` (`postgres://USER@HOST:PORT/DATABASE`).
-    /// Each client has a connection of its own, because a connection does one thing at a time.
+    /// Creates the table on the server at the first of `urls`
+    /// (`postgres://USER@HOST:PORT/DATABASE`). Each client has its own connection, because a
+    /// connection runs one statement at a time.
     pub async fn open(urls: &[String]) -> Result<Self, BenchError> {
         let url = urls.first().map_or("", String::as_str);
         let made = async { connect(url).await?.batch_execute(TABLE).await };
@@ -43,7 +44,7 @@ impl PostgresTarget {
 
 async fn connect(url: &str) -> Result<tokio_postgres::Client, Error> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    // It ends with the client, whose requests tell what went wrong.
+    // The task ends when the client is dropped. Errors surface in the client's requests.
     tokio::spawn(async move { connection.await.ok() });
     Ok(client)
 }
@@ -64,7 +65,7 @@ impl Target for PostgresTarget {
 pub struct PostgresClient {
     client: tokio_postgres::Client,
     number: u64,
-    /// Whether this client's own row is known to be there, and with which version.
+    /// The version of this client's own row, if the row is known to exist.
     own_version: Option<i64>,
     get: Statement,
     put: Statement,
@@ -78,7 +79,7 @@ impl PostgresClient {
     async fn connect(url: &str, number: u64) -> Result<Self, Error> {
         let client = connect(url).await?;
         let put = format!("INSERT INTO skein_bench VALUES ($1, $2) {UPDATE} RETURNING version");
-        // In the order of keys, so that two that write the same rows never wait for each other.
+        // Write in key order, so that transactions on the same rows cannot deadlock.
         let put_all = format!(
             "INSERT INTO skein_bench SELECT * FROM unnest($1::text[], $2::bytea[]) AS rows (key, value) \
              ORDER BY key COLLATE \"C\" {UPDATE}"
@@ -100,7 +101,7 @@ impl PostgresClient {
         })
     }
 
-    /// Carries out `statement`; gives how many rows it wrote.
+    /// Executes `statement` and returns the number of rows written.
     async fn write(&self, statement: &Statement, parameters: &[&(dyn ToSql + Sync)]) -> Result<u64, Failure> {
         self.client.execute(statement, parameters).await.map_err(failure)
     }
@@ -112,7 +113,7 @@ impl PostgresClient {
         Ok(Done::default())
     }
 
-    /// Counts the rows and bytes that `statement` gives, as they come.
+    /// Streams the result of `statement`, counting its rows and bytes.
     async fn read(&self, statement: &Statement, parameters: &[&(dyn ToSql + Sync)]) -> Outcome {
         let rows = self.client.query_raw(statement, parameters.iter().copied()).await.map_err(failure)?;
         let mut rows = pin!(rows);
@@ -153,8 +154,8 @@ impl Client for PostgresClient {
             Op::Fill { first, count } => self.put_all(first..first + count, values).await,
             Op::Conditional => {
                 let (key, value) = (spell(Key::Own(self.number)), values.next_value());
-                // Taken: should the outcome stay unknown, the next update has to do without a
-                // condition.
+                // Clear the version: if the outcome is unknown, the next update must be
+                // unconditional.
                 self.own_version = match self.own_version.take() {
                     Some(version) => {
                         if self.write(&self.put_if, &[&key, &value, &version]).await? == 0 {

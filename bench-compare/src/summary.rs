@@ -1,5 +1,5 @@
-//! What the rounds say together: medians, and ratios within each round, because all systems of a
-//! round had the same machine in the same minutes.
+//! Summarises benchmark rounds as medians and ratios. Ratios are computed within each round,
+//! because its systems ran on the same machine within minutes of each other.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why rounds could not be summed up. Nothing was written.
+/// An error summarising the rounds. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum SummaryError {
     /// A round's file could not be read.
@@ -16,16 +16,16 @@ pub enum SummaryError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A round's file is not what the load generator writes.
+    /// A round's file is not valid load generator output.
     #[error("understand {path}")]
     Json {
         /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The parse error and its position.
         #[source]
         source: serde_json::Error,
     },
@@ -37,7 +37,7 @@ pub enum SummaryError {
     },
 }
 
-/// The parts of a round's file that are summed up.
+/// The parts of a round's file that the summary uses.
 #[derive(Debug, Deserialize)]
 struct Round {
     machine: Value,
@@ -60,7 +60,7 @@ struct Latency {
     p99: f64,
 }
 
-/// What one system did of a line: each round's numbers, in order.
+/// One system's results for a line of the table, in round order.
 #[derive(Debug, Default, Serialize)]
 pub struct Side {
     /// Operations per second.
@@ -93,23 +93,23 @@ impl Side {
 /// One workload with one number of clients.
 #[derive(Debug, Serialize)]
 pub struct Line {
-    /// What was asked.
+    /// The name of the workload.
     pub workload: String,
-    /// By how many clients.
+    /// The number of clients.
     pub clients: u64,
-    /// On schedule, at this percentage of what each system can do; otherwise as fast as it
-    /// answered.
+    /// The fixed request rate, as a percentage of each system's capacity. `None` for a closed-loop
+    /// run at full speed.
     pub load_percent: Option<u64>,
     /// Each system's numbers, by name.
     pub sides: BTreeMap<String, Side>,
-    /// Skein's operations per second over another system's or a limit's, round by round, by its
+    /// The ratio of Skein's throughput to that of each other system or limit, per round, keyed by
     /// name.
     pub ratios: BTreeMap<String, Vec<f64>>,
 }
 
 impl Line {
-    /// The limit that this workload is held against: reading a row costs mostly HTTP, all else
-    /// mostly the store and its disk.
+    /// The limit with which this workload is compared. HTTP dominates the cost of reading a row,
+    /// while the store and the disk dominate all other workloads.
     fn limit(&self) -> String {
         match self.workload.as_str() {
             "get" => "hello".to_owned(),
@@ -117,7 +117,8 @@ impl Line {
         }
     }
 
-    /// Notes how fast Skein was beside `name` in a round, unless a schedule decided that.
+    /// Records Skein's throughput relative to `name` in one round, unless the request rate was
+    /// fixed.
     fn compare(&mut self, ours: &Run, name: &str, theirs: &Run) {
         if ours.load_percent.is_none() && theirs.ops_per_second > 0.0 {
             let ratios = self.ratios.entry(name.to_owned()).or_default();
@@ -134,39 +135,39 @@ impl Line {
     }
 }
 
-/// One limit of the machine.
+/// A measured performance limit of the machine.
 #[derive(Debug, Serialize)]
 pub struct Limit {
     /// What was measured.
     pub name: String,
-    /// By how many clients.
+    /// The number of clients.
     pub clients: u64,
-    /// Its numbers.
+    /// The measurements.
     pub numbers: Side,
 }
 
-/// Everything the rounds say.
+/// The combined results of all rounds.
 #[derive(Debug, Serialize)]
 pub struct Summary {
-    /// How many rounds.
+    /// The number of rounds.
     pub rounds: usize,
     /// The machine, as the first round describes it.
     pub machine: Value,
     /// Versions, commit and settings, as given on the command line.
     pub facts: BTreeMap<String, String>,
-    /// The systems that Skein is held against.
+    /// The systems with which Skein is compared.
     pub systems: Vec<String>,
-    /// Workloads in the order in which Skein was asked.
+    /// Workloads in the order in which Skein ran them.
     pub lines: Vec<Line>,
     /// Limits in the order they were measured.
     pub limits: Vec<Limit>,
 }
 
-/// What is held against the others.
+/// The system that is compared with all others.
 const SKEIN: &str = "skein";
 
 impl Summary {
-    /// Reads rounds 1, 2, … from `dir` until Skein has none.
+    /// Reads rounds 1, 2, … from `dir`, stopping at the first round without results for Skein.
     pub fn read(
         dir: &Path,
         systems: &[String],
@@ -202,7 +203,8 @@ impl Summary {
         }
     }
 
-    /// Adds a round: what Skein did, what others did, and the limits of the machine and of fjall.
+    /// Adds a round: the results of Skein and the other systems, and the limits of the machine and
+    /// of fjall.
     fn add(&mut self, skein: &Round, others: &BTreeMap<String, Round>, limits: [Option<Round>; 2]) {
         if self.rounds == 0 {
             self.machine = skein.machine.clone();
@@ -325,7 +327,7 @@ impl Summary {
     }
 }
 
-/// Whether both did the same, as far as a comparison goes.
+/// Whether two runs are comparable.
 fn same(a: &Run, b: &Run) -> bool {
     (&a.workload, a.clients, a.load_percent) == (&b.workload, b.clients, b.load_percent)
 }
@@ -351,7 +353,7 @@ fn read(dir: &Path, system: &str, round: usize) -> Result<Option<Round>, Summary
     serde_json::from_slice(&bytes).map(Some).map_err(|source| SummaryError::Json { path, source })
 }
 
-/// The middle one, or the mean of the middle two; `None` of nothing.
+/// The median, or `None` for an empty slice.
 fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

@@ -1,4 +1,5 @@
-//! Valkey as a target, with the Redis client of Rust: a ceiling, for nobody has to agree with it.
+//! The Valkey benchmark target, accessed with the Rust Redis client. It is an upper bound, because
+//! it needs no consensus.
 
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisError};
@@ -7,8 +8,7 @@ use skein_bench::shared::Shared;
 use skein_bench::tally::Done;
 use skein_bench::{BenchError, Client, Failure, Op, Outcome, Target, Values, Workload};
 
-/// Rows of one MSET while filling, and their bytes: while one is carried out, no other client is
-/// served.
+/// Maximum rows and bytes per MSET during the initial load. An MSET blocks all other clients.
 const FILL_ROWS_MAX: u64 = 1000;
 const FILL_BYTES_MAX: u64 = 1 << 20;
 
@@ -19,11 +19,11 @@ pub struct ValkeyTarget {
 }
 
 impl ValkeyTarget {
-    /// What it is asked. Its keys have no order.
+    /// The supported workloads. Valkey's keys are unordered.
     pub const ASKED: &[Workload] =
         &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Batch2, Workload::Hot, Workload::Cond];
 
-    /// The server at the first of `urls` (`redis://HOST:PORT`), asked over at most `connections`
+    /// Targets the server at the first of `urls` (`redis://HOST:PORT`), with at most `connections`
     /// connections per thread.
     pub fn new(urls: &[String], connections: u64) -> Self {
         ValkeyTarget { server: Shared::new(urls.get(..1).unwrap_or_default(), connections) }
@@ -31,7 +31,7 @@ impl ValkeyTarget {
 }
 
 async fn connect(url: String) -> Result<MultiplexedConnection, RedisError> {
-    // The load generator gives up requests in its own time.
+    // The load generator applies its own timeout.
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     redis::Client::open(url)?.get_multiplexed_async_connection_with_config(&config).await
 }
@@ -62,7 +62,7 @@ impl ValkeyClient {
         command.query_async(&mut self.connection).await.map_err(|_| Failure::Named("refused or lost"))
     }
 
-    /// Writes several keys at once, all or none.
+    /// Writes several keys atomically.
     async fn put_all(&mut self, rows: impl Iterator<Item = u64>, values: &mut Values) -> Outcome {
         let mut command = redis::cmd("MSET");
         for row in rows {
@@ -95,8 +95,8 @@ impl Client for ValkeyClient {
                 let value = values.next_value().to_vec();
                 let mut put = redis::cmd("SET");
                 put.arg(&self.own_key).arg(&value);
-                // Taken: should the outcome stay unknown, the next update has to do without a
-                // condition.
+                // Clear the value: if the outcome is unknown, the next update must be
+                // unconditional.
                 if let Some(last) = self.own_value.take() {
                     put.arg("IFEQ").arg(last);
                 }

@@ -83,7 +83,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, name: disk-full, severity: ticket }
             exp_annotations:
               summary: "disk-full on db1"
-              description: "skein status has the details, docs/OPERATIONS.md what to do."
+              description: "skein status has the details, docs/operations/monitoring.md what to do."
       - { eval_time: 3m, alertname: SkeinFault, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. Name this file under rule_files, and scrape the admin port of every
-# peer as the job "skein". docs/OPERATIONS.md says what to do about each alert.
+# peer as the job "skein". docs/operations/monitoring.md says what to do about each alert.
 groups:
   - name: skein
     rules:
@@ -37,7 +37,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
-          description: "skein status has the details, docs/OPERATIONS.md what to do."
+          description: "skein status has the details, docs/operations/monitoring.md what to do."
 
       - alert: SkeinLag
         expr: skein_replica_lag_entries > 1000

@@ -1,9 +1,10 @@
-//! What a restore reads from its target, and a server from `skein backup`.
+//! Fuzzes the data that a restore reads from its target, and that a server receives from `skein
+//! backup`.
 
 use skein_backup::source::{self, Replacement, Request};
 use skein_backup::{BackupId, Manifest, block};
 
-/// The same bytes as a block, as the contents of one, as a manifest, as its name, and as requests.
+/// Parses the same bytes as a block, a block's contents, a manifest, a manifest name, and requests.
 pub fn backup(data: &[u8]) {
     block::decode(data);
     block::decode(&zstd::bulk::compress(data, 1).unwrap_or_default());

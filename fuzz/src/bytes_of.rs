@@ -1,7 +1,7 @@
 //! Turning a fuzzer's bytes into numbers.
 
-/// Takes fields off the front of the bytes; past their end everything is zero, so that any bytes
-/// will do.
+/// Consumes fields from the front of the input. Reads past the end yield zeros, so any input is
+/// valid.
 pub struct Take<'a>(pub &'a [u8]);
 
 impl<'a> Take<'a> {
@@ -17,7 +17,7 @@ impl<'a> Take<'a> {
         bytes
     }
 
-    /// A number that is mostly small, sometimes one at which arithmetic goes wrong, sometimes any.
+    /// A number that is usually small, sometimes an arithmetic edge case, and sometimes arbitrary.
     pub fn number(&mut self) -> u64 {
         match self.byte() {
             0xF8 => u64::MAX,

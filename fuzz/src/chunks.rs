@@ -1,16 +1,15 @@
-//! The chunks in which a whole store travels to another replica.
+//! Fuzzes the chunks in which a store is transferred to another replica.
 
 use bytes::{Bytes, BytesMut};
 use skein_storage::engine::MemEngine;
 use skein_storage::rows::{ExportPosition, Import};
 use std::sync::Arc;
 
-/// Bytes of a chunk that say how long it is, and their checksum.
+/// The size of a chunk's length and checksum fields.
 const GUARDED: usize = 8;
 
-/// Chunks, each behind its length in two bytes, one after the other into a fresh store: each as it
-/// is, and, if it is refused, once more with the length and the checksum that it should have. A
-/// refusal changes nothing.
+/// Feeds chunks, each with a two-byte length prefix, into a new store. A rejected chunk is retried
+/// with its length and checksum corrected. A rejection must change nothing.
 pub fn chunks(data: &[u8]) {
     if let Some(position) = ExportPosition::decode(data) {
         assert_eq!(&position.encode()[..], data);
@@ -41,7 +40,7 @@ pub fn chunks(data: &[u8]) {
     }
 }
 
-/// The chunk with its own length and checksum.
+/// The chunk with a corrected length and checksum.
 fn mended(chunk: &[u8]) -> Bytes {
     let mut bytes = BytesMut::from(chunk);
     if GUARDED <= bytes.len() {

@@ -32,7 +32,7 @@ pub(crate) fn bounded(input_bytes: usize, extra_bytes: usize, target: impl FnOnc
     assert!(took <= took_max, "{input_bytes} bytes of input took {took:?} of CPU time");
 }
 
-/// Expands repetitions, so that short inputs reach the sizes that a compressed request body can
+/// Expands repeat markers, so that short inputs reach the sizes that a compressed request body can
 /// have. Text between two backticks is repeated 2^n times, where n is its first byte modulo 16.
 pub(crate) fn expand(data: &[u8]) -> Vec<u8> {
     let mut expanded = Vec::new();

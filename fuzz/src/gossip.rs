@@ -1,5 +1,5 @@
-//! Three peers of an overlay, what connects them, and a fuzzer between them that reorders, cuts,
-//! changes and makes up what they are told.
+//! Fuzzes a gossip overlay of three peers. The fuzzer controls the network: it cuts links, and
+//! reorders, alters and forges messages.
 
 use crate::bytes_of::Take;
 use bytes::Bytes;
@@ -15,13 +15,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many peers; one more is known by name only.
+/// The number of peers. One additional peer exists only as a name.
 const PEERS: usize = 3;
 
 /// A peer that asks to be woken again and again without time passing would keep a core busy.
 const WAKES_AT_ONCE_MAX: usize = 64;
 
-/// Steps of a script after which it ends, so that a long input is no slow input.
+/// The maximum number of steps in a script, so that long inputs are not slow.
 const STEPS_MAX: usize = 400;
 
 fn peer(at: usize) -> Peer {
@@ -39,10 +39,10 @@ struct World {
     rng: Xoshiro256PlusPlus,
     nodes: Vec<GossipNode>,
     gone: [bool; PEERS],
-    /// What was sent and has not arrived, by sender and receiver, in order.
+    /// The messages in flight, in order, by sender and receiver.
     wires: BTreeMap<(usize, usize), VecDeque<Frame>>,
     incarnation: u64,
-    /// Whether all bytes so far came from the peers themselves, and none of them forgot anything.
+    /// Whether all bytes so far came from the peers themselves, and no peer has lost its state.
     honest: bool,
     sent: u64,
     delivered: BTreeSet<(usize, Bytes)>,
@@ -79,7 +79,8 @@ impl World {
         let before = node.links().set();
         let refused = node.handle(input, self.now, &mut self.rng, &mut out).is_err();
         if refused {
-            // It may tell the sender that they are no neighbours, and see to what is due anyway.
+            // The peer may still tell the sender that they are not neighbours, and run any timers
+            // that are due.
             let only_sends = out.effects.iter().all(|effect| matches!(effect, Effect::Send { .. }));
             assert!(only_sends, "who refuses takes nothing on: {:?}", out.effects);
             assert_eq!(node.links().set(), before, "who refuses keeps its links");
@@ -88,8 +89,8 @@ impl World {
         let mut neighbours = BTreeSet::new();
         for (_, neighbour) in node.links().iter() {
             assert_ne!(neighbour.peer.id, peer(to).id, "nobody is its own neighbour");
-            // A liar can name a peer at an address that is not its own; until nobody answers there,
-            // it is two.
+            // A forged message can give a peer a false address. The peer then has two entries until
+            // that address fails to respond.
             let Peer { id, addr } = neighbour.peer;
             let fresh = neighbours.insert(if self.honest { (Some(id), None) } else { (None, Some(addr)) });
             assert!(fresh, "{} is a neighbour of {} twice", neighbour.peer, peer(to));
@@ -122,7 +123,7 @@ impl World {
         }
     }
 
-    /// Hands over the oldest message from one to the other, if there is one.
+    /// Delivers the oldest message between two peers, if there is one.
     fn arrive(&mut self, from: usize, to: usize) -> bool {
         let Some(bytes) = self.wires.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return false };
         if self.gone[to] {
@@ -180,7 +181,7 @@ impl World {
             3 | 4 => self.settle(),
             5 | 6 => self.pass(Duration::from_millis(take.number().min(100_000))),
             7 => {
-                // The oldest message, changed.
+                // Alter the oldest message.
                 let changed = self.wires.get_mut(&(one, other)).and_then(VecDeque::front_mut).map(|bytes| {
                     let mut copy = bytes.to_bytes().to_vec();
                     let place = usize::from(take.byte()) % copy.len().max(1);
@@ -195,7 +196,7 @@ impl World {
                 self.arrive(one, other);
             }
             8 | 9 => {
-                // Made up, in the name of a peer or of one that nobody knows.
+                // Forge a message from a known or an unknown peer.
                 let from = if op & 8 == 0 { peer(other) } else { peer(PEERS) };
                 let length = take.number().min(4096) as usize;
                 self.honest = false;
@@ -212,8 +213,8 @@ impl World {
             }
             12 => self.cut(one, other),
             13 => {
-                // The oldest goes to the end of its queue: a transport that reorders is outside the
-                // contract, and must not do harm either.
+                // Move the oldest message to the end of its queue. Reordering violates the
+                // transport's contract, but must still be harmless.
                 if let Some(queue) = self.wires.get_mut(&(one, other)) {
                     queue.rotate_left(queue.len().min(1));
                 }
@@ -249,14 +250,14 @@ impl World {
     }
 }
 
-/// Three nodes told the truth, lies and nonsense in an order that the bytes choose: nobody panics,
-/// refuses and acts all the same, is its own neighbour, keeps a core busy, or delivers a broadcast
-/// twice as long as nobody lied.
+/// Feeds three nodes genuine, forged and malformed messages in an order chosen by the input. No
+/// node may panic, act on a message that it rejected, become its own neighbour, or busy-loop.
+/// Unless a message was forged, no node may deliver a broadcast twice.
 pub fn gossip_handle(data: &[u8]) {
     let mut take = Take(data);
     let mut world = World::new(u64::from(take.byte()));
     if take.byte() & 1 == 0 {
-        // Mostly, let them find each other before trouble begins.
+        // Usually, let the peers discover each other before injecting faults.
         world.settle();
         world.pass(Duration::from_secs(1));
         world.settle();

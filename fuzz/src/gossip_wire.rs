@@ -1,5 +1,5 @@
-//! What the parts of a node read: each reads any bytes, and what it accepts, written again, reads
-//! the same and is no longer than what was read.
+//! Fuzzes the gossip message decoders. Each must handle arbitrary bytes. An accepted message must
+//! round-trip, and its encoding must be no longer than the input.
 
 use bytes::Bytes;
 use skein_gossip::wire::{DecodeError, Reader};
@@ -46,7 +46,7 @@ fn stable_but<M: Debug>(
     }
 }
 
-/// Signs of life, joins, walks, shuffles.
+/// Membership messages: heartbeats, joins, random walks and shuffles.
 pub fn gossip_membership(data: &[u8]) {
     use membership::MembershipMessage::{self, Link, Offer, Return};
     // Contacts may come back in another order: those on the first one's port are written first.
@@ -63,25 +63,24 @@ pub fn gossip_membership(data: &[u8]) {
     stable_but(data, read, |message| message.encode().to_bytes(), same);
 }
 
-/// Payloads and what a tree needs besides.
+/// Broadcast payloads and the control messages of the broadcast tree.
 pub fn gossip_broadcast(data: &[u8]) {
     message(data, broadcast::BroadcastMessage::decode, |message| message.encode().to_bytes());
 }
 
-/// What is compared of facts and settings, and the facts and settings themselves as a broadcast
-/// carries them.
+/// The messages that compare node attributes and settings, and the broadcast encodings of both.
 pub fn gossip_facts(data: &[u8]) {
     message(data, facts::FactsMessage::decode, facts::FactsMessage::encode);
     stable(data, facts::decode_items, |items| facts::encode_items(items));
 }
 
-/// Accusations, and what is said against them.
+/// Failure suspicions and their refutations.
 pub fn gossip_health(data: &[u8]) {
     stable(data, health::decode_items, |items| health::encode_items(items));
 }
 
-/// Answers on their way up; behind a first byte of 0 a question, of 1 a question's text, of 2 a
-/// question, its length before it, and a partial answer to it.
+/// Query responses travelling up the tree. A first byte of 0 selects a query, 1 selects query text,
+/// and 2 selects a length-prefixed query followed by a partial result.
 pub fn gossip_query(data: &[u8]) {
     message(data, query::QueryMessage::decode, query::QueryMessage::encode);
     let Some((kind, rest)) = data.split_first() else { return };

@@ -1,6 +1,6 @@
-//! What is fuzzed: every function here takes any bytes, hands them to one of the places that read
-//! what others wrote, and panics if the answer breaks a promise. A clean refusal is a fine answer.
-//! The targets for HTTP requests also panic if they use too much memory or CPU time.
+//! The fuzz targets. Each function passes arbitrary bytes to code that parses untrusted input, and
+//! panics if the result violates an invariant. A clean rejection is acceptable. The targets for
+//! HTTP requests also panic if they use too much memory or CPU time.
 //!
 //! Each is a libFuzzer target under `fuzz_targets/`; the test `smoke` runs all of them over the
 //! seeds and some mutations of them, without a fuzzer.
@@ -38,7 +38,7 @@ use std::str::from_utf8;
 /// One fuzz target.
 pub type Target = fn(&[u8]);
 
-/// All of them by name; the name is also that of the directory with its seeds.
+/// All targets by name. Each target's seed directory has the same name.
 pub const TARGETS: [(&str, Target); 30] = [
     ("schema", schema),
     ("access", access),
@@ -72,7 +72,7 @@ pub const TARGETS: [(&str, Target); 30] = [
     ("apps", apps),
 ];
 
-/// A schema text: it reads again as the same schema, or its errors can be printed.
+/// Parses a schema. It must either round-trip or produce printable errors.
 pub fn schema(data: &[u8]) {
     let Ok(text) = from_utf8(data) else { return };
     match Schema::parse(text) {
@@ -83,7 +83,7 @@ pub fn schema(data: &[u8]) {
                 assert!(last < Some(name), "tables come sorted and once");
                 last = Some(name);
                 assert_eq!(schema.table(name), Some(table));
-                // Neither may panic, whatever was asked for.
+                // Neither call may panic, whatever the arguments.
                 let _ =
                     (table.retain.oldest_readable(TxClock::MAX), table.retain.oldest_readable(TxClock::ZERO));
             }
@@ -92,8 +92,8 @@ pub fn schema(data: &[u8]) {
     }
 }
 
-/// An access list: printed, it reads again as the same, and its rights can be bound to tables. Or a
-/// token: it reads again as printed.
+/// Parses an access list or a token. Both must round-trip, and the list's permissions must be
+/// bindable to tables.
 pub fn access(data: &[u8]) {
     if let Ok(token) = AccessToken::parse(data) {
         assert_eq!(token.reveal().as_bytes(), data);
@@ -109,8 +109,8 @@ pub fn access(data: &[u8]) {
     }
 }
 
-/// An atlas as an administrator submits it: what is accepted is sound, prints, and reads again as
-/// the same.
+/// Parses an atlas as submitted by an administrator. An accepted atlas must be valid and must
+/// round-trip.
 pub fn atlas(data: &[u8]) {
     match Atlas::parse_targets(data) {
         Ok(cohorts) => {
@@ -124,7 +124,7 @@ pub fn atlas(data: &[u8]) {
     }
 }
 
-/// Numbers, times and IDs: what is accepted reads again as printed.
+/// Parses numbers, timestamps and IDs. Accepted values must round-trip.
 pub fn numbers(data: &[u8]) {
     let Ok(text) = from_utf8(data) else { return };
     let number = parse_u64(text);
@@ -168,7 +168,7 @@ pub fn target(data: &[u8]) {
     }
 }
 
-/// What arrives on a connection that many requests share.
+/// The frames received on a shared connection.
 pub fn frames(data: &[u8]) {
     // The buffer grows to the length that a frame announces.
     bounded(data.len(), 2 * REQUEST_BYTES_MAX + 64 * data.len(), || fuzzing::frames(data));
@@ -191,7 +191,7 @@ pub fn link(data: &[u8]) {
     bounded(data.len(), 0, || fuzzing::link(query, rest.0, TxClock(time), TxClock(until)));
 }
 
-/// An entry of a cohort: what is read survives being written and read again.
+/// Decodes a cohort's log entry. A decoded entry must round-trip.
 pub fn entry(data: &[u8]) {
     let entry = match WriteEntry::decode(Bytes::copy_from_slice(data)) {
         Ok(entry) => entry,
@@ -217,7 +217,7 @@ pub fn entry(data: &[u8]) {
     assert_eq!(WriteEntry::decode(again), Ok(entry));
 }
 
-/// What Raft keeps about itself in the log and the store.
+/// Raft's own metadata in the log and the store.
 pub fn raft(data: &[u8]) {
     skein_raft::fuzzing::raft_records(data);
 }
@@ -246,7 +246,7 @@ pub fn rows(data: &[u8]) {
     }
 }
 
-/// The catalog's file, as it is and behind a first line that is right, and an entry of its log.
+/// The catalog file, both raw and behind a valid header line, and a catalog log entry.
 pub fn catalog(data: &[u8]) {
     for bytes in [data, &file::with_body(data)] {
         match file::parse(bytes, "fuzz/catalog") {
@@ -265,7 +265,7 @@ pub fn frame(data: &[u8]) {
     skein_transport::wire::fuzz(data);
 }
 
-/// What both ends of a connection say first, and multicast packets; also under right checksums.
+/// Connection handshakes and multicast packets, both raw and with corrected checksums.
 pub fn greeting(data: &[u8]) {
     skein_transport::hello::fuzz(data);
     skein_transport::lan::fuzz(data);
@@ -276,22 +276,22 @@ pub fn apps(data: &[u8]) {
     skein_apps::fuzzing::manifests_and_reports(data);
 }
 
-/// What the replicas of a group say to each other, pieces of snapshots included.
+/// Messages between the replicas of a Raft group, including snapshot chunks.
 pub fn group(data: &[u8]) {
     skein_raft::fuzzing::group_messages(data);
 }
 
-/// What peers ask each other about rows and cohorts, and their answers.
+/// Requests and responses between peers about rows and cohorts.
 pub fn peer_messages(data: &[u8]) {
     skein_cell::fuzzing::peer_messages(data);
 }
 
-/// What the catalogs of peers say to each other.
+/// Catalog messages between peers.
 pub fn catalog_messages(data: &[u8]) {
     skein_cell::fuzzing::catalog_messages(data);
 }
 
-/// What a peer remembers of the others across restarts.
+/// The gossip state that a peer persists across restarts.
 pub fn gossip_memory(data: &[u8]) {
     skein_cell::fuzzing::memory(data);
 }

@@ -17,8 +17,9 @@ fn options() -> LogOptions {
     }
 }
 
-/// Looking at the log changes nothing, and opening it comes to the same verdict. A log that opens
-/// has all the entries it says it has, and takes another that survives a crash.
+/// Inspecting the log must change nothing, and opening it must reach the same verdict. A log that
+/// opens must contain all entries that it reports, and must accept a new entry that survives a
+/// crash.
 pub fn log(data: &[u8]) {
     let Ok(disk) = build(data) else { return };
     let before = contents(&disk);
@@ -27,7 +28,7 @@ pub fn log(data: &[u8]) {
     match (verified, Log::open(Arc::new(disk.clone()), options())) {
         (Ok(report), Ok(log)) => goes_on(&disk, &report, log),
         (Err(verify), Err(open)) => assert_eq!(verify.to_string(), open.to_string()),
-        // Whether there is room for all groups depends on the options, which a look does not have.
+        // Whether all groups fit depends on the options, which an inspection does not have.
         (Ok(_), Err(LogError::TooManyGroups { .. })) => {}
         (verified, opened) => panic!("a look gives {verified:?}, opening {opened:?}"),
     }
@@ -71,7 +72,7 @@ fn goes_on(disk: &MemDisk, report: &LogReport, log: Log) {
     let state = group.state();
     let last = state.last.or(state.purged.map(|(index, _)| index)).unwrap_or(0);
     if last == u64::MAX - 1 {
-        // The largest number is no index, so this group is full.
+        // The largest number is not a valid index, so this group is full.
         return;
     }
     let payload = Bytes::from_static(b"one more");
@@ -86,9 +87,9 @@ fn goes_on(disk: &MemDisk, report: &LogReport, log: Log) {
     let crashed = disk.crash_losing_all();
     log.close();
     if report.closed {
-        // What follows a log that says it was closed is not searched, for the sake of a quick
-        // start, and no log leaves anything there. Whoever put records there may find them taken
-        // for what follows.
+        // To start quickly, recovery does not scan past the end of a cleanly closed log, and a real
+        // log leaves nothing there. Records planted there may be mistaken for the log's
+        // continuation.
         return;
     }
     for (disk, how) in [(crashed, "after a crash"), (disk.killed(), "after a close")] {
@@ -103,7 +104,7 @@ fn goes_on(disk: &MemDisk, report: &LogReport, log: Log) {
 mod tests {
     use super::*;
 
-    /// So that the fuzzer starts from logs and not only from rubbish.
+    /// Ensures that the fuzzer starts from valid logs, not only from garbage.
     #[test]
     fn the_seeds_are_the_logs_that_their_names_say() {
         let report = |seed: &[u8]| Log::verify(&build(seed).unwrap()).map_err(|error| error.to_string());

@@ -1,13 +1,13 @@
-//! Disks as a hostile or broken machine might leave them: control file and segments of a log whose
-//! checksums are right and whose contents are whatever the fuzzer says. Written from
-//! `docs/FORMAT.md`, not with the code under test.
+//! Builds disk images such as a hostile or broken machine might leave: a log's control file and
+//! segments, with valid checksums and fuzzer-chosen contents. Implemented from
+//! `docs/format/index.md`, independently of the code under test.
 
 use crate::bytes_of::Take;
 use skein_storage::disk::{Disk, MemDisk};
 use std::collections::BTreeMap;
 use std::io;
 
-/// Size of every segment file: the smallest that the log takes.
+/// The size of every segment file, which is the smallest that the log accepts.
 pub const SEGMENT_BYTES: u64 = 16 << 10;
 
 const SALT: u32 = 0x5EED_5A17;
@@ -69,7 +69,7 @@ fn framed(magic: &[u8; 8], version: u32, numbers: &[u64]) -> Vec<u8> {
     out
 }
 
-/// What is being written, across segments.
+/// The state of the record writer, which spans segments.
 struct Records<'a> {
     take: Take<'a>,
     sequence: u64,
@@ -107,7 +107,7 @@ impl Records<'_> {
                     let at = out.len() - 1 - usize::from(self.take.byte());
                     out[at] ^= self.take.byte();
                 }
-                // Left over from an earlier life of the file.
+                // A record left over from before the file was reused.
                 _ => seed = crc32c::crc32c_append(SALT, &self.take.number().to_le_bytes()),
             }
         }

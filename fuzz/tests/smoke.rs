@@ -1,12 +1,12 @@
-//! Every target over its seeds and over mutations of them, the same ones each time: a moment of
-//! fuzzing for every test run, so that targets keep building and what was found once stays fixed.
+//! Runs every target on its seeds and on deterministic mutations of them. This brief fuzzing in
+//! every test run keeps the targets compiling and catches regressions.
 #![allow(clippy::unwrap_used)]
 
 use skein_fuzz::{TARGETS, Target};
 use std::fs;
 use std::path::Path;
 
-/// Mutations of each seed. What they are depends on nothing but the seed's place in its directory.
+/// The number of mutations per seed. They depend only on the seed's position in its directory.
 const MUTATIONS: u64 = 60;
 
 /// SplitMix64.

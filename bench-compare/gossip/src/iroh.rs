@@ -1,9 +1,8 @@
-//! iroh-gossip's pure protocol as one peer that is told things and asks for things, like ours.
+//! Adapts iroh-gossip's sans-I/O protocol to the simulator, as a state machine like Skein's.
 //!
-//! Nothing of the protocol is changed. What its own network layer would do around it is done here
-//! the same way: one topic, a failed dial and a lost connection are both told as a disconnected
-//! peer, timers are kept in its own map, and a message on the wire is the message of the topic
-//! without the topic's ID (which its streams send once).
+//! The protocol is unmodified. The adapter mimics iroh's network layer: there is one topic, a
+//! failed dial and a lost connection are both reported as a disconnected peer, timers are kept in
+//! iroh's own map, and wire messages omit the topic ID (which iroh's streams send only once).
 
 use bytes::Bytes;
 use iroh_gossip::proto::state::{InEvent, Message, OutEvent, State, Timer};
@@ -29,7 +28,7 @@ const TOPIC: [u8; 32] = [7; 32];
 pub trait Name: PeerIdentity + 'static {
     /// The name of the peer with this index.
     fn of(index: u32) -> Self;
-    /// The index again.
+    /// The index from which this name was derived.
     fn index(self) -> u32;
 }
 
@@ -63,27 +62,27 @@ impl Name for Key8 {
     }
 }
 
-/// What its network layer tells others about a peer; the fields are those of its own `AddrInfo`.
+/// The address that iroh's network layer advertises for a peer. Mirrors iroh's `AddrInfo`.
 #[derive(Serialize)]
 struct AddrInfo {
     relay_url: Option<String>,
     direct_addresses: BTreeSet<SocketAddr>,
 }
 
-/// What all peers share.
+/// State shared by all peers.
 #[derive(Debug)]
 pub struct Shared {
-    /// What the simulator's zero is on the protocol's clock; only differences matter.
+    /// The simulator's time zero on the protocol's clock. Only differences matter.
     zero: Instant,
-    /// Everyone's settings.
+    /// The configuration of every peer.
     config: Config,
     /// Scratch space.
     sent: Vec<Node>,
 }
 
 impl Default for Shared {
-    /// With the protocol's own default settings: an active view of 5 and a passive one of 30, as
-    /// ours.
+    /// Uses the protocol's defaults, which match Skein's: an active view of 5 and a passive view of
+    /// 30.
     fn default() -> Self {
         Self { zero: Instant::now(), config: Config::default(), sent: Vec::new() }
     }
@@ -96,9 +95,9 @@ pub struct Iroh<N> {
     timers: TimerMap<Timer<N>>,
     next: Option<Time>,
     neighbours: Vec<Node>,
-    /// Peers whose connection has not been given up by this end: its network layer's `peers`.
+    /// Peers whose connection this end has not closed. Mirrors `peers` in iroh's network layer.
     connected: Vec<Node>,
-    /// Whom to join through.
+    /// The seed peers used for joining.
     contacts: Vec<Node>,
 }
 
@@ -136,8 +135,8 @@ impl<N: Name> Iroh<N> {
                     sent.push(Node(to.index()));
                     io.send(Node(to.index()), Wire::new(message));
                 }
-                // Its network layer stops sending then, and goes on receiving until the other end
-                // stops too; the other end is not told.
+                // iroh's network layer stops sending, but keeps receiving until the other end also
+                // stops. The other end is not notified.
                 OutEvent::DisconnectPeer(peer) => self.connected.retain(|node| node.0 != peer.index()),
                 OutEvent::ScheduleTimer(wait, timer) => self.timers.insert(now + wait, timer),
                 OutEvent::EmitEvent(_, Event::NeighborUp(peer)) => {
@@ -191,8 +190,8 @@ impl<N: Name> Protocol for Iroh<N> {
         self.next
     }
 
-    /// What its codec makes of it, and two bytes of frame, as is counted for ours; its own frames
-    /// have four.
+    /// The encoded size plus two bytes of framing, as counted for Skein. iroh's own framing takes
+    /// four bytes.
     fn size(wire: &Self::Message) -> usize {
         wire.encoded.length - TOPIC.len() + 2
     }
@@ -206,7 +205,7 @@ impl<N: Name> Protocol for Iroh<N> {
     }
 }
 
-/// A message on its way, and what its encoding would be like.
+/// A message in flight, with a summary of its encoding.
 #[derive(Debug)]
 pub struct Wire<N> {
     message: Message<N>,
@@ -220,13 +219,13 @@ impl<N: Name> Wire<N> {
     }
 }
 
-/// Looks at the bytes of its codec without keeping them.
+/// Inspects the codec's output without storing it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Encoded {
-    /// Bytes, with those of the topic.
+    /// The encoded length in bytes, including the topic.
     length: usize,
-    /// The numbers of the layer (0 membership, 1 tree) and of the message in it, four bits each:
-    /// after the topic, an encoding begins with them.
+    /// The layer (0 membership, 1 tree) and the message type within it, four bits each. In the
+    /// encoding, they directly follow the topic.
     kind: u8,
     hash: u64,
 }
@@ -251,13 +250,13 @@ impl Flavor for Encoded {
     }
 }
 
-/// Where a peer listens, in the address it tells others.
+/// The address that a peer advertises.
 fn addr(node: Node) -> SocketAddr {
     let [_, a, b, c] = node.0.to_be_bytes();
     SocketAddr::from(([10, a, b, c], 7400))
 }
 
-/// Its type for rounds keeps the number to itself, but not from its codec.
+/// iroh's round number is private, so this extracts it through the codec.
 fn hops(scope: DeliveryScope) -> u8 {
     let DeliveryScope::Swarm(round) = scope else { return 0 };
     let round: Option<u16> = postcard::to_allocvec(&round).ok().and_then(|it| postcard::from_bytes(&it).ok());
@@ -289,13 +288,12 @@ impl<N: Name> Subject for Iroh<N> {
         out.extend_from_slice(&self.neighbours);
     }
 
-    /// Its network layer keeps nothing for the next run.
+    /// iroh's network layer persists nothing across restarts.
     fn remembered(&self) -> Vec<Node> {
         Vec::new()
     }
 
-    /// Not to be seen from outside: the fields are private. See the scenario that asks the
-    /// allocator.
+    /// Not observable, because the fields are private. See the scenario that measures allocations.
     fn state_bytes(&self) -> usize {
         0
     }

@@ -1,11 +1,11 @@
-//! What a peer's state takes, asked of the allocator: it sees what no protocol says of itself, and
-//! tells both alike.
+//! Measures the memory used by a peer's state through the allocator, which sees memory that a
+//! protocol does not report and treats both protocols equally.
 
 use skein_gossip_sim::cluster::Cluster;
 use skein_gossip_sim::{Death, Subject};
 
-/// Bytes per live peer: what goes back to the allocator when the states are dropped, and the
-/// structs themselves.
+/// Bytes per live peer: the heap memory freed when the states are dropped, plus the size of the
+/// structs.
 pub fn of<P: Subject>(mut cluster: Cluster<P>, allocated: impl Fn() -> usize) -> f64 {
     let live = cluster.live();
     let mut peers: Vec<P> = Vec::with_capacity(live.len());

@@ -1,4 +1,4 @@
-//! The lines of many runs as one Markdown table.
+//! Combines the output of many runs into one Markdown table.
 
 use crate::{Line, Subject, scenario};
 use skein_gossip_sim::Measure;
@@ -6,7 +6,7 @@ use skein_gossip_sim::scenario::Target;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Measures that say nothing of who is better, or that iroh-gossip does not tell.
+/// Measures that do not rank the protocols, or that iroh-gossip does not expose.
 const LEFT_OUT: [Measure; 5] =
     [Measure::DegreeMin, Measure::DegreeMax, Measure::StateBytes, Measure::StateGrowth, Measure::Hops];
 

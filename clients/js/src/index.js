@@ -1,4 +1,4 @@
-// The JavaScript client of Skein, over the public HTTP interface (docs/HTTP.md).
+// The JavaScript client of Skein, over the public HTTP interface (docs/http/).
 //
 // Read in this order: client, table, router (routing and repeats), pool (connections), batch,
 // transaction, cache, scan, watch, query, large.

@@ -1,4 +1,4 @@
-//! Removes rows of table 1 behind a group's back, for `bench-compare/groups`: `lose_rows DIR KEY…`
+//! Removes rows of table 1, bypassing replication, for `bench-compare/groups`: `lose_rows DIR KEY…`
 #![allow(clippy::unwrap_used, reason = "a tool for measurements that cannot go on says where")]
 
 #[allow(dead_code, reason = "the tests use the rest")]

@@ -29,7 +29,7 @@ use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// The result of a command, for people and for programs.
+/// The result of a command, as text and as JSON.
 pub struct Report(pub String, pub Value);
 
 impl Report {
@@ -133,7 +133,7 @@ pub fn counter() -> ProgressBar {
     ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
-/// A cell behind its admin port.
+/// A cell that is accessed through its admin port.
 struct Remote {
     target: skein_cli::client::Target,
     /// A pin may be renewed while a page is on its way, so there may be several connections.

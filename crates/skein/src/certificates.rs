@@ -52,7 +52,7 @@ struct Files {
     client_ca: Option<PathBuf>,
 }
 
-/// What tells whether a file has changed: inode, size and time. `None` if it cannot be read.
+/// The metadata used to detect a changed file: inode, size and time. `None` if it cannot be read.
 type FileState = Option<(u64, u64, i64, i64)>;
 
 impl Files {
@@ -68,7 +68,7 @@ impl Files {
 }
 
 impl Files {
-    /// What clients get to see. `None` without a certificate for them.
+    /// Reads the certificate presented to clients, or returns `None` if there is none.
     fn read_https(&self) -> Option<Result<Https, CliError>> {
         self.https.as_ref().map(|files| read_https(files, self.client_ca.as_deref()))
     }
@@ -95,7 +95,7 @@ impl Certificates {
         });
         let (peers, https) = (peers.transpose()?, files.read_https().transpose()?);
         if let Some(Err(TlsError::OutOfDate)) = https.as_ref().map(|it| it.check_date(SystemTime::now())) {
-            // The rows are still there for peers, and for clients on this machine.
+            // Peers and local clients can still access the rows.
             tracing::warn!(
                 "the certificate for clients is out of date, so they will refuse it; replace its file"
             );
@@ -103,8 +103,8 @@ impl Certificates {
         Ok(Certificates { peers, https, files, seen, host, name })
     }
 
-    /// From now on, SIGHUP means that certificates have changed. `None` if there are none: then a
-    /// server ends with its terminal.
+    /// Makes SIGHUP reload the certificates. Returns `None` if there are no certificates, in which
+    /// case the server exits when its terminal closes.
     pub fn listen(&self) -> Option<Signal> {
         let has_any = self.peers.is_some() || self.https.is_some();
         has_any.then(|| signal(SignalKind::hangup()).ok()).flatten()
@@ -214,7 +214,7 @@ fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, Cli
 fn create(dir: &Path, host: HostId, name: &str) -> Result<HttpsFiles, CliError> {
     let files = TlsFiles::in_dir(dir);
     let own = HttpsFiles { cert: files.cert.clone(), key: files.key.clone() };
-    // An interrupted start may have left a part.
+    // An interrupted start may have left incomplete files.
     if !files.ca.exists() || read_https(&own, None).is_err() {
         let what = "cannot create a certificate for clients";
         let made = make_ca().and_then(|ca| make_peer(&ca, host, &names(name)).map(|pem| (ca, pem)));

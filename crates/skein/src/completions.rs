@@ -15,7 +15,8 @@ use std::time::Duration;
 
 /// The variable by which the script asks for completions.
 const VARIABLE: &str = "SKEIN_COMPLETE";
-/// A cell that is slower offers nothing, so that the shell does not hang.
+/// If the cell takes longer to respond, no completions are offered, so that the shell does not
+/// hang.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Bash splits words at `:` and `=`, so a URL would count as several arguments.
@@ -33,7 +34,8 @@ const BASH_END: &str = r#"_skein() {
     _clap_complete_skein "$@"
 }
 complete -o nospace -o bashdefault -F _skein skein"#;
-/// From a package, zsh loads the script at the first Tab, and expects it to complete.
+/// When the script is installed by a package, zsh loads it at the first Tab and expects it to
+/// perform that completion.
 const ZSH_END: &str = r#"[[ $funcstack[1] != _skein ]] || _clap_dynamic_completer_skein "$@""#;
 
 /// If a shell asks for completions, prints them and exits.
@@ -113,7 +115,7 @@ fn url(flags: &[&str], variable: &str, default: &str) -> String {
     given.or_else(|| std::env::var(variable).ok()).unwrap_or_else(|| default.to_owned())
 }
 
-/// The value of a flag, after a blank or `=`.
+/// The value of a flag, after a space or `=`.
 fn value_after(words: &[String], flag: &str) -> Option<String> {
     let line = words.join(" ");
     let (_, rest) = line.split_once(&format!(" {flag}"))?;
@@ -127,7 +129,7 @@ fn ask(url: &str, path: &str) -> Option<bytes::Bytes> {
     let call =
         async { tokio::time::timeout(ANSWER_WITHIN, connection.call(Call::new(Method::GET, path))).await };
     let answer = runtime.block_on(call);
-    // A lookup of a name may still be running.
+    // A DNS lookup may still be running.
     runtime.shutdown_background();
     answer.ok()?.ok().filter(|answer| answer.status.is_success()).map(|answer| answer.body)
 }

@@ -21,7 +21,7 @@ use std::{fs, io};
 
 /// Default address for connections of other peers.
 const PEER_ADDR: &str = ":6278";
-/// The way out of a missing or unfit secret.
+/// The advice for a missing or unsuitable secret.
 const MAKE_SECRET: &str =
     "make one with `head -c 32 /dev/urandom | base64 >secret`, and copy it to all peers";
 /// Upper limit for `request_timeout`. A longer one is most likely a wrong unit.
@@ -33,9 +33,9 @@ const LOG_SEGMENT_BYTES: RangeInclusive<u64> = (64 << 10)..=(2 << 30);
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Whether everybody who reaches the server may use it, as long as the cell has no users.
+    /// Whether any client that can reach the server may use it, as long as the cell has no users.
     pub open: bool,
-    /// Whether TLS ends in a proxy in front of the server.
+    /// Whether a proxy in front of the server terminates TLS.
     pub behind_proxy: bool,
     /// Address for row requests over HTTP: `host:port`, or `:port` for this machine only. With
     /// `open`, `:port` means all addresses of the machine. On an address that other machines reach,
@@ -84,7 +84,7 @@ pub struct Config {
     pub confirm_reads: bool,
     /// Whether this peer leads only what no other peer can lead.
     pub lead_last: bool,
-    /// Where the server backs the cell up to.
+    /// The target of the server's scheduled backups.
     pub backup_to: Option<String>,
     /// The key for these backups.
     pub backup_key_file: Option<PathBuf>,
@@ -94,7 +94,7 @@ pub struct Config {
     pub slow_request: Span,
     /// Memory budget of the whole process: caches, write buffers and requests in flight.
     pub memory: Memory,
-    /// Free disk space below which writes are refused with 507.
+    /// Free disk space below which writes are rejected with 507.
     pub disk_reserve: Bytes,
     /// Size of one file of the durable log. A transaction can take three quarters of it at most.
     pub log_segment: Bytes,
@@ -109,7 +109,7 @@ pub struct Config {
     pub log_level: String,
     /// Whether this host alone is the cell.
     pub solo: bool,
-    /// What the ticket said with which the server joined its cell.
+    /// The settings from the ticket with which the server joined its cell.
     #[serde(skip)]
     pub joined: Option<Joined>,
 }
@@ -223,7 +223,7 @@ pub struct CheckedConfig {
     pub confirm_reads: bool,
     /// See [`Config::lead_last`].
     pub lead_last: bool,
-    /// Where the server backs the cell up to.
+    /// The target of the server's scheduled backups.
     pub backup_to: Option<String>,
     /// The key for these backups.
     pub backup_key_file: Option<PathBuf>,
@@ -265,7 +265,7 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// The files that a ticket brings.
+    /// The files that a ticket provides.
     pub fn in_dir(dir: &Path) -> TlsFiles {
         TlsFiles { ca: dir.join("ca.pem"), cert: dir.join("host.pem"), key: dir.join("host.key") }
     }
@@ -274,7 +274,7 @@ impl TlsFiles {
 /// The PEM files for clients that use TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpsFiles {
-    /// The certificate, and those of the CAs up to one that clients trust.
+    /// The certificate chain, up to a CA that clients trust.
     pub cert: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
@@ -309,7 +309,7 @@ impl Config {
         })
     }
 
-    /// Adds what a ticket says, where the file says nothing else.
+    /// Applies a ticket's settings, unless the configuration file overrides them.
     pub fn join(mut self, joined: Joined, dir: &Path) -> Config {
         let files = TlsFiles::in_dir(&dir.join(TLS_DIR));
         if [&self.peer_tls_ca, &self.peer_tls_cert, &self.peer_tls_key].iter().all(|it| it.is_none()) {
@@ -385,8 +385,8 @@ impl Config {
         self
     }
 
-    /// Validates the settings: resolves addresses and amounts, and refuses combinations that cannot
-    /// work. This is the only way to get a [`CheckedConfig`].
+    /// Validates the settings: resolves addresses and amounts, and rejects invalid combinations.
+    /// This is the only way to get a [`CheckedConfig`].
     pub fn check(self, available: Available) -> Result<CheckedConfig, ConfigError> {
         let everywhere = self.open || self.joined.is_some();
         let http_addr = resolve("http_addr", &self.http_addr, everywhere)?;

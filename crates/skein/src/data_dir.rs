@@ -30,9 +30,9 @@ mod holder;
 pub use holder::Holder;
 use holder::HolderNote;
 
-/// What an interrupted init may leave.
+/// The temporary file that an interrupted init may leave behind.
 const IDENTITY_DRAFT: &str = "skein.id.new";
-/// Its format is that of the whole directory.
+/// This file's format version applies to the whole directory.
 const IDENTITY_KIND: Kind = Kind { name: "skein-directory", format: 1, bytes_max: 4096 };
 /// The identity has this name until a restore is complete.
 const RESTORING_FILE: &str = "skein.restoring";
@@ -87,7 +87,7 @@ pub enum DataDirError {
     OtherIds {
         /// The directory.
         dir: PathBuf,
-        /// Its IDs.
+        /// The directory's actual IDs.
         found: Identity,
     },
     /// Another process has locked the directory.
@@ -98,7 +98,7 @@ pub enum DataDirError {
         /// The process.
         holder: Holder,
     },
-    /// `skein.id` cannot be read or written, is damaged, or is of a later release.
+    /// `skein.id` cannot be read or written, is damaged, or was written by a later release.
     #[error(transparent)]
     File(#[from] FileError),
     /// An I/O error.
@@ -113,7 +113,7 @@ pub enum DataDirError {
     },
 }
 
-/// An error of an action, a bare verb, on a file or directory.
+/// Builds the I/O error for a file or directory. `action` is a bare verb.
 pub fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.into();
     move |source| DataDirError::Io { action, path, source }
@@ -304,7 +304,8 @@ fn write_identity(
 /// caller holds the lock.
 pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identity, DataDirError> {
     if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
-        // Without its identity, the unfinished restore cannot be resumed from half of its files.
+        // Erase the identity first, so that the unfinished restore cannot be resumed after some of
+        // its files have been removed.
         File::create(dir.join(RESTORING_FILE))
             .and_then(|it| it.sync_all())
             .map_err(io_error("write to", dir))?;
@@ -324,7 +325,7 @@ pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identi
         }
     } else {
         refuse_foreign(dir)?;
-        // From here on, any file in the directory may be one of the restore.
+        // From here on, any file in the directory may belong to the restore.
         File::create(dir.join(RESTORING_FILE)).map_err(io_error("write to", dir))?;
     }
     let (host, cell) = ids.unzip();
@@ -345,7 +346,7 @@ pub fn begin_recovery(
     Ok(skein_files::replace(&dir.join(RESTORING_FILE), IDENTITY_KIND, encode(&identity).as_bytes())?)
 }
 
-/// Makes a restored directory one that can be served.
+/// Marks a restored directory as ready to be served.
 pub fn finish_restore(dir: &Path) -> Result<(), DataDirError> {
     fs::rename(dir.join(RESTORING_FILE), dir.join(IDENTITY_FILE)).map_err(io_error("finish", dir))?;
     sync_directory(dir)
@@ -424,7 +425,7 @@ fn decode(body: &[u8]) -> Result<Identity, String> {
     })
 }
 
-/// The folder in the data directory with the certificates that a ticket brings.
+/// The subdirectory of the data directory that holds the certificates from a ticket.
 pub const TLS_DIR: &str = "tls";
 
 /// The default directory of the credentials, within the data directory.

@@ -27,7 +27,7 @@ use tokio::net::TcpListener;
 
 /// The time limit for each step of the start. It takes a second or two on an idle machine.
 const START_WITHIN: Duration = Duration::from_secs(60);
-/// The interval between two looks at something that is awaited.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(25);
 
 /// A running demo.
@@ -70,7 +70,7 @@ fn cannot_start(why: impl std::fmt::Display) -> CliError {
     CliError::new(Exit::Failed, "cannot start the demo").because(why)
 }
 
-/// Starts the cell, and follows the keys until one ends the demo.
+/// Starts the cell, and handles keystrokes until one ends the demo.
 async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>) -> Result<(), CliError> {
     let addr = listener.local_addr().map_err(cannot_start)?;
     processes.start_all().await.map_err(cannot_start)?;

@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 /// The result for one part of the directory.
 #[derive(Debug, Default)]
 struct Finding {
-    /// Results that are in order.
+    /// Results that indicate no problem.
     notes: Vec<String>,
     /// Damage, with file, position and detail.
     damage: Vec<String>,
@@ -501,7 +501,7 @@ mod tests {
 
     #[test]
     fn a_store_that_came_from_another_peer_may_be_ahead_of_the_log() {
-        // A log position as in docs/FORMAT.md: entry 1613, without members.
+        // A log position as described in `docs/format/`: entry 1613, without members.
         let place = |received: u8| {
             let mut bytes = vec![3, received, 1];
             [7u64, 1, 1613].iter().for_each(|number| bytes.extend(number.to_le_bytes()));

@@ -6,10 +6,10 @@ use skein_model::access::{SecretHash, TokenId};
 use std::path::Path;
 use std::{fs, io};
 
-/// In a server's folder of certificates: what its ticket said.
+/// The file in a server's certificate directory that stores the settings from its ticket.
 pub const JOINED_FILE: &str = "joined.json";
 
-/// What a ticket says about a host and its cell. The server's directory keeps it.
+/// A ticket's settings for a host and its cell, as stored in the server's directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// The name or IP address by which others reach the host.
@@ -24,7 +24,7 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// What the ticket of this directory said. `None` if the server has joined without one.
+    /// Reads the stored ticket settings. Returns `None` if the server joined without a ticket.
     pub fn read(dir: &Path) -> Result<Option<Joined>, String> {
         let path = dir.join(TLS_DIR).join(JOINED_FILE);
         let damaged = |why: String| format!("{}: {why}", path.display());
@@ -47,7 +47,7 @@ impl Joined {
     }
 }
 
-/// A host as in a URL.
+/// Formats a host for use in a URL.
 pub fn bracketed(name: &str) -> String {
     if name.contains(':') { format!("[{name}]") } else { name.to_owned() }
 }

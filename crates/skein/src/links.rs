@@ -1,8 +1,8 @@
 //! The HTTP transport of replication links to the other cells of a group, with connection pooling
 //! and failover between addresses.
 //!
-//! Each request goes to the address that has answered last, and then to the others. The credentials
-//! for a cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.
+//! Each request tries the address that responded last, and then the others. The credentials for a
+//! cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
@@ -26,7 +26,7 @@ const READ_EVERY: Duration = Duration::from_secs(1);
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
 /// A connection that was idle for longer is not used again, because a firewall may have dropped it.
 const IDLE_FOR: Duration = Duration::from_secs(20);
-/// The most idle connections to one cell.
+/// The maximum number of idle connections per cell.
 const IDLE_MAX: usize = 16;
 
 /// The links of one peer.
@@ -106,7 +106,7 @@ impl HttpLinks {
             let (url, next) = (&at[(first + tried) % at.len()], &at[(first + tried + 1) % at.len()]);
             let mut attempt = LinkAttempt { cell: &cell, url, next, has_succeeded: false };
             match cell.call(url, &call, tried + 1 < at.len()).await {
-                // Another peer may be able to answer.
+                // Another peer may be able to serve the request.
                 Ok(answer) if answer.status == StatusCode::OK && is_refusal(&answer.body) => {
                     refusal.get_or_insert(answer.body);
                 }
@@ -115,7 +115,7 @@ impl HttpLinks {
                     return Ok(answer.body);
                 }
                 Ok(answer) => failures.push(format!("{url} {}", self.explain(&answer, group, name, &cell))),
-                // The client's advice is for commands.
+                // The client's advice applies to the command line, not to links.
                 Err(why) if why.contains("SKEIN_CA") => failures.push(format!(
                     "the certificate of {url} is from an unknown CA; copy that cell's ca.pem to {}",
                     self.file(name, "pem").display()
@@ -127,7 +127,7 @@ impl HttpLinks {
         refusal.ok_or_else(|| failures.join("; "))
     }
 
-    /// Tells an operator what a status other than 200 means.
+    /// Explains a status other than 200 to an operator.
     fn explain(&self, answer: &Answer, group: &str, name: &str, cell: &OtherCell) -> String {
         let file = self.file(name, "token");
         let needed = format!("{} needs the token of a user there who may \"copy {group}\"", file.display());
@@ -192,7 +192,7 @@ impl OtherCell {
                 None => self.connect(url, has_others).await?,
             };
             match connection.call(call.clone()).await {
-                // The other side may have closed it just now. Each request can be repeated.
+                // The other side may have just closed the connection. All requests can be retried.
                 Err(ClientError::Broken { .. }) if !is_new => {}
                 Err(error) => return Err(with_cause(error)),
                 Ok(answer) => {

@@ -44,7 +44,7 @@ use tokio::runtime::{Builder, Runtime};
 const VERSION: &str = env!("SKEIN_VERSION");
 
 fn main() -> ExitCode {
-    // Servers start their workers in this way. It is no command for people.
+    // Servers start their workers this way. It is not a user-facing command.
     if std::env::args_os().skip(1).eq(["work"]) {
         return skein_worker::run();
     }
@@ -60,13 +60,13 @@ fn main() -> ExitCode {
             | Command::Import(_)
             | Command::Feature(_)
     ) {
-        // These write rows or keys to files, perhaps in a directory that all users can read.
+        // These commands write rows or keys to files, possibly in a world-readable directory.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
     let outcome = match cli.command {
         Command::Demo(args) => small_runtime().and_then(|runtime| {
             let outcome = runtime.block_on(demo::run(args));
-            // A command that talks to a peer ends by itself now that the peers are gone.
+            // Commands that talk to a peer will end, now that the peers are gone.
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             outcome
         }),

@@ -29,7 +29,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 
-/// How often a batch of rows is sent while the cell is unavailable.
+/// The maximum number of attempts to send a batch of rows while the cell is unavailable.
 const TRIES: u32 = 20;
 /// The size of such a batch before compression, without its last row.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -61,8 +61,8 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
     Ok(report?.print(args.json))
 }
 
-/// For `serve --restore-from`: restores the latest moment, unless the directory has a database.
-/// With `may_be_empty`, a target without backups leaves the directory as it is.
+/// For `serve --restore-from`: restores the latest recovery point, unless the directory has a
+/// database. With `may_be_empty`, a target without backups leaves the directory unchanged.
 pub fn if_new(target: TargetArgs, dir: &Path, may_be_empty: bool) -> Result<(), CliError> {
     use DataDirError::{NotADirectory, NotInitialised, Restoring};
     if let Err(NotADirectory { .. } | NotInitialised { .. } | Restoring { .. }) = data_dir::read_identity(dir)
@@ -100,7 +100,7 @@ async fn snapshot(repository: &RepositoryArgs, at: Option<TxClock>) -> Result<Sn
     async { find(repository).await?.snapshot(at).await }.await.map_err(cannot("restore"))
 }
 
-/// How a whole cell is restored. The default is its latest moment, as it was.
+/// The options for restoring a whole cell. The default is its latest recovery point, unmodified.
 #[derive(Clone, Copy, Default)]
 struct Choices<'a> {
     without: &'a [CellPart],
@@ -204,8 +204,8 @@ fn trouble(what: &str, error: RestoreError, next: &str) -> CliError {
     }
 }
 
-/// For `backup verify --restore`: restores the latest moment into a temporary directory, opens it
-/// as a server does, and compares it with the backups.
+/// For `backup verify --restore`: restores the latest recovery point into a temporary directory,
+/// opens it as a server would, and compares it with the backups.
 pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
     let what = "cannot verify the backups by a restore";
     let work = move || {
@@ -421,7 +421,8 @@ async fn rewind_tables(
         while let Some(key) = next {
             let call = about(Method::POST, table, &format!("/rewind?{goal}&key={key}&{}", changes.query));
             next = match changes.send(admin, &args.admin, what, call).await {
-                // A read-only table, for example, must not keep the later ones from their repair.
+                // An error, such as a read-only table, must not prevent the remaining tables from
+                // being rewound.
                 Err(error) if args.table.is_none() => {
                     failures.push(error);
                     None
@@ -458,7 +459,7 @@ struct Changes {
     created: u64,
     deleted: u64,
     triggers: BTreeSet<String>,
-    /// A time before the first write.
+    /// A timestamp before the first write.
     before: Option<u64>,
     /// The keys that a unique index has rejected, percent-encoded.
     duplicates: Vec<String>,
@@ -489,8 +490,8 @@ impl Changes {
         )
     }
 
-    /// Shows the result of a dry run, and asks. Returns the report with which the command ends;
-    /// `None` if it goes on.
+    /// Shows the result of a dry run, and asks for confirmation. Returns the final report if the
+    /// command should stop, or `None` if it should continue.
     fn confirm(&self, table: &str, args: OverwriteArgs) -> Result<Option<Report>, CliError> {
         let Report(summary, json) = self.summary();
         let plan =

@@ -110,7 +110,7 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
     outcome
 }
 
-/// The ticket of `--join`. Who repeats the command after the host has joined needs it no more.
+/// Reads the ticket given by `--join`. It is no longer needed once the host has joined.
 fn read_ticket(args: &ServeArgs) -> Result<Option<Ticket>, CliError> {
     let Some(path) = &args.join else { return Ok(None) };
     let has_joined =
@@ -243,7 +243,7 @@ fn keep_addresses(dir: &Path, settings: &Settings) -> Result<(), DataDirError> {
     // differently.
     let line = |(name, addr): (&str, &Option<String>)| Some(format!("{name} = {:?}\n", addr.as_ref()?));
     let open = settings.open.map(|open| format!("open = {open}\n"));
-    // A peer that restarted without the secret would be refused by all others.
+    // A peer that restarted without the secret would be rejected by all other peers.
     let secret = settings.secret_file.as_ref().and_then(|path| std::path::absolute(path).ok());
     let secret =
         secret.and_then(|path| Some(format!("secret_file = {}\n", serde_json::to_string(&path).ok()?)));
@@ -400,7 +400,7 @@ async fn serve(
         tokio::select! {
             () = stopped(stop) => {}
             why = async { cell.admin().displaced().await } => {
-                // Two servers would accept writes that the other does not know.
+                // Two servers would each accept writes that the other does not see.
                 let is_lost = matches!(why, Displaced::Directory(_));
                 let _ = displaced.set(why);
                 stopper.send_replace(true);
@@ -595,7 +595,7 @@ async fn load(
     }
 }
 
-/// This very server, for a client that has its local key.
+/// The target for connecting to this server with its local key.
 fn target(addr: SocketAddr, key: &str) -> Result<Target, skein_cli::client::TargetError> {
     let ip = match addr.ip() {
         ip if !ip.is_unspecified() => ip,

@@ -18,7 +18,7 @@ user). On an address that other machines reach, every request needs a user. --op
 Settings come from flags, then SKEIN_* variables, then DIR/skein.toml, then defaults.
 Without --solo, a new server serves no rows until an atlas names its host (skein atlas apply).
 
-A cell of three peers, on one machine (more in docs/OPERATIONS.md):
+A cell of three peers, on one machine (more in docs/operations/deploy.md):
   skein serve --init --cell 0xCE11 --host 1 db1
   skein serve --init --cell 0xCE11 --host 2 --hail localhost:6278 --peer-addr :6279 --http-addr :7071 --admin-addr :9991 db2
   skein serve --init --cell 0xCE11 --host 3 --hail localhost:6278 --peer-addr :6280 --http-addr :7072 --admin-addr :9992 db3

@@ -20,7 +20,7 @@ use std::net::Ipv6Addr;
 use std::path::Path;
 use std::{fs, io};
 
-/// The file that describes the cell, for further tickets.
+/// The file that describes the cell, for issuing additional tickets.
 const CELL_FILE: &str = "cell.json";
 /// Settings for the first administrator's shell.
 const ADMIN_FILE: &str = "admin.env";
@@ -45,7 +45,7 @@ struct CellPlan {
 pub struct Ticket {
     cell: String,
     host: String,
-    /// What the server has to know later, too.
+    /// The settings that the server keeps after joining.
     #[serde(flatten)]
     pub joined: Joined,
     ca: String,
@@ -111,7 +111,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
         let text = serde_json::to_string_pretty(&ticket).map_err(|error| failed(&error))?;
         tickets.push((dir.join(format!("{name}.ticket")), text));
     }
-    // Everything is known to be right, so now the files.
+    // Validation is complete, so write the files.
     if let Some(token) = token {
         let (certificate, key) = cert::files(dir, cert::CA);
         cert::refuse_to_replace(&what, &[&certificate, &key, &dir.join(ADMIN_FILE)])?;
@@ -152,7 +152,7 @@ fn admin_env(host: &str, ca: &Path, token: &AccessToken) -> String {
     )
 }
 
-/// Draws the ID and the CA of a new cell, and the token of its first administrator.
+/// Generates the ID and the CA of a new cell, and the token of its first administrator.
 fn begin(what: &str) -> Result<(CellPlan, Pem, Option<AccessToken>), CliError> {
     let failed =
         |error: &(dyn std::error::Error + 'static)| CliError::new(Exit::Failed, what).because_of(error);
@@ -163,7 +163,7 @@ fn begin(what: &str) -> Result<(CellPlan, Pem, Option<AccessToken>), CliError> {
     Ok((CellPlan { cell: cell.to_string(), peers: Vec::new(), first_admin }, ca, Some(token)))
 }
 
-/// Reads the cell for which there are tickets already.
+/// Reads the description of a cell that already has tickets.
 fn read_cell(what: &str, dir: &Path) -> Result<(CellPlan, Pem, Option<AccessToken>), CliError> {
     let read = |path: &Path| {
         read_pem(path).map_err(|error| {
@@ -223,7 +223,7 @@ impl Ticket {
         serde_json::from_str(&text).map_err(|error| wrong().because_of(&error))
     }
 
-    /// The host and the cell for which the ticket is.
+    /// The host and the cell for which the ticket was issued.
     pub fn ids(&self) -> Result<(HostId, CellId), CliError> {
         let ids = (self.host.parse().ok(), self.cell.parse().ok());
         let (Some(host), Some(cell)) = ids else {
@@ -234,7 +234,7 @@ impl Ticket {
         Ok((host, cell))
     }
 
-    /// Writes what the ticket brings to the server's directory, unless the host has joined before.
+    /// Writes the ticket's contents to the server's directory, unless the host has already joined.
     pub fn keep(&self, data_dir: &Path) -> Result<(), CliError> {
         let what = "cannot keep what the ticket brings";
         let failed =

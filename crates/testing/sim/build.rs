@@ -3,7 +3,7 @@
 
 fn main() {
     println!("cargo:rerun-if-changed=src/getrandom.c");
-    // On other systems than Linux the simulator works, but two processes with the same seed may
+    // On systems other than Linux the simulator works, but two processes with the same seed may
     // differ.
     if std::env::var("CARGO_CFG_TARGET_OS").is_ok_and(|os| os == "linux") {
         for object in cc::Build::new().file("src/getrandom.c").compile_intermediates() {

@@ -54,7 +54,7 @@ impl Action {
 }
 
 impl Demo {
-    /// Carries out an action, and prints what happened or why it was refused. `host` selects the
+    /// Performs an action, and prints the result or the reason for rejecting it. `host` selects the
     /// peer to kill, freeze or restart.
     pub(super) async fn act(self: Arc<Demo>, action: Action, host: Option<HostId>) -> Result<String, String> {
         let outcome = match action {
@@ -141,7 +141,7 @@ impl Demo {
     }
 }
 
-/// The refusal while all peers are down.
+/// The error message when all peers are down.
 pub(super) const NONE_RUNS: &str = "no peer is running; r restarts them";
 
 fn running(processes: &Processes) -> Vec<HostId> {

@@ -23,7 +23,7 @@ pub(super) struct DemoDir {
 }
 
 impl DemoDir {
-    /// A directory that stays. It must be new, empty, or that of an earlier demo.
+    /// A persistent directory. It must be new, empty, or left by an earlier demo.
     pub(super) fn kept(path: &Path) -> Result<DemoDir, CliError> {
         let failed = |e: io::Error| cannot_start(format!("cannot use {}", path.display())).because_of(&e);
         std::fs::create_dir_all(path).map_err(failed)?;
@@ -41,7 +41,7 @@ impl DemoDir {
         Ok(DemoDir { path: path.to_owned(), sweeper: Mutex::new(None) })
     }
 
-    /// A new directory that ends with the demo.
+    /// A temporary directory that is removed when the demo ends.
     pub(super) fn temporary() -> io::Result<DemoDir> {
         let (reader, writer) = io::pipe()?;
         let mut sweeper = this_binary()?.arg("demo-sweeper").stdin(reader).stdout(Stdio::piped()).spawn()?;

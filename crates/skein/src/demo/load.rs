@@ -20,7 +20,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 const AIRPORTS: &str = include_str!("../../../../data/airports.jsonl");
 /// Half of the requests go to these, and most to the first, so that some rows are hot.
 const HUBS: [&str; 6] = ["ATL", "DXB", "HND", "LHR", "GRU", "OSL"];
-/// The most requests that wait for the cell at one time.
+/// The maximum number of requests in flight.
 const WAITING_MAX: usize = 256;
 /// The interval between two groups of requests.
 const TICK: Duration = Duration::from_millis(10);
@@ -30,7 +30,7 @@ fn airports() -> Vec<(&'static str, &'static str)> {
     AIRPORTS.lines().filter_map(|line| Some((line.split('"').nth(3)?, line))).collect()
 }
 
-/// The load, and what became of it.
+/// The load generator and its statistics.
 pub(super) struct Visitors {
     client: Client,
     airports: Table,
@@ -63,7 +63,7 @@ impl Visitors {
         Ok(visitors)
     }
 
-    /// The member `load` of `GET /demo`.
+    /// The `load` field of `GET /demo`.
     pub(super) fn describe(&self) -> serde_json::Value {
         let [done, failed] = [&self.done, &self.failed].map(|count| count.load(Ordering::Relaxed));
         serde_json::json!({ "rate": self.rate, "done": done, "failed": failed })

@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
-/// The most peers of a demo.
+/// The maximum number of peers in a demo.
 const PEERS_MAX: u8 = 9;
 /// The memory that the first peers share.
 const MEMORY_BYTES: u64 = 768 << 20;
@@ -67,7 +67,7 @@ impl DemoPeer {
         *self.state.borrow()
     }
 
-    /// Returns as soon as the peer does not run.
+    /// Waits until the peer is not running.
     pub(super) async fn down(&self) {
         // This value has the sender, so the channel stays open.
         let _ = self.state.subscribe().wait_for(|state| *state != ProcessState::Running).await;
@@ -164,7 +164,7 @@ impl Processes {
             let state = watch::Sender::new(ProcessState::Killed);
             peers.push(DemoPeer { host: HostId(u64::from(index) + 1), addrs, pid: None, state });
         }
-        // Other systems would keep the peers from their ports, too.
+        // On other operating systems, a reservation would also block the peer itself.
         reserved.retain(|_| cfg!(target_os = "linux"));
         Ok(peers[before.into()..].iter().map(|peer| peer.host).collect())
     }

@@ -6,10 +6,9 @@
 //! | `POST /demo/ACTION`, also with `?host=ID` | `{"message":…}`, or 409 if it is not possible now |
 //! | any other | that of the admin port of a running peer, with `Skein-Demo: 1` for the console |
 //!
-//! `Host`, `Origin` and `Sec-Fetch-*` reach the peer unchanged, so its checks against other sites
-//! hold at this port, too. When the peer is killed or frozen, its connections are cut at once. A
-//! read without an answer then goes to the next peer. A change does not, because it may have
-//! happened.
+//! `Host`, `Origin` and `Sec-Fetch-*` reach the peer unchanged, so its cross-site checks also apply
+//! at this port. When the peer is killed or frozen, its connections are closed immediately. A
+//! pending read is then retried on the next peer. A write is not, because it may have been applied.
 
 use super::Demo;
 use super::actions::{Action, NONE_RUNS};
@@ -33,7 +32,7 @@ use tokio::time::sleep;
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// The pause after a failure. In this time the demo notices a peer that another program has killed.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The most attempts to forward one request.
+/// The maximum number of attempts to forward one request.
 const ATTEMPTS_MAX: usize = 20;
 
 type OwnResponse = Response<Full<Bytes>>;
@@ -93,7 +92,7 @@ async fn own_answer(demo: Arc<Demo>, request: Request<()>) -> OwnResponse {
         }
         host => host.flatten(),
     };
-    // In a task of its own, the action ends even if the browser goes away.
+    // A separate task lets the action complete even if the browser disconnects.
     match tokio::spawn(demo.act(action, host)).await {
         Ok(Ok(message)) => json(serde_json::json!({ "message": message })),
         Ok(Err(why)) => problem(StatusCode::CONFLICT, "impossible", &why),

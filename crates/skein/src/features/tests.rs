@@ -137,7 +137,9 @@ fn every_reference_leads_somewhere() {
 
 #[test]
 fn the_http_reference_names_every_path_and_every_problem() {
-    let reference = include_str!("../../../../docs/HTTP.md");
+    let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/http")).unwrap();
+    let reference: String =
+        pages.map(|page| std::fs::read_to_string(page.unwrap().path()).unwrap()).collect();
     for served in PORTS.map(openapi) {
         for path in served["paths"].as_object().unwrap().keys() {
             let path = path.replace("{table}", "{id-or-name}").replace("{catalogKey}", "{key}");

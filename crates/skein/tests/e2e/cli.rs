@@ -233,7 +233,7 @@ fn doctor_finds_a_stopped_store_healthy_and_names_what_is_damaged() {
     let damaged = run(&["doctor", text(root.path())]);
     assert_eq!(damaged.status.code(), Some(5), "{}", said(&damaged));
     assert!(said(&damaged).contains("catalog"), "{}", said(&damaged));
-    // The server refuses the directory, too, and recommends `skein doctor`.
+    // The server also rejects the directory, and recommends `skein doctor`.
     let refused = run(&[
         "serve",
         "--solo",

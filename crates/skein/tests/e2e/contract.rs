@@ -1,5 +1,5 @@
-//! Tests of the HTTP contract in `docs/HTTP.md`, with the real binary over real sockets. Each
-//! module covers one part.
+//! Tests of the HTTP contract in `docs/http/`, with the real binary over real sockets. Each module
+//! covers one part.
 //!
 //! Most tests share a solo server (`support::shared`) and use a table of their own. Tests of
 //! schema, atlas, retention and limits start their own server.

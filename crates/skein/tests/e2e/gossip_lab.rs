@@ -49,7 +49,7 @@ fn try_on(
     body: &[u8],
 ) -> Reply {
     let head = wire::head(method, path, headers, body);
-    // The server may refuse the request before it has received all of it.
+    // The server may reject the request before it has received all of it.
     let _ = connection.send(&head).and_then(|()| connection.send(body));
     connection.reply_to(method).unwrap_or_else(|| panic!("no answer to {method} {path}"))
 }

@@ -239,7 +239,7 @@ enum WriteCertainty {
     Overloaded,
     /// Responds with an error that a retry does not change.
     Refused,
-    /// Responds that the transaction was aborted for good.
+    /// Responds that the transaction was permanently aborted.
     Aborted,
 }
 

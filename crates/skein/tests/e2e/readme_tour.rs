@@ -1,5 +1,5 @@
 //! Runs the commands of the README, the tutorials and the runbooks against the real binary, and
-//! compares the output. `docs/TESTING.md` tells how to write such a page.
+//! compares the output. `docs/TESTING.md` describes how to write such a page.
 
 #[allow(dead_code, reason = "its `main` is for those who start it by hand")]
 #[path = "../../../interfaces/client/examples/stock.rs"]
@@ -161,7 +161,8 @@ fn the_client_s_example_does_what_it_says_and_is_what_its_readme_shows() {
     server.stop();
 }
 
-/// A module with a test for each page of a directory in `docs`, and one that no page is left out.
+/// Defines a module with a test for each page of a directory in `docs`, and a test that no page is
+/// missing.
 macro_rules! pages {
     ($module:ident in $dir:literal: $($name:ident)*) => {
         mod $module {
@@ -179,6 +180,7 @@ macro_rules! pages {
 }
 
 pages!(tutorial in "tutorials": tour first_row undo two_rows watch notebook grow replace upgrade alerts regions);
+pages!(recipe in "recipes": session_store lock rate_limiter job_queue change_feed file_store);
 pages!(runbook in "runbooks":
     practice_cell lost_disk lost_majority lost_cell lost_region damaged_backup stolen_host rotate_ca);
 

@@ -1,11 +1,11 @@
-//! Rules of the house that a compiler does not check: `CONTRIBUTING.md` has them in words.
+//! Checks project conventions that the compiler does not enforce. `CONTRIBUTING.md` describes them.
 
 use skein_testkit::{crate_dirs, repository};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// The folders of a crate from the ground up. A file imports from its own floor and from lower
-/// ones. What lies beside them is on the ground.
+/// The layers of each crate, from the bottom up. A file may import from its own layer and from
+/// lower layers. Unlisted modules belong to the bottom layer.
 const FLOORS: &[(&str, &[&str])] = &[
     ("core/raft", &["core", "shell", "group"]),
     ("core/cohort", &["rules", "replica", "leader", "cohort"]),
@@ -37,7 +37,7 @@ const FLOORS: &[(&str, &[&str])] = &[
 /// Widest line of prose. Tables, links and diagrams may be wider.
 const COLUMNS_MAX: usize = 100;
 
-/// All files below a folder with this extension, but for what was built or fetched.
+/// All files with this extension below a directory, except build output and downloads.
 fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -107,7 +107,7 @@ fn no_import_runs_upwards() {
             let inside = file.strip_prefix(&source).unwrap();
             let module = inside.components().next().unwrap().as_os_str().to_string_lossy();
             let module = module.trim_end_matches(".rs");
-            // These see the whole crate.
+            // These modules may import from the whole crate.
             if ["lib", "fuzzing", "fixtures"].contains(&module) || inside.to_string_lossy().contains("tests")
             {
                 continue;
@@ -187,7 +187,8 @@ fn the_dist_profile_optimises_every_crate() {
     let manifest = std::fs::read_to_string(repository().join("Cargo.toml")).unwrap();
     let profiles = &toml::from_str::<serde_json::Value>(&manifest).unwrap()["profile"];
     assert_eq!(profiles["dist"]["opt-level"], 3);
-    // It inherits the settings of single crates, which take precedence over its own level.
+    // The derived profile inherits per-crate settings, which take precedence over its own
+    // optimisation level.
     for (name, settings) in profiles["release"]["package"].as_object().unwrap() {
         let in_dist = &profiles["dist"]["package"][name];
         assert!(settings["opt-level"] == 3 || in_dist["opt-level"] == 3, "{name}");

@@ -102,7 +102,7 @@ pub struct CellClient {
     table: Table,
     fill: Fill,
     number: u64,
-    /// Time of the last write to this client's own row, if known.
+    /// Timestamp of the last write to this client's own row, if known.
     own_time: Option<TxClock>,
 }
 
@@ -130,7 +130,7 @@ impl Client for CellClient {
             }
             Op::Conditional => {
                 let key = Key::Own(self.number).spell();
-                // Take the time out: if the outcome of this write stays unknown, the next one
+                // Clear the timestamp: if the outcome of this write stays unknown, the next one
                 // cannot have a condition.
                 let written = match self.own_time.take() {
                     Some(time) => self.client.put_if(&self.table, key, next(values), time).await,

@@ -116,9 +116,12 @@ impl ThreadShared {
 
 /// Performs a run against `target` on separate threads, and returns the results.
 ///
-/// All clients are connected before the first request is sent. Errors: those of
-/// [`Target::connect`], [`BenchError::Start`] and [`BenchError::LostThread`]. With an error, there
-/// are no results.
+/// All clients are connected before the first request is sent.
+///
+/// # Errors
+///
+/// Returns the errors of [`Target::connect`], [`BenchError::Start`] and [`BenchError::LostThread`].
+/// In that case there are no results.
 pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchError> {
     let threads = plan.threads.clamp(1, plan.clients.max(1));
     let taken = Arc::new(AtomicU64::new(0));
@@ -142,7 +145,7 @@ pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchErr
         connected += 1;
     }
     if connected == threads {
-        // Every thread is waiting for the start, or has ended and is missed below.
+        // Every thread is waiting for the start, or has ended and is detected as missing below.
         let _ = go.send(Some(Moments::new(Instant::now(), plan)));
     }
     // Unless all threads are connected, dropping the sender ends the waiting ones.

@@ -3,7 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-/// Why a benchmark could not run, or its results could not be saved. Rows written so far remain.
+/// The reason why a benchmark could not run, or its results could not be saved. Rows written so far
+/// remain.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BenchError {
@@ -65,7 +66,7 @@ pub enum BenchError {
         #[source]
         source: io::Error,
     },
-    /// The results could not be converted to JSON. They were printed all the same.
+    /// The results could not be converted to JSON. They were printed nevertheless.
     #[error("cannot convert the results to JSON")]
     Json(#[from] serde_json::Error),
 }

@@ -49,7 +49,11 @@ struct Endpoint {
 
 impl HttpTarget {
     /// Resolves the servers at `urls` (`http://HOST[:PORT]`, default port 80). `table` is an ID or
-    /// a name. Errors: [`BenchError::Url`], and [`BenchError::Connect`] if a host name is unknown.
+    /// a name.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BenchError::Url`], and [`BenchError::Connect`] if a host name is unknown.
     pub async fn resolve(urls: &[String], table: &str) -> Result<Self, BenchError> {
         let mut endpoints = Vec::new();
         for url in urls {
@@ -181,7 +185,7 @@ pub struct HttpClient {
     out: Vec<u8>,
     body: Vec<u8>,
     buffer: Vec<u8>,
-    /// Time of the last write to this client's own row, if known.
+    /// Timestamp of the last write to this client's own row, if known.
     own_time: Option<u64>,
 }
 
@@ -216,7 +220,7 @@ impl Client for HttpClient {
                 Ok(Done::default())
             }
             Op::Conditional => {
-                // Take the time out: if the outcome of this write stays unknown, the next one
+                // Clear the timestamp: if the outcome of this write stays unknown, the next one
                 // cannot have a condition.
                 let condition = self.own_time.take();
                 self.target.endpoints[self.endpoint].requests.put(

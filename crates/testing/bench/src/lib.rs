@@ -10,9 +10,9 @@
 //! * Workloads are data ([`workload`]), and random numbers come from a seed ([`rng`]).
 //!
 //! Requests are sent either in a closed loop, each as soon as the previous response has arrived, or
-//! on a fixed schedule ([`schedule`]). On a schedule, latency counts from the scheduled time. So a
-//! server that stalls cannot hide the stall by delaying the following requests. Each thread counts
-//! its results in a [`tally`]. The output is a table and JSON ([`report`]).
+//! on a fixed schedule ([`schedule`]). On a schedule, latency counts from the scheduled time. As a
+//! result, a server that stalls cannot hide the stall by delaying the following requests. Each
+//! thread counts its results in a [`tally`]. The output is a table and JSON ([`report`]).
 //!
 //! [`drive`] is independent of HTTP and works with any [`Target`]. [`http`] is a Skein server, and
 //! [`cell`] a whole cell through the Rust client. [`limits`] has the limits of the machine: an

@@ -213,7 +213,7 @@ fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-/// The results of one call of the load generator.
+/// The results of one invocation of the load generator.
 #[derive(Clone, Debug, Serialize)]
 pub struct Results {
     /// Version of the load generator.

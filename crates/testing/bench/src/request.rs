@@ -100,7 +100,8 @@ impl Requests {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Writes a row. With a condition time, writes it only if the row has not changed since then.
+    /// Writes a row. With a condition timestamp, writes it only if the row has not changed since
+    /// then.
     pub fn put(&self, out: &mut Vec<u8>, key: Key, condition: Option<u64>, value: &[u8]) {
         self.row(out, b"PUT ", key);
         if let Some(time) = condition {

@@ -8,7 +8,7 @@ const HEADERS_MAX: usize = 64;
 /// Maximum size of the trailer section, and of a chunk extension, in bytes.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
-/// Why a response is invalid. The connection cannot be used any further.
+/// The reason why a response is invalid. The connection cannot be used any further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResponseError {
@@ -206,7 +206,7 @@ fn decimal(text: &[u8]) -> Option<u64> {
 
 impl Body {
     /// Consumes bytes of the body and returns their number. It is all of `input`, unless the body
-    /// ends before.
+    /// ends earlier.
     fn feed(&mut self, input: &[u8], sink: &mut impl FnMut(&[u8])) -> Result<usize, ResponseError> {
         let mut used = 0;
         while used < input.len() && *self != Body::Done {

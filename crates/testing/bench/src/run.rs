@@ -1,4 +1,4 @@
-//! One call of the load generator: runs each workload with each number of clients, in order.
+//! One invocation of the load generator: runs each workload with each number of clients, in order.
 
 use crate::args::{BenchArgs, LoadArgs};
 use crate::cell::CellTarget;

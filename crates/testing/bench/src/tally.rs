@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Instant;
 
-/// Why a request failed.
+/// The reason why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
     /// The server responded with this HTTP status.
@@ -43,7 +43,8 @@ impl Done {
 /// The result of an operation, or the reason for its failure.
 pub type Outcome = Result<Done, Failure>;
 
-/// Longest latency in the histogram: ten minutes, in nanoseconds. Longer ones count as this one.
+/// Longest latency in the histogram: ten minutes, in nanoseconds. Longer latencies are clamped to
+/// this value.
 const LATENCY_NANOS_MAX: u64 = 600_000_000_000;
 
 /// The results of a run, or of one of its threads.
@@ -51,7 +52,7 @@ const LATENCY_NANOS_MAX: u64 = 600_000_000_000;
 pub struct Tally {
     /// Latencies of successful operations in nanoseconds, with three significant digits.
     pub latency: Histogram<u64>,
-    /// Failed operations by kind. Their latencies are not recorded, because quick refusals would
+    /// Failed operations by kind. Their latencies are not recorded, because quick rejections would
     /// improve the percentiles.
     pub failures: BTreeMap<Failure, u64>,
     /// Rows read by ranges and scans.

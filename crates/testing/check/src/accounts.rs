@@ -1,9 +1,9 @@
 //! The bank test, as in Jepsen: checks that transfers between accounts preserve the total amount,
 //! and that no update is lost.
 //!
-//! The value of an account contains its balance and the time of the version from which it was
-//! computed. The check uses only the present versions. It depends neither on the answers to clients
-//! nor on the implementation of conditions.
+//! The value of an account contains its balance and the timestamp of the version from which it was
+//! computed. The check uses only the stored versions. It depends neither on the responses to
+//! clients nor on the implementation of conditions.
 
 use super::{Row, Truth, Violation};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ pub const PREFIX: &str = "account-";
 /// The content of an account; empty for one never written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Balance {
-    /// The time of the version from which it was computed; 0 for the first.
+    /// The timestamp of the version from which it was computed; 0 for the first.
     pub after: TxClock,
     /// May be negative.
     pub amount: i64,

@@ -1,14 +1,14 @@
 //! Checks optimistic concurrency control: a transaction that requires its rows to be unchanged must
 //! not commit if they have changed.
 //!
-//! This follows directly from the present versions. [`super::serial`] detects such an anomaly only
+//! This follows directly from the stored versions. [`super::serial`] detects such an anomaly only
 //! if another transaction completes the cycle. Examples are a lost update, a write skew, and a held
 //! row that changed nevertheless.
 
 use super::{Answer, Asked, Demand, History, Row, Truth, Violation};
 use skein_model::TxClock;
 
-/// Compares all transactions with such a condition with the present versions.
+/// Checks all transactions that have such a condition against the stored versions.
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     for call in history.calls() {
         let Asked::Write { id, demand: Demand::Unchanged { since, held }, changes } = &call.asked else {
@@ -27,7 +27,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                 }
             }
             Answer::Stale(latest)
-                // If retention may have dropped a tombstone, its time is not known.
+                // If retention may have dropped a tombstone, its timestamp is not known.
                 if latest <= since
                     || !rows().any(|row| match truth.at(row, *latest) {
                         (_, None) if truth.forgets => true,

@@ -1,17 +1,17 @@
 //! Retention drops tombstones, and versions that were superseded long enough ago. This module
-//! restores what may have been dropped, so that the other checkers can treat the present versions
-//! as complete.
+//! restores what may have been dropped, so that the other checkers can treat the stored versions as
+//! complete.
 
 use super::{Answer, Asked, Change, History, Row, Truth};
 use skein_model::TxClock;
 use std::collections::BTreeMap;
 
 /// Restores the versions that clients are known to have written and that retention may have
-/// dropped. Also restores the times of tombstones that reads no longer returned. Returns the number
-/// of missing versions.
+/// dropped. Also restores the timestamps of tombstones that reads no longer returned. Returns the
+/// number of missing versions.
 ///
-/// For each row only the oldest versions may be missing. A version missing after a present one is a
-/// loss.
+/// For each row only the oldest versions may be missing. A missing version that is newer than a
+/// stored version is data loss.
 pub fn restore(history: &mut History, truth: &mut Truth) -> u64 {
     let mut written: BTreeMap<(Row, TxClock), Option<_>> = BTreeMap::new();
     for merged in history.transactions().values() {

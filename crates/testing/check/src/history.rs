@@ -49,11 +49,11 @@ impl Change {
 pub enum Demand {
     /// No condition, beyond that of [`Change::Create`].
     None,
-    /// The newest version of its only row is a value written at this time.
+    /// The newest version of its only row is a value written at this timestamp.
     Version(TxClock),
-    /// No row that it writes or holds has a version later than this time.
+    /// No row that it writes or holds has a version later than this timestamp.
     Unchanged {
-        /// The time.
+        /// The condition timestamp.
         since: TxClock,
         /// Rows that it holds without writing them.
         held: BTreeSet<Row>,
@@ -63,16 +63,16 @@ pub enum Demand {
 /// The freshness that a read requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// The present: all acknowledged writes are included.
+    /// The latest state: all acknowledged writes are included.
     Present,
-    /// The state at this time.
+    /// The state at this timestamp.
     At(TxClock),
     /// All writes that were acknowledged at least this long ago are included.
     Within(Moment),
 }
 
 impl When {
-    /// The time, if the read names one.
+    /// The timestamp, if the read names one.
     pub fn time(self) -> Option<TxClock> {
         match self {
             When::At(time) => Some(time),
@@ -91,7 +91,7 @@ pub enum Asked {
         /// The required freshness.
         at: When,
     },
-    /// Executes a transaction. If a client sends it again, that is another call.
+    /// Executes a transaction. Each retry is a separate call.
     Write {
         /// The transaction's ID.
         id: TxId,
@@ -116,39 +116,40 @@ pub enum Asked {
     },
 }
 
-/// The answer to a call.
+/// The response to a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// A read found this version; time 0 and no value for a row never written.
+    /// A read found this version; timestamp 0 and no value for a row never written.
     Found {
-        /// The time at which the row was read.
+        /// The timestamp at which the row was read.
         read_time: TxClock,
-        /// The time of the version.
+        /// The timestamp of the version.
         time: TxClock,
         /// Its value; `None` for a tombstone or a row never written.
         value: Option<Bytes>,
     },
-    /// The transaction was written, with all its changes at this time.
+    /// The transaction was written, with all its changes at this timestamp.
     Committed(TxClock),
     /// The transaction was not written and never will be, because a row to be created exists.
     Collision,
     /// The transaction was not written and never will be. The newest version of all its rows has
-    /// this time.
+    /// this timestamp.
     Stale(TxClock),
     /// The transaction was not written and never will be.
     Aborted,
-    /// The rows of a scan in the order of arrival: key, time and value.
+    /// The rows of a scan in the order of arrival: key, timestamp and value.
     Scanned {
-        /// The time of the snapshot.
+        /// The timestamp of the snapshot.
         until: TxClock,
         /// The rows.
         rows: Vec<(Bytes, TxClock, Bytes)>,
         /// Whether the scan reached its end.
         complete: bool,
     },
-    /// Certainly nothing was done. A later call with the same transaction ID may still write it.
+    /// The call definitely had no effect. A retry with the same transaction ID may still commit the
+    /// transaction.
     Nothing(String),
-    /// The outcome is unknown: the client received an ambiguous answer or none.
+    /// The outcome is unknown: the client received an ambiguous response or none.
     Unknown(String),
 }
 
@@ -159,11 +160,11 @@ pub struct Call {
     pub client: u64,
     /// When the call started.
     pub invoked: Moment,
-    /// When the answer arrived; [`Moment::MAX`] if none did.
+    /// When the response arrived; [`Moment::MAX`] if none did.
     pub answered: Moment,
     /// The request.
     pub asked: Asked,
-    /// The answer.
+    /// The response.
     pub answer: Answer,
 }
 
@@ -174,7 +175,7 @@ pub struct History {
 }
 
 /// All calls about one transaction, merged into one. It starts when the transaction was first sent,
-/// and ends with the first answer that reports the outcome.
+/// and ends with the first response that reports the outcome.
 #[derive(Debug, Clone, Copy)]
 pub struct Merged<'a> {
     /// The transaction's condition.
@@ -185,11 +186,11 @@ pub struct Merged<'a> {
     pub invoked: Moment,
     /// When its outcome was first reported.
     pub answered: Moment,
-    /// The outcome, if an answer reported it together with the reason.
+    /// The outcome, if a response reported it together with the reason.
     pub answer: Option<&'a Answer>,
 }
 
-/// Identifies a call in its history until the answer arrives.
+/// Identifies a call in its history until the response arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(usize);
 
@@ -201,7 +202,7 @@ impl History {
         CallId(self.calls.len() - 1)
     }
 
-    /// Records the answer to a call.
+    /// Records the response to a call.
     pub fn end(&mut self, call: CallId, answered: Moment, answer: Answer) {
         let call = &mut self.calls[call.0];
         // A call with an unknown outcome has no end: its effect may happen at any later time.
@@ -232,7 +233,7 @@ impl History {
         for call in &self.calls {
             let (Asked::Write { id, .. } | Asked::Status { id }) = &call.asked else { continue };
             let Some(merged) = all.get_mut(id) else { continue };
-            // [`Answer::Aborted`] is ignored: it reports a refusal without the reason.
+            // [`Answer::Aborted`] is ignored: it reports a rejection without the reason.
             if matches!(call.answer, Answer::Committed(_) | Answer::Collision | Answer::Stale(_)) {
                 merged.answered = merged.answered.min(call.answered);
                 merged.answer = Some(&call.answer);

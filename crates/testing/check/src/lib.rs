@@ -2,16 +2,16 @@
 //! guarantees.
 //!
 //! * [`linear`]: linearizability of the calls on one row.
-//! * [`history`]: the calls of the clients, their times and their answers.
+//! * [`history`]: the calls of the clients, their times and their responses.
 //! * [`truth`]: every version of every row, as read from the cell at the end.
 //! * [`forgotten`]: the versions that retention has dropped.
-//! * [`outcomes`]: acknowledged writes are present exactly once, refused ones are absent.
+//! * [`outcomes`]: acknowledged writes are present exactly once, rejected ones are absent.
 //! * [`rows`]: the calls on each row are linearizable.
 //! * [`conditions`]: a transaction is not written if its conditions did not hold.
 //! * [`accounts`]: transfers between rows preserve the total amount.
 //! * [`serial`]: the whole history is strictly serializable.
-//! * [`reads`]: every read and scan is a snapshot at its time, and includes the writes acknowledged
-//!   before.
+//! * [`reads`]: every read and scan is a snapshot at its timestamp, and includes the writes
+//!   acknowledged before it.
 //! * [`watches`]: watchers receive every version exactly once, and no others.
 //!
 //! Each checker takes plain data and describes the first violation in words. The checkers do not
@@ -44,7 +44,7 @@ pub struct Violation(pub String);
 
 /// Runs all checkers on a finished history and the versions present at its end.
 ///
-/// Every outcome must be settled before; see [`History::settle`].
+/// Every outcome must be settled first; see [`History::settle`].
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     outcomes::check(history, truth)?;
     reads::check(history, truth)?;

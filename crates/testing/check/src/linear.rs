@@ -2,40 +2,43 @@
 //! time, each between its invocation and its response.
 //!
 //! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993): choose a
-//! call such that no pending call was answered before it started, apply it, and continue. Two
+//! call such that no pending call returned before it started, apply it, and continue. Two
 //! properties of rows determine each choice, so the search never backtracks. First, a call that
 //! changes nothing is best applied as soon as it fits, because it can only block others. Second,
-//! the versions of a row have ascending times, so the next write must be the earliest that remains.
+//! the versions of a row have ascending timestamps, so the next write must be the earliest that
+//! remains.
 
 use std::collections::BTreeSet;
 
-/// A version of the row; time 0 for a row never written.
+/// A version of the row; timestamp 0 for a row never written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Version {
-    /// The time of the write on the row's own clock.
+    /// The timestamp of the write on the row's own clock.
     pub time: u64,
     /// Whether it is a value rather than a tombstone.
     pub live: bool,
 }
 
-/// The effect of a call on the row, or its finding.
+/// The effect of a call on the row, or what the call observed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Read this version.
     Read(Version),
     /// Wrote this version unconditionally.
     Write(Version),
-    /// Writes if the newest version is a value of the time `expected`: wrote at this time, or found
-    /// another version.
+    /// A conditional write that requires the newest version to be a value with timestamp
+    /// `expected`. It either succeeded or found another version.
     WriteIf {
-        /// The expected time.
+        /// The expected timestamp.
         expected: u64,
-        /// The time of the write, or of the version found.
+        /// The timestamp of the write, or of the version found.
         result: Result<u64, u64>,
     },
-    /// Writes if there is no value: wrote at this time, or found a value.
+    /// A write that requires the row to have no value. Holds the write's timestamp, or `None` if it
+    /// found a value.
     Create(Option<u64>),
-    /// Writes if there is a value, and found none. Whether there is a tombstone is no longer known.
+    /// A write that required a value and found none. Whether there is a tombstone is no longer
+    /// known.
     FoundNone,
 }
 
@@ -45,7 +48,7 @@ pub enum Action {
 pub struct RowCall {
     /// When the call started.
     pub invoked: u64,
-    /// When its answer arrived; [`u64::MAX`] for a call without an answer whose effect is known
+    /// When its response arrived; [`u64::MAX`] for a call without a response whose effect is known
     /// nevertheless.
     pub answered: u64,
     /// Its effect.
@@ -53,7 +56,7 @@ pub struct RowCall {
 }
 
 impl Action {
-    /// The time of the version that the action wrote.
+    /// The timestamp of the version that the action wrote.
     fn written(&self) -> Option<u64> {
         match self {
             Action::Write(Version { time, .. })
@@ -85,7 +88,8 @@ impl Action {
     }
 }
 
-/// Explains why the calls are not linearizable. Initially the row has never been written.
+/// Checks that the calls are linearizable; the error explains why they are not. Initially the row
+/// has never been written.
 pub fn check(calls: &[RowCall]) -> Result<(), String> {
     let mut by_call: Vec<usize> = (0..calls.len()).collect();
     by_call.sort_by_key(|n| calls[*n].invoked);
@@ -94,10 +98,10 @@ pub fn check(calls: &[RowCall]) -> Result<(), String> {
         (0..calls.len()).filter_map(|n| Some((calls[n].action.written()?, n))).collect();
     writes.sort();
     let mut writes = writes.into_iter().peekable();
-    // The pending calls, ordered by the time of their answers. No call can be applied before one
-    // that was answered before it started.
+    // The pending calls, ordered by the time of their responses. No call can be applied before one
+    // that returned before it started.
     let mut waiting: BTreeSet<(u64, usize)> = (0..calls.len()).map(|n| (calls[n].answered, n)).collect();
-    // The pending calls that can be applied next: no pending call was answered before they started.
+    // The pending calls that can be applied next: no pending call returned before they started.
     let mut open: Vec<usize> = Vec::new();
     let mut row = Version::default();
     while let Some((limit, _)) = waiting.first().copied() {

@@ -6,17 +6,18 @@ use bytes::Bytes;
 use skein_model::{TxClock, TxId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The combined knowledge from all answers about a transaction.
+/// The combined knowledge from all responses about a transaction.
 #[derive(Debug, Clone, Default)]
 struct Known<'a> {
     changes: Option<&'a BTreeMap<Row, Change>>,
     committed: Option<TxClock>,
     refused: Option<&'a Answer>,
-    /// Whether all calls that sent it were answered with [`Answer::Nothing`].
+    /// Whether all calls that sent the transaction returned [`Answer::Nothing`].
     nothing: Option<bool>,
 }
 
-/// All transactions of a history; an error if two answers about one contradict each other.
+/// All transactions of a history; an error if two responses about a transaction contradict each
+/// other.
 fn known(history: &History) -> Result<BTreeMap<&TxId, Known<'_>>, Violation> {
     let mut all: BTreeMap<&TxId, Known<'_>> = BTreeMap::new();
     for call in history.calls() {
@@ -60,7 +61,7 @@ fn known(history: &History) -> Result<BTreeMap<&TxId, Known<'_>>, Violation> {
     }
 }
 
-/// Compares all outcomes with the present versions.
+/// Compares all outcomes with the stored versions.
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     let known = known(history)?;
     // Exactly these versions must be present.

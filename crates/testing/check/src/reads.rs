@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_model::{Slice, TableId, TxClock};
 use std::collections::BTreeMap;
 
-/// Compares all reads and scans with the present versions.
+/// Compares all reads and scans with the stored versions.
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     let acknowledged = Acknowledged::of(history);
     for call in history.calls() {
@@ -63,7 +63,7 @@ fn brief(call: &Call) -> String {
     format!("client {} at {}..{}: {:?}", call.client, call.invoked, call.answered, call.asked)
 }
 
-/// Checks that these are the first rows of the table at that time, or all of them.
+/// Checks that these are the first rows of the table at that timestamp, or all of them.
 fn snapshot(
     truth: &Truth,
     table: TableId,
@@ -92,9 +92,9 @@ fn snapshot(
     }
 }
 
-/// The latest time of all writes acknowledged before a moment.
+/// The latest timestamp of all writes acknowledged before a moment.
 struct Acknowledged<'a> {
-    /// By the moment of the answer; each entry is the maximum so far.
+    /// By the moment of the response; each entry is the maximum so far.
     latest: BTreeMap<Moment, (TxClock, &'a Row)>,
     /// All writes of each row.
     rows: BTreeMap<&'a Row, Vec<(Moment, TxClock)>>,
@@ -121,7 +121,7 @@ impl<'a> Acknowledged<'a> {
         Acknowledged { latest, rows }
     }
 
-    /// The latest time of the writes to a row that were acknowledged before a moment.
+    /// The latest timestamp of the writes to a row that were acknowledged before a moment.
     fn of_row(&self, row: &Row, moment: Moment) -> Option<TxClock> {
         let writes = self.rows.get(row)?.iter();
         writes.filter(|(answered, _)| *answered < moment).map(|(_, time)| *time).max()

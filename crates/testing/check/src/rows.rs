@@ -1,7 +1,7 @@
 //! Checks that the calls on each row are linearizable.
 //!
 //! The effect of a transaction on a row counts as a call on that row, even if the client received
-//! no answer: the outcome is known in the end.
+//! no response: the outcome is known in the end.
 
 use super::history::Merged;
 use super::linear::{self, Action, Version};
@@ -35,8 +35,8 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     Ok(())
 }
 
-/// The effect of the transaction on the row, or its finding there, if the answer reveals it for
-/// this single row.
+/// The effect of the transaction on the row, or what it observed there, if the response reveals it
+/// for this single row.
 fn action(merged: &Merged<'_>, change: &Change, forgets: bool) -> Option<Action> {
     let single = merged.changes.len() == 1;
     match (merged.answer?, change, merged.demand) {

@@ -3,15 +3,15 @@
 //!
 //! The required orderings form a graph, in which a cycle is a contradiction (Adya, "Weak
 //! Consistency: A Generalized Theory", 1999; Kingsbury and Alvaro, "Elle", 2020). No ordering has
-//! to be inferred here, because the versions of a row are ordered by their times, and each read
-//! returns the time of the version:
+//! to be inferred here, because the versions of a row are ordered by their timestamps, and each
+//! read returns the timestamp of the version:
 //!
 //! * A version comes after the one that it replaces.
 //! * The reader of a version comes after its writer, and before the writer of the next version.
-//! * An operation that started after another one was answered comes after it.
+//! * An operation that started after another one returned comes after it.
 //!
-//! Reads and scans with a given time or maximum age guarantee only what [`super::reads`] checks, so
-//! they are omitted.
+//! Reads and scans with a given timestamp or maximum age guarantee only what [`super::reads`]
+//! checks, so they are omitted.
 
 use super::{Answer, Asked, Demand, History, Moment, Row, Truth, Violation, When};
 use skein_model::{TxClock, TxId};
@@ -45,7 +45,7 @@ impl std::fmt::Display for Deed<'_> {
 }
 
 /// The graph of orderings, with their reasons. The first nodes are the operations, followed by one
-/// for each moment of an answer.
+/// for each time at which a response arrived.
 #[derive(Default)]
 struct Order {
     after: Vec<Vec<(usize, &'static str)>>,
@@ -76,8 +76,8 @@ impl Order {
         if done == left.len() {
             return None;
         }
-        // Each remaining node has a remaining predecessor. So going back from any of them leads
-        // into a cycle.
+        // Each remaining node has a remaining predecessor. As a result, going back from any of them
+        // leads into a cycle.
         let mut before: Vec<Option<(usize, &'static str)>> = vec![None; left.len()];
         for (node, after) in self.after.iter().enumerate().filter(|(node, _)| 0 < left[*node]) {
             after.iter().for_each(|(next, why)| before[*next] = Some((node, *why)));
@@ -171,8 +171,8 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     Err(Violation(text + "the first of these"))
 }
 
-/// Adds the orderings by time: an operation comes after all those that were answered before it
-/// started. A chain of moments replaces an edge for each pair.
+/// Adds the real-time edges: an operation comes after all those that returned before it started. A
+/// chain of moments replaces an edge for each pair.
 fn add_moments(order: &mut Order, deeds: &[Deed<'_>]) {
     let mut moments: BTreeMap<Moment, usize> = BTreeMap::new();
     for deed in deeds.iter().filter(|deed| deed.answered != Moment::MAX) {

@@ -104,7 +104,7 @@ fn story() -> Story {
     Story::default()
 }
 
-/// A transfer between accounts that were read at a time, and the versions that it wrote.
+/// A transfer between accounts that were read at a timestamp, and the versions that it wrote.
 fn moved(
     story: &mut Story,
     n: u64,
@@ -244,7 +244,7 @@ fn an_unknown_write_may_appear_late() {
 
 #[test]
 fn a_stale_read_is_noticed() {
-    // Correct for its time, but the write had been acknowledged.
+    // Correct for its timestamp, but the write had been acknowledged.
     story().written(1, "a", 10).read("a", None, 9, 0, None).wrong("not linearizable");
     story().written(1, "a", 10).read("a", None, 12, 0, None).wrong("a read found");
 }

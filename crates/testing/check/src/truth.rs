@@ -6,7 +6,7 @@ use skein_model::{Slice, TableId, TxClock};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// The versions of each row by time; `None` is a tombstone.
+/// The versions of each row by timestamp; `None` is a tombstone.
 #[derive(Debug, Clone, Default)]
 pub struct Truth {
     rows: BTreeMap<Row, BTreeMap<TxClock, Option<Bytes>>>,
@@ -16,7 +16,7 @@ pub struct Truth {
 }
 
 impl Truth {
-    /// Adds a version of a row. Two versions with the same time are an error.
+    /// Adds a version of a row. Two versions with the same timestamp are an error.
     pub fn add(&mut self, row: Row, time: TxClock, value: Option<Bytes>) -> Result<(), Violation> {
         match self.rows.entry(row.clone()).or_default().insert(time, value) {
             None => Ok(()),
@@ -36,14 +36,14 @@ impl Truth {
         self.rows.keys()
     }
 
-    /// The newest version of a row at or before a time; time 0 if there is none.
+    /// The newest version of a row at or before a timestamp; timestamp 0 if there is none.
     pub fn at(&self, row: &Row, time: TxClock) -> (TxClock, Option<&Bytes>) {
         let newest = self.rows.get(row).and_then(|versions| versions.range(..=time).next_back());
         newest.map_or((TxClock::ZERO, None), |(time, value)| (*time, value.as_ref()))
     }
 
-    /// The result of a scan at a time: the rows of the slice that have a value then, in the order
-    /// of keys.
+    /// The result of a scan at a timestamp: the rows of the slice that have a value then, in the
+    /// order of keys.
     pub fn scan(
         &self,
         table: TableId,

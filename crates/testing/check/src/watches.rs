@@ -6,20 +6,20 @@ use bytes::Bytes;
 use skein_model::{TableId, TxClock};
 use std::collections::BTreeMap;
 
-/// The notifications of a watcher from one closed time to the next.
+/// The notifications of a watcher from one closed timestamp to the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watched {
     /// The table.
     pub table: TableId,
-    /// The closed time after which all versions must be reported.
+    /// The closed timestamp after which all versions must be reported.
     pub from: TxClock,
-    /// The reported versions in the order of arrival: key, time and value.
+    /// The reported versions in the order of arrival: key, timestamp and value.
     pub versions: Vec<(Bytes, TxClock, Option<Bytes>)>,
-    /// The next closed time; `None` if the watch ended before.
+    /// The next closed timestamp; `None` if the watch ended first.
     pub to: Option<TxClock>,
 }
 
-/// Compares all notifications with the present versions.
+/// Compares all notifications with the stored versions.
 pub fn check(watched: &[Watched], truth: &Truth) -> Result<(), Violation> {
     watched.iter().try_for_each(|watched| {
         fits(watched, truth).map_err(|why| {

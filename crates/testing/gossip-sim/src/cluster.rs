@@ -30,7 +30,7 @@ pub struct Broadcast {
     pub at: Time,
     /// The time of the last delivery.
     pub last: Time,
-    /// The maximum number of links on the way to any peer.
+    /// The maximum hop count to any peer.
     pub hops: u8,
     /// The number of peers that it reached.
     pub count: usize,
@@ -68,12 +68,12 @@ pub struct Dropped {
     pub neighbour: Node,
 }
 
-/// The answer to a query; see [`Report::Answer`].
+/// The result of a query; see [`Report::Answer`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Answer {
     /// The time.
     pub at: Time,
-    /// The asker.
+    /// The initiator.
     pub asker: Node,
     /// The number of peers counted.
     pub counted: usize,
@@ -89,7 +89,7 @@ pub struct Cluster<P: Subject = GossipPeer> {
     pub sim: Sim<P>,
     /// Links closed because of failures; recorded after [`Cluster::watch_drops`].
     pub drops: Vec<Dropped>,
-    /// Answers in the order of their arrival.
+    /// Results in the order of their arrival.
     pub answers: Vec<Answer>,
     size: usize,
     runs: Vec<u32>,
@@ -193,7 +193,7 @@ impl<P: Subject> Cluster<P> {
         self.sim.add(peer)
     }
 
-    /// Advances time by some seconds.
+    /// Advances time by this many seconds.
     pub fn settle(&mut self, seconds: u64) -> &mut Self {
         self.run(Duration::from_secs(seconds))
     }
@@ -281,7 +281,7 @@ impl<P: Subject> Cluster<P> {
         asked
     }
 
-    /// Publishes a fact about a peer; see [`Subject::say`].
+    /// Publishes a node attribute about a peer; see [`Subject::say`].
     pub fn say(&mut self, node: Node, version: u32, bytes: usize) -> bool {
         let said = self.sim.act(node, |peer, io| peer.say(version, bytes, io)).unwrap_or(false);
         self.absorb();
@@ -325,7 +325,7 @@ impl<P: Subject> Cluster<P> {
         self
     }
 
-    /// A peer leaves in an orderly way and ends.
+    /// Makes a peer leave gracefully and stop.
     pub fn leave(&mut self, node: Node) -> &mut Self {
         self.sim.act(node, |peer, io| peer.leave(io));
         self.absorb();
@@ -370,7 +370,10 @@ impl<P: Subject> Cluster<P> {
     }
 
     /// A random live peer.
-    /// * Panics: when all are dead.
+    ///
+    /// # Panics
+    ///
+    /// Panics if all peers are dead.
     pub fn any(&mut self) -> Node {
         for _ in 0..100 {
             let node = Node(self.rng.random_range(0..self.sim.len() as u32));

@@ -3,10 +3,10 @@
 //!
 //! The transport model: messages between two peers arrive whole and in order while their connection
 //! lasts. The first message to a peer without a connection dials, which takes one round trip before
-//! the message itself leaves. A dial to a dead peer is refused after that round trip or never
-//! answered, as the kill determines ([`Death`]). A connection to a dead peer is reset at once, or
-//! silent until the transport gives up. Whether the other end is dead is decided when the dial
-//! starts, not when it arrives; the error is at most the one-way latency.
+//! the message itself leaves. A dial to a dead peer is refused after that round trip or gets no
+//! response, depending on how the peer was killed ([`Death`]). A connection to a dead peer is reset
+//! at once, or silent until the transport gives up. Whether the other end is dead is decided when
+//! the dial starts, not when it arrives; the error is at most the one-way latency.
 
 use crate::network::{Delays, Network, micros};
 use connections::Connections;
@@ -95,7 +95,7 @@ pub struct Sim<P: Protocol> {
     looked: usize,
 }
 
-/// The number of events prefetched together. That many states should fit into the processor's inner
+/// The number of events prefetched together. That many states should fit into the CPU's inner
 /// caches.
 const AHEAD: usize = 32;
 
@@ -152,7 +152,7 @@ impl<P: Protocol> Sim<P> {
         let connections = std::mem::take(&mut self.traffic.connections[node.index()]);
         if death != Death::Silent {
             for (peer, connection) in connections.iter() {
-                // After everything that it sent before.
+                // The reset arrives after everything that the peer sent earlier.
                 let at = (self.traffic.now.0 + self.traffic.delay(node, peer)).max(connection.free_at);
                 self.traffic.push(at, peer, node, connection.id, Kind::Lost, None);
             }
@@ -160,7 +160,7 @@ impl<P: Protocol> Sim<P> {
         Some(protocol)
     }
 
-    /// Runs a user command on a peer, outside of its events; `None` if it is dead.
+    /// Runs a user command on a peer, outside its events; `None` if it is dead.
     pub fn act<R>(&mut self, node: Node, act: impl FnOnce(&mut P, &mut Io<'_, P>) -> R) -> Option<R> {
         let protocol = self.peers[node.index()].as_mut()?;
         let result = act(
@@ -323,8 +323,8 @@ impl<P: Protocol> Sim<P> {
             *place = Some(pending);
             count += 1;
         }
-        // The loops are short, because the processor looks only a few hundred instructions ahead
-        // and should find as many loads there as possible.
+        // The loops are short, because the CPU looks only a few hundred instructions ahead and
+        // should find as many loads there as possible.
         let next = || next[..count].iter().flatten();
         let connections = next().fold(0, |sum, next| sum ^ self.traffic.connections[next.to.index()].touch());
         let states =

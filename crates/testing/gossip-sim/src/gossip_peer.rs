@@ -39,7 +39,7 @@ pub fn addr_of(node: Node) -> Addr {
     SocketAddr::new(ip, PORT).into()
 }
 
-/// The node at an address; `None` for an address outside of the simulation.
+/// The node at an address; `None` for an address outside the simulation.
 pub fn node_at(addr: Addr) -> Option<Node> {
     addr.v4()?.checked_sub(NET + 1).filter(|number| u64::from(*number) <= NODE_MASK).map(Node)
 }
@@ -54,9 +54,9 @@ pub fn node_of(id: HostId) -> Node {
 pub struct World {
     /// The configuration of all peers.
     pub config: Arc<GossipConfig>,
-    /// Inputs refused, by reason.
+    /// Inputs rejected, by reason.
     pub refused: BTreeMap<String, u64>,
-    /// Messages to addresses outside of the simulation.
+    /// Messages to addresses outside the simulation.
     pub astray: u64,
     out: Outbox,
 }
@@ -100,7 +100,7 @@ impl GossipPeer {
                     }
                 }
                 Effect::Event(GossipEvent::LinkUp(peer)) => post.report(Report::LinkUp(node_of(peer.id))),
-                // A link that was closed on purpose is no sign of a dead peer.
+                // A link that was closed on purpose does not indicate a dead peer.
                 Effect::Event(GossipEvent::LinkDown { peer, why: Down::Silent | Down::Lost }) => {
                     post.report(Report::LinkDown(node_of(peer.id)));
                 }
@@ -134,7 +134,7 @@ impl Protocol for GossipPeer {
             Event::Unreachable { node, why } => Input::Unreachable { addr: addr_of(node), why },
             Event::Deadline => Input::Deadline,
         };
-        // Refusals are counted. The sender gets no response.
+        // Rejections are counted. The sender gets no response.
         let _refused = self.input(input, io);
     }
 

@@ -1,9 +1,9 @@
 //! An interactive overlay, shown by `skein-tools gossip-lab`.
 //!
 //! A session consists of a seed and a list of [`Actions`] only. These determine the complete
-//! history, so a session can be rewound, shared and compared. [`Sessions`] answers a [`Question`]
-//! with a [`View`], the state after the actions. A few sessions are cached, so that an additional
-//! action is cheap. An evicted or rewound session is replayed from the start.
+//! history, so a session can be rewound, shared and compared. [`Sessions`] responds to a
+//! [`Question`] with a [`View`], the state after the actions. A few sessions are cached, so that an
+//! additional action is cheap. An evicted or rewound session is replayed from the start.
 
 mod actions;
 mod ledger;

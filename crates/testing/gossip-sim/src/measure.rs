@@ -37,9 +37,9 @@ measures! {
     /// The time to the last delivery divided by that of a flood over the same links; mean over all
     /// broadcasts.
     LdtOverBound, "ldt_over_bound", "last delivery ÷ bound", "×";
-    /// The same quotient for the worst broadcast.
+    /// The same ratio for the worst broadcast.
     LdtOverBoundMax, "ldt_over_bound_max", "last delivery ÷ bound, worst broadcast", "×";
-    /// The maximum number of links on a payload's way; mean over all broadcasts.
+    /// The maximum hop count of a payload; mean over all broadcasts.
     Hops, "hops", "last delivery hops", "";
     /// The fraction of the expected deliveries that happened.
     Delivered, "delivered", "delivered, of all there should be", "";
@@ -76,7 +76,7 @@ measures! {
     Acquainted, "acquainted", "survivors whom remembered contacts could connect", "";
     /// Seconds until half of the neighbours of silently killed peers had detected the failure.
     NoticedP50, "noticed_p50", "silent death noticed, median", "s";
-    /// Seconds until 99 % of them had.
+    /// Seconds until 99 % of those neighbours had detected the failure.
     NoticedP99, "noticed_p99", "silent death noticed, 99th percentile", "s";
     /// Links to live peers that were closed as dead in the meantime.
     FalseAlarms, "false_alarms", "links to the living dropped meanwhile", "";
@@ -92,24 +92,25 @@ measures! {
     JoinBytes, "join_bytes", "bytes per join", "B";
     /// Seconds from the end of a partition until there is one component.
     Healed, "healed", "one component after a partition", "s";
-    /// Bytes of one anti-entropy exchange between two peers with equal facts.
+    /// Bytes of one anti-entropy exchange between two peers with equal node attributes.
     ExchangeBytes, "exchange_bytes", "anti-entropy exchange when nothing changed", "B";
-    /// Bytes of fact messages from and to a peer after its isolation, per byte that it missed.
+    /// Bytes of node attribute messages from and to a peer after its isolation, per byte that it
+    /// missed.
     CatchUpRatio, "catch_up_ratio", "bytes of catching up ÷ bytes missed", "×";
-    /// Seconds until it had all facts of the others.
+    /// Seconds until the isolated peer had all node attributes of the other peers.
     CatchUp, "catch_up", "caught up after", "s";
-    /// The fraction of answers that were exactly right.
+    /// The fraction of query results that were exactly correct.
     QueryExact, "query_exact", "answers exactly right", "";
-    /// The time from question to answer divided by the bound, for the worst query.
+    /// The time from query to result divided by the bound, for the worst query.
     QueryOverBound, "query_over_bound", "answer ÷ bound", "×";
     /// Messages per peer for the worst query.
     QueryMessages, "query_messages", "messages per peer and question", "";
     /// The fraction of survivors counted when peers die during a query.
     QueryCounted, "query_counted", "survivors counted", "";
-    /// Answers that count more peers than exist, or that have a wrong sum for the counted ones.
+    /// Results that count more peers than exist, or that have a wrong sum for the counted ones.
     QueryFalse, "query_false", "answers that say what is not so", "";
     /// Events processed per second on one core.
     EventsPerSecond, "events_per_second", "simulated events per second", "";
-    /// The maximum memory of the process.
+    /// The peak memory use of the process.
     ProcessMegabytes, "process_megabytes", "memory of the simulation at its most", "MB";
 }

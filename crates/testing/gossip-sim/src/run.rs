@@ -21,8 +21,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub struct Outcome {
     /// Its seed.
     pub seed: u64,
-    /// Values in the order of measurement. If several phases measure the same, the worst value
-    /// counts.
+    /// Values in the order of measurement. If several phases measure the same quantity, the worst
+    /// value counts.
     pub values: Vec<(Measure, f64)>,
     /// A hash of the history; see [`Sim::trace`](crate::Sim::trace).
     pub trace: u64,
@@ -341,7 +341,7 @@ impl<P: Subject> Run<'_, P> {
             self.cluster.answers.clear();
             self.cluster.ask_links(asker, query.within.0);
             if let Some(part) = query.killed {
-                // At this moment the question has covered half of its way.
+                // At this point the query has propagated halfway.
                 self.cluster.run(Duration::from_micros(bound / 2));
                 self.cluster.kill_part_but(part.0, query.death.into(), asker);
             }

@@ -125,8 +125,8 @@ pub enum Phase {
     Joins(Joins),
     /// The network is partitioned for a while. Measures `healed`.
     Partition(Partition),
-    /// Some peers publish facts while one is isolated. Measures `exchange_bytes`, `catch_up_ratio`,
-    /// `catch_up`.
+    /// Some peers publish node attributes while one is isolated. Measures `exchange_bytes`,
+    /// `catch_up_ratio`, `catch_up`.
     Facts(Facts),
     /// Some peers start queries. Measures `query_exact`, `query_over_bound`, `query_messages`,
     /// `query_counted`, `query_false`.
@@ -200,7 +200,7 @@ pub struct Kill {
     /// The number of broadcasts by survivors, starting at the moment of the kill.
     #[serde(default)]
     pub broadcasts: usize,
-    /// The time between these.
+    /// The interval between these broadcasts.
     #[serde(default = "tenth")]
     pub every: Wait,
     /// How long the survivors are observed after the kill, and each broadcast after it was sent.
@@ -230,7 +230,7 @@ pub struct Slow {
     /// The number of broadcasts that one origin sends afterwards.
     #[serde(default = "twenty")]
     pub rounds: Count,
-    /// The time between these.
+    /// The interval between these broadcasts.
     #[serde(default = "five_seconds")]
     pub every: Wait,
     /// The slow peers count as routed around when all others are reached within this multiple of
@@ -288,12 +288,12 @@ pub struct Partition {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Facts {
-    /// The number of peers that publish a fact before one peer is isolated; the others never
-    /// publish any.
+    /// The number of peers that publish a node attribute before one peer is isolated; the others
+    /// never publish any.
     pub known: Count,
-    /// How many of these change their fact during the isolation.
+    /// How many of these change their node attribute during the isolation.
     pub missed: Count,
-    /// The size of each fact in bytes.
+    /// The size of each node attribute in bytes.
     pub bytes: Count,
     /// The duration of the isolation.
     pub away: Wait,
@@ -349,7 +349,7 @@ fn two_minutes() -> Wait {
     Wait(Duration::from_secs(120))
 }
 
-/// Why a scenario file cannot be used.
+/// The reason why a scenario file cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScenarioError {

@@ -16,7 +16,7 @@ pub enum Class {
     Payload,
     /// Other messages of broadcasts: announcements, grafts, prunes.
     Control,
-    /// Facts and settings.
+    /// Node attributes and settings.
     Facts,
     /// Queries.
     Query,
@@ -31,14 +31,14 @@ pub enum Report {
     Delivered {
         /// Its number; see [`payload`].
         number: u32,
-        /// The number of links it passed.
+        /// The hop count.
         hops: u8,
     },
     /// A link came up.
     LinkUp(Node),
     /// A link was closed because the neighbour seems dead.
     LinkDown(Node),
-    /// A query has its answer; reported by the asker.
+    /// A query has its result; reported by the initiator.
     Answer {
         /// The number of peers counted.
         counted: usize,
@@ -57,30 +57,30 @@ pub trait Subject: Protocol<Report = Report> {
     fn create(shared: &mut Self::Shared, me: Node, run: u32, contacts: &[Node]) -> Self;
     /// Sends a broadcast to all peers.
     fn broadcast(&mut self, payload: Bytes, io: &mut Io<'_, Self>);
-    /// Leaves in an orderly way; the peer is killed right after.
+    /// Leaves gracefully; the peer is killed right after.
     fn leave(&mut self, io: &mut Io<'_, Self>);
     /// Appends the active view.
     fn neighbours(&self, out: &mut Vec<Node>);
-    /// The contacts to save for a restart; at most some hundreds.
+    /// The contacts to save for a restart; at most a few hundred.
     fn remembered(&self) -> Vec<Node>;
-    /// Starts a query for the sum of the numbers of links of all peers; the answer is a
+    /// Starts a query for the sum of the numbers of links of all peers; the result is a
     /// [`Report::Answer`]. `false` if the protocol has no queries.
     fn ask_links(&mut self, within: Duration, io: &mut Io<'_, Self>) -> bool {
         let _ = (within, io);
         false
     }
-    /// Publishes a fact of `bytes` bytes about this peer under the key `fact`; the value depends on
-    /// `version`. `false` if the protocol has no facts.
+    /// Publishes a node attribute of `bytes` bytes about this peer under the key `fact`; the value
+    /// depends on `version`. `false` if the protocol has no node attributes.
     fn say(&mut self, version: u32, bytes: usize, io: &mut Io<'_, Self>) -> bool {
         let _ = (version, bytes, io);
         false
     }
-    /// A checksum of all known facts; equal at peers with equal facts.
+    /// A checksum of all known node attributes; equal at peers with equal node attributes.
     fn facts_sum(&self) -> u64 {
         0
     }
-    /// The memory of overlay and tree state in bytes, inline and on the heap, without facts and
-    /// retained payloads.
+    /// The memory of overlay and tree state in bytes, inline and on the heap, without node
+    /// attributes and retained payloads.
     fn state_bytes(&self) -> usize;
     /// The purpose of a kind of message.
     fn class(kind: u8) -> Class;

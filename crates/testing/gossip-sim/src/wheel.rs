@@ -218,7 +218,8 @@ impl<T> Wheel<T> {
             let due = self.order.get(self.taken).map(|key| (self.window() | key >> 32, *key as u32 as usize));
             let soon = self.soon.peek().map(|soon| soon.at);
             let at = match (due, soon) {
-                // Of equal times, the events that were in the slot were inserted earlier.
+                // Among events with equal times, the events that were in the slot were inserted
+                // earlier.
                 (Some((at, _)), soon) if soon.is_none_or(|soon| at <= soon) => at,
                 (_, Some(at)) => at,
                 (_, None) if self.turn(until) => continue,

@@ -1,9 +1,9 @@
 //! Deterministic simulation of the whole cell with an app, under the faults of the
 //! [nemesis](crate::nemesis).
 //!
-//! The app has no code. Its handlers run in tasks that speak the protocol of workers. Each attempt
-//! of a handler writes an *effect*: a row under a key that no other attempt uses. So the rows tell
-//! which attempts were committed, and how often.
+//! The app has no code. Its handlers run in tasks that speak the worker protocol. Each attempt of a
+//! handler writes an *effect*: a row under a key that no other attempt uses. As a result, the rows
+//! show which attempts were committed, and how often.
 
 mod clients;
 mod handlers;
@@ -41,14 +41,14 @@ const STATE: TableId = TableId(20);
 const EFFECTS: TableId = TableId(21);
 /// The table with the triggers.
 const NOTES: TableId = TableId(22);
-/// The articles, and the stock with which each begins.
+/// The products and their initial stock.
 const STOCKS: [(&str, u64); 2] = [("apples", 25), ("pears", 10_000)];
 /// Two rows. A call reads both, and sets one of them to the greater value plus one.
 const PAIR: [&str; 2] = ["left", "right"];
 /// The number of workers on a peer that has any.
 const WORKERS: u64 = 8;
 
-/// The plan of a seed. In every tenth one, the time of the whole cell is wrong for a while.
+/// The plan for a seed. For every tenth seed, the clocks of the whole cell are wrong for a while.
 pub fn plan(seed: u64) -> Plan {
     let mut plan = short_plan(seed);
     if seed % 10 == 5 {
@@ -79,11 +79,11 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
     run(CellWithApp::default(), plan(seed), trace)
 }
 
-/// A request of a client, which others may repeat if it has a transaction ID.
+/// A client's request. Other clients may retry it if it has a transaction ID.
 #[derive(Debug, Clone)]
 struct Asked {
     request: CallRequest,
-    /// The answer to each sending. `None` if there was none.
+    /// The response to each attempt; `None` if there was no response.
     answers: Vec<Option<Result<Called, AppError>>>,
     /// The number of requests that had been acknowledged when it was first sent.
     after: usize,
@@ -92,14 +92,14 @@ struct Asked {
 /// What clients and the operator have done and seen.
 #[derive(Debug, Default)]
 struct Ledger {
-    /// The requests. The data of each has its position as `id`.
+    /// The requests. Each request's data contains its position as `id`.
     asked: Vec<Asked>,
     /// The positions of the requests, in the order in which they were acknowledged.
     acknowledged: Vec<usize>,
     has_app: bool,
-    /// Whether the upload with the triggers was answered.
+    /// Whether the deployment that adds the triggers has returned.
     has_triggers: bool,
-    /// The number of requests on their way.
+    /// The number of requests in progress.
     under_way: usize,
     /// What the operator waits for.
     waiting_for: String,
@@ -141,12 +141,12 @@ impl System for CellWithApp {
             spawn_local(Box::pin(site.clone().be_client(rng("client", number))));
         }
         let has_rival = shared.plan.seed % 6 == 1;
-        // The peers without workers have to borrow them.
+        // The peers without workers must borrow them.
         if has_rival || index == 1 || shared.rng.fork("has workers", index as u64).one_in(2) {
             for number in 0..WORKERS {
                 spawn_local(Box::pin(site.clone().be_worker(rng("worker", number))));
             }
-            // An old and a new leader hand out the same events only for a moment. A second runtime
+            // An old and a new leader dispatch the same events only for a moment. A second runtime
             // on the same peer does so all the time.
             if has_rival {
                 let rival =
@@ -205,7 +205,7 @@ fn value_of(json: &Json) -> Value {
     Value { content_type: ContentType::Json, bytes: json.to_string().into() }
 }
 
-/// Bytes that are no JSON give `null`, which no check accepts.
+/// Invalid JSON yields `null`, which no check accepts.
 fn parsed(bytes: &[u8]) -> Json {
     serde_json::from_slice(bytes).unwrap_or_default()
 }

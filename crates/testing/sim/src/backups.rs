@@ -1,6 +1,6 @@
 //! Tests backup and restore under fault injection. Any peer may write a backup at any time, and may
-//! die while it does. At the end, each restored moment counts as a scan, so the checkers compare it
-//! with what clients did.
+//! die while it does. At the end, each point-in-time restore counts as a scan, so the checkers
+//! compare it with what clients did.
 
 use super::shared::Shared;
 use super::system::Peer;
@@ -36,7 +36,7 @@ impl<P: Peer> Client<P> {
             progress: &|_| (),
         };
         let done = Box::pin(async {
-            // Most runs go without a pin, so that history runs out.
+            // Most runs do not use a pin, so that history expires.
             if choice == 0 && self.shared.plan.seed.is_multiple_of(3) {
                 return job.run(true).await.map(drop);
             }
@@ -80,7 +80,7 @@ pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// A restore knows exactly the commits up to its moment.
+/// Checks that a restore contains the outcomes of exactly the commits up to its timestamp.
 async fn check_outcomes(shared: &Shared, snapshot: &Snapshot) -> Result<(), BackupError> {
     let rows = restored(snapshot, OUTCOMES).await?.into_iter();
     let outcomes: BTreeMap<_, _> = rows.map(|row| (TxId::from_be_bytes(&row.key), row.time)).collect();

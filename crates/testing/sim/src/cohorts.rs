@@ -1,5 +1,5 @@
 //! Deterministic simulation of replicated cohorts only: the real log, Raft, rows and transport of
-//! each peer, with a fake catalog, which is a map outside of all faults.
+//! each peer, with a fake catalog, which is a map that no fault affects.
 //!
 //! This simulation finds bugs below the cell layer without the cell's routing and catalog, and
 //! works independently of them.
@@ -169,8 +169,8 @@ impl Peer for CohortsPeer {
     }
 
     async fn status(&self, id: TxId, deadline: Instant) -> Result<Answer, Trouble> {
-        // The transaction is committed if any cohort knows it as written. Otherwise this query has
-        // aborted it in all of them.
+        // The transaction is committed if any cohort has recorded it as written. Otherwise this
+        // query has aborted it in all of them.
         let cohorts = locked(&self.inner.board).atlas().cohorts.len();
         let mut response = Answer::Aborted;
         for cohort in 0..cohorts {

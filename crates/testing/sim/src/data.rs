@@ -1,8 +1,8 @@
 //! Deterministic simulation of the whole cell with indexes and large values, under the faults of
 //! the [nemesis](crate::nemesis).
 //!
-//! Each query is compared with a filtered scan at the same time. Each large value is read whole,
-//! and in the end the cell must keep no part that it does not need.
+//! Each query is compared with a filtered scan at the same timestamp. Each large value is read
+//! whole, and in the end the cell must keep no chunk that it does not need.
 
 mod documents;
 mod files;
@@ -39,7 +39,7 @@ pub fn simulate(seed: u64, trace: Trace) -> Result<Outcome, Box<Failure>> {
     run(CellWithData::default(), plan(seed), trace)
 }
 
-/// How far the operator is. If its peer crashes, it goes on from here.
+/// The operator's progress. If its peer crashes, the operator resumes from here.
 #[derive(Debug, Default)]
 struct Progress {
     has_schema: bool,
@@ -108,7 +108,7 @@ impl DataSite {
         }
     }
 
-    /// Adds and removes an index and empties tables under load, and has the result judged.
+    /// Adds and removes an index and empties tables under load, and then checks the result.
     async fn operate(self, mut rng: Rng) {
         if !self.progress.borrow().has_schema {
             self.put_schema(false).await;
@@ -149,7 +149,7 @@ impl DataSite {
         );
         self.insist("the schema", &mut async || self.cell.admin().put_schema(&schema, None, soon()).await)
             .await;
-        // The cell builds the new index by itself.
+        // The cell builds the new index automatically.
         if !has_tags {
             self.insist("the indexes", &mut async || {
                 Values::new(self.cell.clone()).settle_indexes(soon()).await
@@ -165,7 +165,7 @@ impl DataSite {
         sleep(Duration::from_millis(200)).await;
     }
 
-    /// Repeats a request until it succeeds.
+    /// Retries a request until it succeeds.
     async fn insist<T, E: Display>(&self, what: &str, request: &mut impl AsyncFnMut() -> Result<T, E>) -> T {
         loop {
             match request().await {
@@ -176,7 +176,7 @@ impl DataSite {
     }
 
     async fn write(&self, ops: Vec<RowOp>, id_from_client: bool) -> Result<TxOutcome, RequestError> {
-        // A client's ID mostly has its anchor in another cohort.
+        // The anchor of a client-chosen ID is usually in another cohort.
         let id = self.cell.draw_tx_id(if id_from_client { &[] } else { &ops });
         let tx = Transaction { id, id_from_client, condition: None, author: None, ops };
         let outcome = Box::pin(self.cell.write(tx, soon())).await?;
@@ -184,7 +184,7 @@ impl DataSite {
         Ok(outcome)
     }
 
-    /// The present rows of a table, and their time.
+    /// The current rows of a table, and the timestamp of the scan.
     async fn scan(&self, table: TableId) -> Result<(Vec<ScanRow>, TxClock), RequestError> {
         let request = ScanRequest { keys_only: false, ..ScanRequest::keys(table, Default::default(), None) };
         let (mut scan, mut rows) = (Box::pin(self.cell.scan(request, soon())).await?, Vec::new());

@@ -19,7 +19,7 @@ const LEASES: TableId = TableId(9);
 /// What clients have added to counters.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// The sum of what is committed, by key.
+    /// The sum of the committed increments, by key.
     committed: BTreeMap<Bytes, i64>,
     /// Transactions whose outcome is not known yet. A client may end before it learns it.
     open: Vec<(TxId, Vec<(Bytes, i64)>)>,
@@ -63,7 +63,8 @@ impl<P: Peer> Client<P> {
         let author = Some(author_of(&id.to_string()));
         let tx = Transaction { id: id.clone(), id_from_client: true, condition: None, author, ops };
         self.shared.counters.borrow_mut().open.push((id.clone(), added.clone()));
-        // A client whose answer was lost sends the same transaction again, and it counts once.
+        // A client whose response was lost retries the transaction, which must be applied only
+        // once.
         for first in [true, false] {
             let deadline = self.deadline();
             match self.peer.write(tx.clone(), deadline).await {
@@ -74,7 +75,7 @@ impl<P: Peer> Client<P> {
                     drop(counters);
                     return self.shared.count("additions to counters");
                 }
-                // It stays open, and turns out at the end as not written.
+                // The transaction stays open, and the final check finds that it was not written.
                 Ok(Answer::Aborted) => return,
                 Err(Trouble::Nothing(_)) if first => return,
                 Ok(other) => return self.shared.break_with(format!("{id} adds to counters: {other:?}")),
@@ -137,8 +138,8 @@ impl<P: Peer> Client<P> {
     }
 }
 
-/// Compares the counters with what was added to them. `deadline` gives that of the next request.
-/// The error is for a request that should be repeated.
+/// Compares the counters with what was added to them. `deadline` returns the deadline of the next
+/// request. An error means that the request should be retried.
 pub async fn check_counters<P: Peer>(
     shared: &Shared,
     peer: &P,

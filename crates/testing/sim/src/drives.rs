@@ -31,13 +31,13 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
                 change.drain.push(drive.path.into());
             }
         }
-        // A refusal changes nothing.
+        // A rejected change has no effect.
         let _ = cell.admin().change_drives(change).await;
     }
 }
 
-/// The drives of a stopped machine after its data directory has died, and an operator has made a
-/// new one. `None` if no additional drive has a copy of it.
+/// The drives of a stopped machine after its data directory has failed and an operator has created
+/// a new one. `None` if no additional drive has a copy of it.
 pub fn recovered(old: &MemDrives) -> Option<MemDrives> {
     let new = MemDrives::new();
     new.additional().clone_from(&old.additional());

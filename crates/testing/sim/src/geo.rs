@@ -1,7 +1,8 @@
 //! Deterministic simulation of geo-replication: two or three whole cells in a replication group.
 //!
-//! The seed chooses a story, the shapes of the cells, and the faults. The story is a future that
-//! the run polls between two steps of the network. It acts through jobs that run on peers.
+//! The seed chooses a scenario (story), the sizes of the cells, and the faults. The scenario is a
+//! future that the run polls between two steps of the network. It acts through jobs that run on
+//! peers.
 
 macro_rules! ensure {
     ($holds:expr, $($why:tt)+) => {

@@ -10,7 +10,7 @@
 //!   by construction, and plants bugs in it.
 //! * [`cohorts`]: only replicated cohorts, with the real log, Raft and transport.
 //! * [`whole`]: the whole cell.
-//! * [`geo`]: several cells that copy tables to each other.
+//! * [`geo`]: several cells that replicate tables to each other.
 //! * [`apps`]: the whole cell with an app, whose calls and events are checked.
 //! * [`data`]: the whole cell with indexes and large values.
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.

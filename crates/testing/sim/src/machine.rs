@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 /// 2026-01-01 in microseconds: the time at which every run begins.
 pub const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
 
-/// How many random bits are tried when a bit has to be flipped.
+/// How many random bits are tried when a bit must be flipped.
 const TRIES_TO_FLIP: usize = 20;
 
 /// Duration of a sync on a disk without faults.
@@ -133,17 +133,17 @@ impl Machine {
         self.sync.set(SYNC_MICROS);
     }
 
-    /// Loses power, and with it unsynced data, which `seed` selects.
+    /// Simulates a power loss. `seed` selects which unsynced data is lost.
     pub fn lose_power(&mut self, seed: u64) {
         self.drives = self.drives.crash(seed);
     }
 
-    /// Its process is killed.
+    /// Kills the machine's process.
     pub fn be_killed(&mut self) {
         self.drives = self.drives.killed();
     }
 
-    /// A copy replaces its directory. A running process keeps the original open.
+    /// Replaces the machine's directory with a copy. A running process keeps the original open.
     pub fn be_displaced(&mut self) {
         let copy = self.drives.killed();
         for drives in self.drives.additional().values().chain([&self.drives]) {

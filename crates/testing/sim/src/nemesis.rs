@@ -1,6 +1,6 @@
 //! Fault injection: the nemesis (Jepsen's term) starts and heals faults, as the seed determines.
 //!
-//! The nemesis is outside of the simulated machines. Between two ticks it changes the network, the
+//! The nemesis is outside the simulated machines. Between two ticks it changes the network, the
 //! disks, the clocks, and which machines run.
 
 mod losses;
@@ -50,9 +50,9 @@ enum Cure {
 struct Amnesia {
     fault: Fault,
     victim: usize,
-    /// If there is no calm period until then, nothing is lost.
+    /// If there is no calm period by this time, nothing is lost.
     until: u64,
-    /// The time since when there are no faults.
+    /// The start of the current fault-free period.
     calm_since: Option<u64>,
     /// An older copy of its drives, and the time of the copy.
     copy: Option<(u64, MemDrives)>,
@@ -91,8 +91,8 @@ pub struct Nemesis<S> {
     rotten: Option<usize>,
     /// The loss of data to inject in the next calm period.
     amnesia: Option<Amnesia>,
-    /// Whether a machine has lost or damaged data. Rebuilding its replicas may take long, so no
-    /// other disk may be lost.
+    /// Whether a machine has lost or damaged data. Rebuilding its replicas may take a long time, so
+    /// no other disk may be lost.
     forgot: bool,
     /// The kinds of faults that have not been chosen yet. Each should happen at least once.
     fresh: Vec<Fault>,
@@ -157,7 +157,7 @@ impl<S: System> Nemesis<S> {
             self.founder_dies = false;
             let power = self.rng.one_in(2);
             self.stop(sim, founder, power);
-            // The crash also loses its order.
+            // The crash also loses the process's pending administrative command.
             if founder == 0 {
                 self.order(0, Order::Atlas(self.shared.goal()));
             }
@@ -421,7 +421,7 @@ impl<S: System> Nemesis<S> {
             }
             Fault::Displaced => {
                 self.shared.machines.borrow_mut()[victim].be_displaced();
-                // A peer without writes does not notice the replacement by itself.
+                // A peer without writes does not notice the replacement on its own.
                 let after = self.rng.between(500, 4000);
                 self.later(after, Cure::Start(victim));
             }
@@ -433,7 +433,7 @@ impl<S: System> Nemesis<S> {
                 let micros = match self.rng.below(3) {
                     0 => self.rng.between(1_000, 100_000),
                     1 => self.rng.between(100_000, 2_000_000),
-                    // Further ahead than a time in a client's request may be.
+                    // Further ahead than a timestamp in a client's request is allowed to be.
                     _ => self.rng.between(2_000_000, 4_000_000_000),
                 } as i64;
                 let micros = if self.rng.one_in(2) { micros } else { -micros };
@@ -493,7 +493,8 @@ impl<S: System> Nemesis<S> {
     }
 
     /// Cuts links between the hosts of a cohort, in both directions or in one. A majority of them
-    /// stays connected. Usually the leader is not in that majority, but still reaches some of it.
+    /// stays connected. Usually the leader is not in that majority, but still reaches some of its
+    /// members.
     fn cut_links(&mut self, sim: &mut turmoil::Sim<'_>, lasting: u64) -> bool {
         let atlas = self.shared.atlas.borrow().clone();
         let most = atlas.cohorts.iter().map(|cohort| cohort.origin().len()).max().unwrap_or(0);

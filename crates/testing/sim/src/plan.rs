@@ -75,7 +75,7 @@ skein_model::named! {
 skein_model::named! {
     /// The kinds of requests of the general workload.
     Request {
-        /// A read of the present.
+        /// A read of the latest version.
         Read = "read",
         /// A read with a maximum age.
         ReadRecent = "recent read",
@@ -93,7 +93,7 @@ skein_model::named! {
         Delete = "delete",
         /// A write of several rows.
         Batch = "batch",
-        /// A scan of the present.
+        /// A scan at the current timestamp.
         Scan = "scan",
         /// A scan with a maximum age.
         ScanRecent = "recent scan",
@@ -101,7 +101,7 @@ skein_model::named! {
         ScanSlice = "scan of a slice",
         /// A query for the outcome of a transaction.
         Status = "status",
-        /// A transaction that is sent again.
+        /// A retry of a transaction.
         Repeat = "repeat",
         /// An addition to counters.
         Count = "count",
@@ -117,7 +117,7 @@ skein_model::named! {
 }
 
 impl Request {
-    /// How often it occurs in the usual mix. The weights add up to 118.
+    /// The weight of this kind of request in the usual mix. The weights add up to 118.
     pub fn usual_weight(self) -> u64 {
         use Request::*;
         match self {
@@ -163,7 +163,7 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     }
 }
 
-/// The reach of [`Fault::ClockOff`], which sets clocks by up to a year.
+/// The scope of [`Fault::ClockOff`], which shifts clocks by up to a year.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockErrors {
     /// One peer at a time.
@@ -199,9 +199,9 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// The kinds of requests that make up most of the load until the faults end.
     pub favoured: Vec<Request>,
-    /// The most by which the wall clocks differ at the start, in ms.
+    /// The maximum skew between the wall clocks at the start, in ms.
     pub skew_millis: u64,
-    /// Which clocks a [`Fault::ClockOff`] sets, and how far.
+    /// Which clocks a [`Fault::ClockOff`] shifts, and how far.
     pub clock_errors: ClockErrors,
     /// Simulated time between two steps of the network, in ms.
     pub tick_millis: u64,

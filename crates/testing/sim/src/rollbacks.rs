@@ -1,8 +1,8 @@
 //! Fault scenarios (incidents) in which peers are rolled back to snapshots of their machines, or
 //! never return, while the peers with the newest writes are down for a long time.
 //!
-//! Every incident leaves an intact copy of each acknowledged write. So the usual checkers apply
-//! without any allowance: nothing may be lost, whether or not an operator has to step in.
+//! Every incident leaves an intact copy of each acknowledged write. As a result, the usual checkers
+//! apply without any allowance: nothing may be lost, whether or not an operator has to step in.
 //! `nemesis/rollback.rs` stages the incidents.
 
 use super::plan::{Fault, Plan};
@@ -11,15 +11,15 @@ use super::rng::Rng;
 skein_model::named! {
     /// The kinds of incidents.
     Rollback {
-        /// The sound replicas form a majority, and the stale ones recognise the snapshots. The cell
-        /// has to recover without an operator.
+        /// The intact replicas form a majority, and the stale ones recognise the snapshots. The
+        /// cell must recover without an operator.
         Recognised = "recognised snapshots",
         /// The snapshots were taken after the stale peers had stopped. Together they form a
         /// majority, and cannot know that they lack writes.
         Unrecognised = "unrecognised snapshots",
-        /// A majority returns from snapshots.
+        /// A majority of the peers is restored from snapshots.
         Majority = "snapshots of a majority",
-        /// A majority of the disks is gone for good.
+        /// A majority of the disks is lost permanently.
         LostDisks = "lost majority",
     }
 }

@@ -1,4 +1,4 @@
-//! The shared state of a run: the clock, the history, the orders to peers, and the observed state
+//! The shared state of a run: the clock, the history, the commands to peers, and the observed state
 //! of the peers.
 
 use super::derived::Counters;
@@ -30,7 +30,7 @@ pub enum Phase {
     Over,
 }
 
-/// An order from an administrator to a peer.
+/// A command from an administrator to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order {
     /// Submit this atlas.
@@ -50,7 +50,7 @@ pub enum Order {
 /// The calls to the catalog's keys, as clients saw them. `None` stands for a call without effect.
 pub type KeyCalls = BTreeMap<String, Vec<Option<linear::RowCall>>>;
 
-/// A transaction that was sent and may be sent again.
+/// A transaction that was sent and may be retried.
 #[derive(Debug, Clone)]
 pub struct Sent {
     /// The transaction.
@@ -84,13 +84,13 @@ pub struct Shared {
     pub phase: Cell<Phase>,
     /// Whether the faults have ended. Clients continue for a while.
     pub has_healed: Cell<bool>,
-    /// The calls and answers of all clients.
+    /// The calls and responses of all clients.
     pub history: RefCell<History>,
     /// The calls to the catalog's keys.
     pub keys: RefCell<KeyCalls>,
     /// What was added to counters.
     pub counters: RefCell<Counters>,
-    /// How long the rows with a TTL have to live.
+    /// How long the rows with a TTL must live.
     pub leases: RefCell<super::derived::Leases>,
     /// What happened to the table with events and to the one in memory.
     pub tables: RefCell<Tables>,
@@ -104,9 +104,9 @@ pub struct Shared {
     pub tally: RefCell<Tally>,
     /// The machines.
     pub machines: RefCell<Vec<Machine>>,
-    /// The pending orders of each peer.
+    /// The pending commands of each peer.
     pub orders: RefCell<Vec<VecDeque<Order>>>,
-    /// The number of orders in progress.
+    /// The number of commands in progress.
     pub under_way: Cell<usize>,
     /// Whether an [`Order::Recover`] is pending.
     pub recovering: Cell<bool>,
@@ -116,11 +116,11 @@ pub struct Shared {
     pub holds_clients: Cell<bool>,
     /// Recently sent transactions.
     pub sent: RefCell<VecDeque<Sent>>,
-    /// Recent times of reads and writes.
+    /// Recent timestamps of reads and writes.
     pub times: RefCell<VecDeque<TxClock>>,
     /// The events that watchers have received.
     pub watched: RefCell<Vec<Watched>>,
-    /// Recent times that were closed for a watcher.
+    /// Recent timestamps that were closed for a watcher.
     pub closed: RefCell<VecDeque<TxClock>>,
     /// Slices to scan; any client may take the next one.
     pub slices: RefCell<VecDeque<(Slice, TxClock)>>,
@@ -138,7 +138,7 @@ pub struct Shared {
     pub catalog_copies: Cell<usize>,
     /// Hosts whose lost directory may be replaced, as ordered.
     pub forgotten: RefCell<BTreeSet<HostId>>,
-    /// Peers whose process ended by itself and must be restarted.
+    /// Peers whose process exited on its own and must be restarted.
     pub ended: RefCell<BTreeSet<usize>>,
     /// Peers that did not start, and whether that was because of damaged data.
     pub refused: RefCell<BTreeMap<usize, bool>>,
@@ -205,12 +205,12 @@ impl Shared {
     }
 
     /// The time of a call that begins now. All hosts run one after the other within a tick, so a
-    /// call is as early as the start of the tick, and an answer as late as its end.
+    /// call is as early as the start of the tick, and a response as late as its end.
     pub fn invoked(&self) -> Moment {
         self.now.load(Ordering::Relaxed)
     }
 
-    /// The time of an answer that arrives now.
+    /// The time of a response that arrives now.
     pub fn answered(&self) -> Moment {
         self.invoked() + self.plan.tick_millis * 1000
     }
@@ -232,14 +232,14 @@ impl Shared {
         self.history.borrow_mut().begin(client, self.invoked(), asked)
     }
 
-    /// Records the answer to a client's call.
+    /// Records the response to a client's call.
     pub fn end(&self, client: u64, call: CallId, answer: Answer) {
         self.trace.say(|| format!("client {client:x}: -> {}", brief(&answer)));
         self.history.borrow_mut().end(call, self.answered(), answer);
     }
 
-    /// Records a time at which other clients may read. Time zero is left out: a cohort without
-    /// writes promises it while it cannot write, and no history reaches back to it.
+    /// Records a timestamp at which other clients may read. Timestamp zero is left out: a cohort
+    /// without writes promises it while it cannot write, and no history reaches back to it.
     pub fn saw_time(&self, time: TxClock) {
         if time == TxClock::ZERO {
             return;
@@ -251,7 +251,7 @@ impl Shared {
         }
     }
 
-    /// Records a transaction that other clients may query or send again.
+    /// Records a transaction that other clients may query or retry.
     pub fn was_sent(&self, sent: Sent) {
         let mut all = self.sent.borrow_mut();
         all.push_back(sent);
@@ -266,7 +266,7 @@ pub fn hosts_of(machines: &BTreeSet<usize>) -> BTreeSet<HostId> {
     machines.iter().map(|index| HostId(*index as u64 + 1)).collect()
 }
 
-/// A one-line summary of an answer.
+/// A one-line summary of a response.
 fn brief(answer: &Answer) -> String {
     match answer {
         Answer::Scanned { until, rows, complete } => {

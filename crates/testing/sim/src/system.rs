@@ -29,11 +29,11 @@ pub struct Place {
     pub seed: u64,
     /// Whether history may be discarded during the run.
     pub forgets: bool,
-    /// The most cohorts that the cell may get.
+    /// The maximum number of cohorts that the cell may get.
     pub cohorts_max: usize,
 }
 
-/// Why a peer did not start.
+/// The reason why a peer did not start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoStart {
     /// The error message.
@@ -48,7 +48,7 @@ impl From<String> for NoStart {
     }
 }
 
-/// Why a call has no answer.
+/// The reason why a call has no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trouble {
     /// The call certainly had no effect, and a retry may succeed.
@@ -61,7 +61,7 @@ pub enum Trouble {
     Broken(String),
 }
 
-/// A row of a scan: key, time and value.
+/// A row of a scan: key, timestamp and value.
 pub type Found = (Bytes, TxClock, Option<Bytes>);
 
 /// A summary of what one replica of a group stores, for comparison with the others.
@@ -90,7 +90,7 @@ pub trait System: 'static {
     /// Whether it rebuilds replicas that have lost data.
     const REBUILDS: bool = false;
 
-    /// The most cohorts that an administrator asks for. A power of two.
+    /// The maximum number of cohorts that an administrator asks for. A power of two.
     const COHORTS_MAX: usize = 8;
     /// The minimum that must happen in a valid run.
     const ENOUGH: &[(&str, u64)] = &[
@@ -131,7 +131,7 @@ pub trait Peer: 'static {
     /// Reads a row.
     fn read(&self, row: &Row, at: When, deadline: Instant) -> impl Future<Output = Result<Answer, Trouble>>;
 
-    /// Executes a transaction. The answer is committed, collision, stale or aborted.
+    /// Executes a transaction. The response is committed, collision, stale or aborted.
     fn write(&self, tx: Transaction, deadline: Instant) -> impl Future<Output = Result<Answer, Trouble>>;
 
     /// The outcome of a transaction: committed or aborted.
@@ -147,7 +147,7 @@ pub trait Peer: 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<Box<dyn ScanRows>, Trouble>>;
 
-    /// Starts to watch a table: versions after this time, or from now on.
+    /// Starts to watch a table: versions after this timestamp, or from now on.
     fn watch(
         &self,
         table: TableId,
@@ -169,7 +169,7 @@ pub trait Peer: 'static {
         std::future::ready(None)
     }
 
-    /// Adds to a counter in memory. Returns the time and the sum, if that succeeded.
+    /// Adds to a counter in memory. Returns the timestamp and the sum, if that succeeded.
     fn add_in_memory(&self, _: Transaction, _: Instant) -> impl Future<Output = Option<(TxClock, u64)>> {
         std::future::ready(None)
     }
@@ -232,7 +232,7 @@ pub trait Peer: 'static {
     /// The digests of all replicas on this peer.
     fn digests(&self) -> impl Future<Output = Result<Vec<Digest>, Trouble>>;
 
-    /// Why the peer has failed, if it has. In reality its process would end now.
+    /// The reason why the peer has failed, if it has. In reality its process would end now.
     fn failure(&self) -> Option<String>;
 }
 
@@ -250,7 +250,7 @@ pub enum KeyAnswer {
 pub enum News {
     /// New versions.
     Versions(Vec<Found>),
-    /// The watcher has received everything at or before this time, and nothing after it.
+    /// The watcher has received everything at or before this timestamp, and nothing after it.
     Closed(TxClock),
 }
 
@@ -262,7 +262,7 @@ pub trait Changes {
 
 /// A running scan.
 pub trait ScanRows {
-    /// The time of the snapshot.
+    /// The timestamp of the snapshot.
     fn until(&self) -> TxClock;
 
     /// The next rows; empty only at the end.

@@ -32,7 +32,7 @@ enum Deed {
     Event(TableEvent),
 }
 
-/// The keys of a table, each with the time of its value.
+/// The keys of a table, each with the timestamp of its value.
 type Contents = BTreeMap<Bytes, TxClock>;
 
 /// What clients did to the two tables, and what they saw.
@@ -41,11 +41,11 @@ pub struct Tables {
     /// Transactions whose outcome is not known yet.
     open: BTreeMap<TxId, Deed>,
     committed: Vec<(TxClock, Deed)>,
-    /// The results of scans, with their times.
+    /// The results of scans, with their timestamps.
     pub(super) seen: Vec<(TxClock, Contents)>,
-    /// The time of the latest event that was acknowledged.
+    /// The timestamp of the latest event that was acknowledged.
     last_event: TxClock,
-    /// The number of additions that were sent to the counter in memory, and their times.
+    /// The number of additions that were sent to the counter in memory, and their timestamps.
     additions: u64,
     addition_times: BTreeSet<TxClock>,
 }
@@ -60,7 +60,8 @@ impl Tables {
         }
     }
 
-    /// The table at a time, if all transactions up to then fit together.
+    /// The table's contents at a timestamp, if all transactions up to then are consistent with each
+    /// other.
     fn replay(&self, until: TxClock) -> Result<Contents, String> {
         let (mut rows, mut dropped) = (Contents::new(), false);
         for (time, deed) in self.committed.iter().filter(|(time, _)| *time <= until) {
@@ -130,8 +131,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Adds to a counter in memory. It may start again, but never counts an addition twice, and
-    /// never has the same time twice.
+    /// Adds to an in-memory counter. The counter may be reset, but never applies an addition twice
+    /// and never reuses a timestamp.
     async fn add_in_memory(&mut self) {
         let row = Row { table: CACHE, key: Bytes::from_static(b"hits") };
         let (id, deadline) = (self.id(&row), self.deadline());
@@ -151,7 +152,7 @@ impl<P: Peer> Client<P> {
     }
 }
 
-/// Records the present rows.
+/// Records the current rows.
 async fn scan_shelf<P: Peer>(shared: &Shared, peer: &P, deadline: Instant) -> Result<(), Trouble> {
     let last_event = shared.tables.borrow().last_event;
     let mut scan = peer.scan(SHELF, Slice::ALL, When::Present, false, deadline).await?;
@@ -170,8 +171,8 @@ async fn scan_shelf<P: Peer>(shared: &Shared, peer: &P, deadline: Instant) -> Re
     Ok(())
 }
 
-/// Compares all scans with the committed transactions. `deadline` gives that of the next request.
-/// An error other than [`Trouble::Broken`] is for a request that should be repeated.
+/// Compares all scans with the committed transactions. `deadline` returns the deadline of the next
+/// request. An error other than [`Trouble::Broken`] means that the request should be retried.
 pub async fn check_tables<P: Peer>(
     shared: &Shared,
     peer: &P,

@@ -22,7 +22,7 @@ struct State {
 }
 
 impl Trace {
-    /// A trace that prints events in words, or the bytes on the network.
+    /// A trace that prints events as text, or the bytes on the network.
     pub fn printing(words: bool, bytes: bool) -> Trace {
         let trace = Trace::default();
         trace.lock().print = words;
@@ -44,7 +44,7 @@ impl Trace {
         self.lock().on_tick = Some(Box::new(call));
     }
 
-    /// Adds an event in words.
+    /// Adds a textual event.
     pub fn say(&self, what: impl FnOnce() -> String) {
         let what = what();
         let mut state = self.lock();

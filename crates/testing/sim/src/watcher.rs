@@ -40,7 +40,7 @@ pub async fn live<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, number: u64) {
     }
 }
 
-/// The start of a watch: usually a time up to which some watcher has received everything.
+/// The start of a watch: usually a timestamp up to which some watcher has received everything.
 fn since(shared: &Shared, rng: &mut Rng) -> Option<TxClock> {
     let (closed, times) = (shared.closed.borrow(), shared.times.borrow());
     let from = if rng.one_in(4) { &times } else { &closed };
@@ -86,7 +86,7 @@ async fn hear(
             Err(trouble) => break trouble,
         }
     };
-    // The versions since the last closed time are checked as well.
+    // The versions since the last closed timestamp are checked as well.
     shared.watched.borrow_mut().extend(watched);
     why
 }

@@ -241,7 +241,7 @@ impl Peer for WholePeer {
             }
             _ => Box::pin(self.cell.scan(request, deadline)).await,
         };
-        // A purge ends the history.
+        // A purge discards the history.
         let forgets = self.forgets || table == SHELF;
         Ok(Box::new(Rows(scan.map_err(|error| trouble(error, forgets))?, forgets)))
     }
@@ -437,7 +437,7 @@ fn found(row: ScanRow) -> Result<Found, Trouble> {
     Ok((key, time, checked(value, &info)?))
 }
 
-/// The bytes of a value. Breaks the run if the version has another author than its writer.
+/// The bytes of a value. Fails the run if the version's recorded author is not its writer.
 fn checked(value: Option<Value>, info: &VersionInfo) -> Result<Option<Bytes>, Trouble> {
     let Some(value) = value else { return Ok(None) };
     match has_its_author(&value, info) {

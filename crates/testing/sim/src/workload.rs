@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The table of all rows.
 pub const TABLE: TableId = TableId(7);
 
-/// The author of a transaction's versions. Clients that send it again name the same one.
+/// The author of a transaction's versions. Retries of the transaction use the same author.
 pub(super) fn author_of(id: &str) -> UserNumber {
     UserNumber(xxh3_64(id.as_bytes()) as u32)
 }
@@ -164,7 +164,7 @@ impl<P: Peer> Client<P> {
         Bytes::from(format!("\"{id}.{place}{}\"", "x".repeat(padding as usize)))
     }
 
-    /// Records the answer. Errors are counted, and end the run if they are violations.
+    /// Records the response. Errors are counted, and end the run if they are violations.
     fn note(
         &self,
         call: skein_check::history::CallId,
@@ -204,7 +204,7 @@ impl<P: Peer> Client<P> {
         When::Within(self.rng.between(0, 5_000) * 1000)
     }
 
-    /// A time that some client has seen, or the present if there is none.
+    /// A timestamp that some client has seen, or the latest state if there is none.
     fn back_in_time(&mut self) -> When {
         self.time().map_or(When::Present, When::At)
     }
@@ -214,7 +214,7 @@ impl<P: Peer> Client<P> {
         self.read_row(row, at).await;
     }
 
-    /// Reads a row. Returns the time of the read and the value, if there was an answer.
+    /// Reads a row. Returns the timestamp of the read and the value, if there was a response.
     async fn read_row(&mut self, row: Row, at: When) -> Option<(TxClock, Option<Bytes>)> {
         let call = self.shared.begin(self.number, Asked::Read { row: row.clone(), at });
         let deadline = self.deadline();
@@ -233,7 +233,7 @@ impl<P: Peer> Client<P> {
         Some((read_time, value))
     }
 
-    /// A time that some client has seen.
+    /// A timestamp that some client has seen.
     fn time(&mut self) -> Option<TxClock> {
         let times = self.shared.times.borrow();
         let place = self.rng.below(times.len() as u64) as usize;
@@ -257,8 +257,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Up to `max` different rows, either all of one cohort, whatever the number of cohorts, or of
-    /// any.
+    /// Up to `max` distinct rows, either all from the same cohort (for any number of cohorts) or
+    /// from arbitrary cohorts.
     fn rows(&mut self, max: usize, draw: fn(&mut Self) -> Row) -> Vec<Row> {
         let mut rows = vec![draw(self)];
         if max == 1 {
@@ -280,8 +280,8 @@ impl<P: Peer> Client<P> {
         Row { table: TABLE, key: Bytes::from(format!("{}{}", accounts::PREFIX, self.rng.below(12))) }
     }
 
-    /// Reads a few accounts at the same time, and moves an amount from the first to the second, on
-    /// the condition that none of them has changed since. The other accounts are held.
+    /// Reads a few accounts at the same timestamp, and moves an amount from the first to the
+    /// second, on the condition that none of them has changed since. The other accounts are held.
     async fn transfer(&mut self) {
         let rows = self.rows(4, Self::account);
         let mut since = None;
@@ -293,7 +293,8 @@ impl<P: Peer> Client<P> {
             // The checkers find invalid values.
             balances.push(value.and_then(|value| Balance::decode(&value)).unwrap_or_default().amount);
         }
-        // These reads may have taken long, and there must be no writes after the chaos phase.
+        // These reads may have taken a long time, and there must be no writes after the chaos
+        // phase.
         let Some(since) = since.filter(|_| self.shared.phase.get() == Phase::Chaos) else { return };
         let id = self.id(&rows[0]);
         let moved = if 1 < rows.len() { self.rng.between(1, 100) as i64 } else { 0 };
@@ -334,7 +335,7 @@ impl<P: Peer> Client<P> {
             let (op, change) = match kind {
                 _ if delete => (WriteOp::Delete, Change::Delete),
                 Kind::Create => (WriteOp::Create(value), Change::Create(bytes)),
-                // It may be refused now, and succeed when another client sends it again.
+                // The transaction may be rejected now, and succeed when another client retries it.
                 Kind::Batch if self.rng.one_in(4) => (WriteOp::Create(value), Change::Create(bytes)),
                 _ => (WriteOp::Update(value), Change::Put(bytes)),
             };
@@ -351,7 +352,7 @@ impl<P: Peer> Client<P> {
         self.send_first(tx, demand, changes, kind.name()).await;
     }
 
-    /// Sends a new transaction. If the client chose its ID, others may send it again.
+    /// Sends a new transaction. If the client chose its ID, others may retry it.
     async fn send_first(
         &mut self,
         tx: Transaction,
@@ -439,7 +440,7 @@ impl<P: Peer> Client<P> {
         self.shared.end(caller, call, answer);
     }
 
-    /// Sends a transaction of any client again, perhaps one that succeeded.
+    /// Retries any client's transaction, perhaps one that succeeded.
     async fn repeat(&mut self) {
         let Some(sent) = self.somebodys() else { return };
         let changes = sent.tx.ops.iter().filter_map(|op| {
@@ -470,7 +471,8 @@ impl<P: Peer> Client<P> {
         self.note(call, "questions after a transaction", answer);
     }
 
-    /// Scans the next requested slice. If there is none, requests all slices of a scan at one time.
+    /// Scans the next requested slice. If there is none, requests all slices of a scan at one
+    /// timestamp.
     async fn slice(&mut self) {
         let next = self.shared.slices.borrow_mut().pop_front();
         match next {
@@ -617,9 +619,9 @@ impl Kind {
 
 /// Checks that the calls to the catalog's keys are linearizable.
 ///
-/// The version of a write with an unknown outcome is unknown. So every version that was read, and
-/// that no successful write returned, is attributed to one of these writes, as long as there are
-/// enough of them.
+/// The version of a write with an unknown outcome is unknown. Therefore, every version that was
+/// read, and that no successful write returned, is attributed to one of these writes, as long as
+/// there are enough of them.
 pub fn check_keys(keys: &super::shared::KeyCalls) -> Result<(), String> {
     for (key, calls) in keys {
         let mut lost: Vec<&linear::RowCall> = Vec::new();

@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 /// The port on which peers accept connections from peers.
 pub(super) const PEER_PORT: u16 = 6278;
 
-/// How long clients continue after all faults have ended, in ms. A cell without faults must serve,
-/// whatever happened before.
+/// How long clients continue after all faults have ended, in ms. A cell without faults must serve
+/// requests, whatever happened before.
 const CALM_MILLIS: u64 = 6_000;
 /// How much longer they continue at most, until they have done [`System::ENOUGH`], in ms.
 const CATCH_UP_MILLIS: u64 = 30_000;
@@ -286,7 +286,7 @@ async fn watch<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) {
     }
 }
 
-/// Executes an administrator's orders to the peer.
+/// Executes an administrator's commands to the peer.
 async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) -> turmoil::Result {
     loop {
         let next = shared.orders.borrow_mut()[index].pop_front();
@@ -338,8 +338,8 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
                 && tries == TRIES_TO_FORGET
                 && !shared.atlas.borrow().is_settled()
             {
-                // Without the lost host nothing can settle, so submit another atlas, as the refusal
-                // advises.
+                // Without the lost host nothing can settle, so submit another atlas, as the
+                // rejection advises.
                 let hosts = (0..shared.plan.peers).map(|index| HostId(index as u64 + 1));
                 let goal = without(&shared.goal(), *host, &hosts.collect());
                 shared.trace.say(|| format!("peer-{index} is asked: aim elsewhere, {goal:?}"));
@@ -364,8 +364,8 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
     }
 }
 
-/// An order in progress. If the peer crashes during an order to forget a host, the order is
-/// repeated.
+/// A command in progress. If the peer crashes during a command to forget a host, the command is
+/// retried.
 struct UnderWay<'a> {
     shared: &'a Shared,
     index: usize,
@@ -379,7 +379,7 @@ impl UnderWay<'_> {
     }
 
     fn end(mut self) {
-        // `Finale` marks the order as complete, so that `drop` does not repeat it.
+        // `Finale` marks the command as complete, so that `drop` does not retry it.
         self.order = Order::Finale;
     }
 }

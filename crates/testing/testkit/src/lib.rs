@@ -53,8 +53,8 @@ pub fn has_programs(programs: &[&str]) -> bool {
 /// Checks an upper limit on real time, which a busy machine can exceed without any fault.
 ///
 /// A miss is reported as a skip, and the test continues, so that its other checks still decide its
-/// result. CI runs a test that has passed in this way once more, and fails if it is late again.
-/// Never use this for a result, or for a condition that has to become true.
+/// result. CI reruns such a test once, and fails if it is late again. Never use this for a result,
+/// or for a condition that must become true.
 #[track_caller]
 pub fn assert_latency(took: Duration, limit: Duration) {
     if limit <= took {

@@ -2,21 +2,21 @@
 //!
 //! The page is embedded in the binary and loads nothing from elsewhere. The simulation runs in the
 //! server, in `skein_gossip_sim::lab`. The page sends a seed and the list of all actions so far,
-//! and the server returns the resulting state. So the server needs no state of its own: it caches
-//! sessions only to avoid replaying all actions.
+//! and the server returns the resulting state. As a result, the server needs no state of its own:
+//! it caches sessions only to avoid replaying all actions.
 //!
 //! | request | response |
 //! | --- | --- |
 //! | `GET /` and the page's other files | the page |
 //! | `POST /api/state` with a [`Question`] as JSON | a [`View`](skein_gossip_sim::lab::View) as JSON |
 //!
-//! Errors are problem documents (RFC 9457): `bad-request` (400) for a malformed question,
+//! Errors are problem documents (RFC 9457): `bad-request` (400) for a malformed request,
 //! `impossible` (422) for an action that the current state does not allow, and `too-much` (422) for
 //! a session beyond a limit.
 //!
 //! Other web sites cannot use this server through the user's browser. A browser sends JSON to
 //! another origin only with that server's consent, which this one never gives. Requests for host
-//! names other than this machine's own are refused, which prevents DNS rebinding.
+//! names other than this machine's own are rejected, which prevents DNS rebinding.
 
 mod assets;
 
@@ -59,7 +59,7 @@ struct Lab {
     sessions: Mutex<Sessions>,
     /// Permits one simulation at a time, because each occupies a CPU core.
     turn: Arc<Semaphore>,
-    /// Whether to refuse requests whose `Host` is not a loopback name.
+    /// Whether to reject requests whose `Host` is not a loopback name.
     local_only: bool,
 }
 
@@ -102,7 +102,7 @@ pub async fn run(args: GossipLabArgs) -> Result<Exit, CliError> {
     }
     stopper.send_replace(());
     let all_gone = async { while connections.join_next().await.is_some() {} };
-    // Then the remaining connections are closed. The page repeats its request when a server is
+    // Then the remaining connections are closed. The page retries its request when a server is
     // back.
     let _ = tokio::time::timeout(GRACE, all_gone).await;
     output::out("stopped");

@@ -16,7 +16,7 @@ fn a_peer_on_all_addresses_tells_the_one_from_which_it_reaches_those_it_hails() 
     let second = ground.start_with(SECOND, None, &["--open", "--peer-addr", ":0", "--hail", &hail]);
     let announced = second.server.peer.parse::<std::net::SocketAddr>().unwrap();
     assert!(announced.ip().is_loopback(), "{announced}");
-    // Another thread reads the announced, so wait for it.
+    // Another thread reads the announced address, so wait for it.
     within(|| {
         let said = second.server.complaints();
         (said.contains("on this machine") && said.contains("--share-peer-addr")).then_some(())

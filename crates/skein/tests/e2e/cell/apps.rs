@@ -120,7 +120,7 @@ fn calls_take_turns_repeat_safely_and_read_the_past() {
     problem_saying(&post(&peer, "/lab@twice", json!(1)), 409, "app-refused", "exists already");
 }
 
-/// The first call of a handler teaches the peer what to send ahead with the later ones.
+/// The peer learns from a handler's first call what to prefetch for later calls.
 #[test]
 fn answers_that_come_with_a_call_are_those_that_its_questions_would_get() {
     let ground = Ground::new();

@@ -1,4 +1,5 @@
-//! Backups that stop, vanish, rot or are interrupted, and what a restore brings back.
+//! Tests of backups that stop, disappear, are corrupted or are interrupted, and of what a restore
+//! recovers.
 
 use super::backups::{back_up, ends, files, path, solo, status};
 use crate::support::clock::Clock;

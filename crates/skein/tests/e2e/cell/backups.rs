@@ -19,14 +19,14 @@ pub fn solo(dir: &str, flags: &[&str]) -> Peer {
     Peer { host: "", server: Server::start(&[&["--solo", "--init"], flags].concat(), Path::new(dir)) }
 }
 
-/// Runs a command that has to end with this code, and returns its output.
+/// Runs a command that must exit with this code, and returns its output.
 pub fn ends(code: i32, words: &[&str]) -> String {
     let output = run(words);
     assert_eq!(output.status.code(), Some(code), "{words:?}: {}", said(&output));
     said(&output)
 }
 
-/// The rows of table 2, with their times.
+/// The rows of table 2, with their timestamps.
 pub fn rows(peer: &Peer, until: Option<u64>) -> Value {
     let until = until.map_or_else(String::new, |until| format!("?until={until}"));
     within(|| {
@@ -40,7 +40,7 @@ fn values(peer: &Peer, table: &str) -> Vec<(Value, Value)> {
     rows.as_array().unwrap().iter().map(|row| (row["key"].clone(), row["value"].clone())).collect()
 }
 
-/// Returns the kinds of the backups that were written, and their time.
+/// Returns the kinds of the backups that were written, and their timestamp.
 pub fn back_up(peer: &Peer, words: &[&str]) -> (String, u64) {
     let made: Vec<Value> =
         serde_json::from_str(&peer.command(&[&["backup", "--json", "create"], words].concat())).unwrap();
@@ -170,7 +170,7 @@ fn damage_and_wrong_keys_are_named_and_never_restored() {
             std::fs::write(&file, flipped).unwrap();
             assert!(ends(5, &verify).contains(name));
         }
-        // Without the record of the check, the restore has to find the damage itself.
+        // Without the record of the check, the restore must detect the damage itself.
         std::fs::remove_dir_all(file.parent().unwrap().with_file_name("damaged")).unwrap();
         assert!(ends(5, &restore).contains(name));
         std::fs::remove_file(&file).unwrap();
@@ -343,11 +343,8 @@ fn the_commands_of_the_operators_page_work() {
     if !has_programs(&["bash"]) {
         return;
     }
-    let page = include_str!("../../../../../docs/OPERATIONS.md");
-    let sections =
-        page.split("\n## ").filter(|it| it.starts_with("Back up\n") || it.starts_with("Restore: "));
-    let blocks =
-        sections.flat_map(|it| it.split("```sh\n").skip(1)).map(|it| it.split_once("```").unwrap().0);
+    let page = include_str!("../../../../../docs/operations/backups.md");
+    let blocks = page.split("```sh\n").skip(1).map(|it| it.split_once("```").unwrap().0);
     let script: String = blocks.collect();
     assert!(script.contains("skein rewind") && script.contains("skein backup create"));
     let ground = Ground::new();

@@ -13,7 +13,7 @@ fn balancing(peer: &Peer) -> Option<Value> {
     (reply.status == 200).then(|| reply.json())
 }
 
-/// The number of cohorts on a host, once none moves.
+/// The number of cohorts on a host, after all moves have finished.
 fn held(peer: &Peer, host: &str) -> usize {
     let atlas = within(|| {
         let cohorts = peer.atlas().as_array()?.clone();
@@ -71,7 +71,8 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
     let logged = || peers.iter().map(|peer| peer.server.complaints().matches(LOGGED).count()).sum::<usize>();
     assert_eq!(within(|| Some(logged()).filter(|lines| 0 < *lines)), 1);
 
-    // Once, now. The peer without rows stays empty, so the cell needs it for nothing.
+    // Rebalance once, immediately. The peer without rows stays empty, so the cell does not depend
+    // on it.
     let (holder, idle) = if held(&first, SECOND) == 1 { (&second, &third) } else { (&third, &second) };
     let spread = format!("{FIRST},{}", holder.host);
     within(|| {
@@ -82,7 +83,7 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
     assert_eq!((held(&first, FIRST), held(&first, holder.host)), (2, 2));
     assert!((0..20).all(|key| first.get(&format!("/table/0x1?key={key}")).text() == "1"));
 
-    // The cell misses only a peer that has joined it.
+    // The cell reports a peer as missing only if that peer has joined.
     within(|| first.status()["peers"].as_array()?.iter().all(|peer| !peer["store"].is_null()).then_some(()));
     idle.server.terminate();
     within(|| balance(&first, &[]).contains(&format!("{} is ", idle.host)).then_some(()));

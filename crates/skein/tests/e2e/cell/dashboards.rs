@@ -1,4 +1,4 @@
-//! The board and the alert rules in `docs/monitoring` use only metrics that a cell has.
+//! Tests that the dashboard and the alert rules in `docs/monitoring` use only existing metrics.
 
 use crate::support::peers::{FIRST, Ground, SECOND, THIRD};
 use crate::support::wire::ask;

@@ -119,7 +119,7 @@ fn forged_replayed_and_foreign_packets_get_no_answer_and_lead_to_no_connection()
         genuine.accept().ok()
     });
 
-    // The peer answers in order, so the answer to the last request shows that it has seen all.
+    // The peer responds in order, so the last response shows that it has seen all requests.
     let request = |byte| Request { cell, nonce: [byte; 16] };
     for packet in [
         request(1).encode(&secret),

@@ -1,4 +1,4 @@
-//! Groups of cells of real processes.
+//! Tests of replication groups whose cells are real processes.
 
 mod checks;
 mod clients;

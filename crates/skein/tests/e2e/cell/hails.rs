@@ -29,7 +29,7 @@ fn a_peer_creates_no_cell_before_the_hailed_address_answers_unless_that_is_its_o
     assert!(said(&refused).contains("none of the peers named with --hail"), "{}", said(&refused));
     within(|| unanswered(&second).then_some(()));
 
-    // This peer announces another address than the one by which it hails itself.
+    // This peer advertises a different address from the one at which it hails itself.
     let flags = ["--hail", &addr, "--peer-addr", &addr, "--share-peer-addr", "127.0.0.1:9"];
     second.server.stop();
     let first = ground.start_with(FIRST, None, &flags);

@@ -7,7 +7,7 @@ use crate::support::within;
 use serde_json::json;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The addresses of the users, once the peer can answer.
+/// Queries the users' addresses, waiting until the peer can serve the query.
 fn addresses(peer: &Peer, query: &str) -> Vec<String> {
     let reply =
         within(|| Some(peer.get(&format!("/users{query}"))).filter(|it| it.status == 200 && it.whole));
@@ -49,7 +49,7 @@ fn sixty_four_clients_with_thirty_two_addresses_create_thirty_two_users() {
 
     let target = path(&ground, "backups");
     let new = restored(&ground, &target, back_up(&peers[0], &[&target]).1, &["--cohorts", "2"]);
-    // Its first write already has to be refused.
+    // Even its first write must be rejected.
     assert_eq!(within(|| Some(create(&new, 64, "abc").status).filter(|status| *status < 500)), 409);
     assert_eq!(addresses(&new, "?by=mail"), all);
 }

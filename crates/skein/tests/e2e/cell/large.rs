@@ -15,7 +15,7 @@ const MIB: usize = 1 << 20;
 const FILM: (&str, &str) = ("Content-Type", "video/mp4");
 const ROW: &str = "/films/dune";
 
-/// Repeats a request that has written nothing because the machine is busy.
+/// Retries a request that wrote nothing because the machine is busy.
 fn send(peer: &Peer, method: &str, target: &str, headers: Headers<'_>, body: &[u8]) -> Reply {
     within(|| Some(ask(&peer.server.http, method, target, headers, body)).filter(|reply| reply.status != 503))
 }
@@ -60,7 +60,7 @@ fn a_film_goes_up_and_down_through_a_follower_and_survives_resharding_and_a_deat
         (&json!(time), &json!(true), &json!(film.len()))
     );
 
-    // The server refuses these before it asks for the body.
+    // The server rejects these requests before it asks for the body.
     for (method, size, status) in [("POST", 1_u64 << 30, 409), ("PUT", (16 << 30) + 1, 413)] {
         let mut connection = Connection::open(&peers[0].server.http);
         let first = format!("{method} {ROW} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n");
@@ -94,7 +94,7 @@ fn an_upload_that_is_cut_a_hundred_times_ends_with_the_same_bytes() {
         let headers = [("Upload-Offset", &at.to_string()[..]), ("Upload-Complete", "?1")];
         let mut connection = Connection::open(&peer.server.http);
         let end = (at + usize::from(chance) * 5557).min(film.len() - 1);
-        // The server may refuse, because the request before has still stored a part.
+        // The server may reject this, because the previous request may have stored another chunk.
         let _ =
             connection.send(&[&head("PATCH", &upload, &headers, &film[at..])[..], &film[at..end]].concat());
         connection.finish();
@@ -201,7 +201,8 @@ fn a_download_keeps_its_version_while_the_row_is_replaced() {
     download.wait_for_bytes();
     peer.put(ROW, "\"new\"");
     within(|| (deleted_chunks(&peer.server) == 30).then_some(()));
-    // The parts outlive their retention. Then the witness shows that retention has been applied.
+    // Wait until the chunks are beyond retention. The witness then shows that retention has been
+    // applied.
     std::thread::sleep(Duration::from_secs(2));
     peer.command(&["table", "set", "witness", "--retain", "1s"]);
     within(|| (peer.ask("GET", "/witness/a", &[("Read-TxClock", &before)], "").status == 410).then_some(()));

@@ -1,4 +1,5 @@
-//! Leases under leader kills and back-to-back reshardings, while a reader asks for the future.
+//! Tests of leases under leader kills and back-to-back reshardings, while a client reads at future
+//! timestamps.
 
 use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::wire::{Connection, Reply, head};
@@ -24,7 +25,7 @@ fn ttl(lease: u64) -> u64 {
     2 + lease % 19
 }
 
-/// Stops the other threads, also if the test fails.
+/// Stops the other threads, even if the test fails.
 struct Stop<'a>(&'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -82,7 +83,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
                 let leases = (client..LEASES).step_by(CLIENTS as usize);
                 let mut held: BTreeMap<_, _> =
                     leases.map(|lease| (lease, within(|| take(lease, wall())))).collect();
-                // A rival tries to take each lease from two seconds before its end on.
+                // A rival tries to acquire each lease, starting two seconds before it expires.
                 let began = wall();
                 while !held.is_empty() {
                     assert!(wall() < began + 180 * SECOND, "these leases do not end: {held:?}");

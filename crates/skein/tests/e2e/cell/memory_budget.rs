@@ -6,7 +6,7 @@ use crate::support::wire::ask;
 use crate::support::{noise, within};
 
 const MIB: u64 = 1 << 20;
-/// The resident code of a release build. What a debug build has beyond it does not count.
+/// The resident code size of a release build. A debug build's excess over this is not counted.
 const PROGRAM_BYTES: u64 = 32 * MIB;
 
 #[test]

@@ -79,7 +79,7 @@ fn one_peer_answers_for_the_others_and_says_which_are_missing() {
     assert_eq!(admin(&third, "DELETE", "/admin/facts/zone", "").status, 204);
     within(|| (of_peer(&first.status(), THIRD)["facts"] == json!({"temperature": 99})).then_some(()));
 
-    // A peer that says goodbye leaves the gossip, but not the cell.
+    // A peer that shuts down cleanly leaves the gossip network, but not the cell.
     third.server.stop();
     let partial = run(&["flock", "query", "count", "--admin-url", &first.server.admin]);
     let coverage = format!("partial: 2 of 3 known peers; nothing from {THIRD}");

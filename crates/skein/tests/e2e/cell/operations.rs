@@ -99,7 +99,7 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
 
     let hail = format!("{FIRST}={}", first.server.peer);
     let flags = ["--init", "--host", THIRD, "--cell", crate::support::peers::CELL, "--hail", &hail];
-    // The server may start, but the other peers refuse its connections, so it learns nothing.
+    // The server may start, but the other peers reject its connections, so it learns nothing.
     let stranger = try_start(&flags, &ground.dir(THIRD));
     if let Ok(stranger) = stranger {
         within(|| stranger.complaints().contains("skein forget").then_some(()));

@@ -26,7 +26,7 @@ impl Doors {
         ask(&self.addrs[turn % self.addrs.len()], method, target, headers, body.as_bytes())
     }
 
-    /// Repeats a request on another peer after 503 or 504. The caller handles other errors.
+    /// Retries a request on another peer after 503 or 504. The caller handles other errors.
     fn persist(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &str) -> Reply {
         within(|| {
             let reply = self.ask(method, target, headers, body);
@@ -54,7 +54,7 @@ fn watcher(doors: &Doors, name: usize, stop: &AtomicBool) -> usize {
         if from == to {
             continue;
         }
-        // Read both accounts as of one time. The write is conditional on that time.
+        // Read both accounts at one timestamp, on which the write is then conditional.
         let first = doors.get(&account(from), &[]);
         let at = first.number("read-txclock").to_string();
         let second = doors.get(&account(to), &[("Read-TxClock", &at)]);
@@ -102,7 +102,7 @@ fn counter(doors: &Doors, name: usize, stop: &AtomicBool) -> Versions {
     versions
 }
 
-/// Scans the accounts, as a whole and in slices as of one time. Returns the number of scans.
+/// Scans the accounts, both as a whole and in slices at one timestamp. Returns the number of scans.
 fn auditor(doors: &Doors, stop: &AtomicBool) -> usize {
     let mut looked = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -145,7 +145,7 @@ fn one_cohort_becomes_two_then_four_then_one_under_load_and_nobody_notices() {
     let opened = json!((0..ACCOUNTS).map(open).collect::<Vec<_>>()).to_string();
     let opened = doors.persist("POST", "/batch-write", &[("Transaction-ID", "f00d")], &opened);
     assert_eq!(opened.status, 200, "{opened:?}");
-    // A status request aborts an unknown transaction for good.
+    // A status request permanently aborts an unknown transaction.
     assert_eq!(doors.persist("GET", "/tx-status", &[("Transaction-ID", "dead")], "").status, 409);
     let before = doors.get("/table/0x3", &[]);
     let then = before.number("read-txclock");

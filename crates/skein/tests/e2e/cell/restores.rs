@@ -1,4 +1,5 @@
-//! What a restored cell knows besides its rows, and the ways to rehearse a backup or a restore.
+//! Tests of the state that a restore recovers besides rows, and of rehearsing a backup or a
+//! restore.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, rows, solo};
 use crate::support::peers::{Ground, Peer, replicate};

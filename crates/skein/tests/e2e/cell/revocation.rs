@@ -1,4 +1,4 @@
-//! Access that has to end, deadlines that have to warn, and data that has to stay private.
+//! Tests of access revocation, expiry warnings, and the confidentiality of data.
 
 use super::backups::{ends, files, path};
 use crate::support::locked::{Locked, bearer};
@@ -219,7 +219,7 @@ fn a_token_warns_before_it_expires_until_it_has_a_successor() {
     clears("token-expiring");
 }
 
-/// Writes a certificate for a host that was issued a year ago, and expires in so many days.
+/// Writes a host certificate that was issued a year ago and expires in `days` days.
 fn issue(dir: &str, host: &str, days: u32) {
     let (read, day) =
         (|name| fs::read_to_string(format!("{dir}/{name}")).unwrap(), Duration::from_secs(86_400));

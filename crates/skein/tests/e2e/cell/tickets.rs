@@ -9,7 +9,7 @@ use skein_client::{Client, Config, Connector, Table, json};
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// Sends a request over TLS and returns the whole answer. The server closes the connection.
+/// Sends a request over TLS and returns the whole response. The server closes the connection.
 async fn https(ca: &Path, addr: &str, head: &str) -> std::io::Result<String> {
     let mut stream = Connector::new(true, Some(ca))?.connect(addr).await?;
     let request = format!("{head} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
@@ -74,7 +74,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     let [a, b, c] = &ips;
     let made = run(&["tickets", acme.to_str().unwrap(), a, b, c]);
     assert_eq!(made.status.code(), Some(0), "{}", said(&made));
-    // A ticket that is made again is as good as the first one.
+    // A reissued ticket works like the original.
     std::fs::remove_file(acme.join(format!("{a}.ticket"))).unwrap();
     assert!(run(&["tickets", acme.to_str().unwrap(), a]).status.success());
     let again = run(&["tickets", acme.to_str().unwrap(), a]);
@@ -82,7 +82,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
 
     let ticket = |ip: &str| acme.join(format!("{ip}.ticket"));
     let dir = |name: &str| scratch.path().join(name);
-    // A start that was interrupted may have left a part.
+    // An interrupted start may have left incomplete files.
     std::fs::create_dir_all(dir(b).join("tls")).unwrap();
     std::fs::write(dir(b).join("tls/host.pem"), "half").unwrap();
     let servers = [a, b, c].map(|ip| join(&ticket(ip), ip, &dir(ip)));
@@ -126,7 +126,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
         client.put(&table, key.to_string(), json(&key).unwrap()).await.unwrap();
     }
     assert_eq!(client.topology().peers.len(), 3);
-    // An answer of several TLS records over a shared connection.
+    // A response that spans several TLS records, over a shared connection.
     let large = json(&"x".repeat(1 << 20)).unwrap();
     client.put(&table, "large", large.clone()).await.unwrap();
     let read = client.get(&table, "large").await.unwrap();
@@ -134,7 +134,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     let wrong = Config { ca: None, ..config };
     assert!(Client::connect(Config { deadline: std::time::Duration::from_secs(1), ..wrong }).await.is_err());
 
-    // The administrator of the tickets is a user like others now.
+    // The administrator from the tickets is now an ordinary entry in the user list.
     assert!(admin(&["user", "list"]).1.contains("admin: 1 token"));
     // A ticket works once.
     let [first, _second, third] = servers;
@@ -146,7 +146,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
         within(|| told(second));
     }
     drop(second);
-    // Its own directory needs no ticket any more, and still knows the others.
+    // A peer with its original directory no longer needs a ticket, and still knows the other peers.
     std::fs::remove_file(ticket(a)).unwrap();
     let back = join(&ticket(a), a, &dir(a));
     assert_eq!(back.http, format!("{a}:7070"));
@@ -154,7 +154,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     let alive = https(&ca, &back.http, "GET /health/live").await.unwrap();
     assert!(alive.starts_with("HTTP/1.1 200 "), "{alive}");
 
-    // The disk of a forgotten host may be in other hands, so its certificate no longer serves.
+    // The disk of a forgotten host may be compromised, so its certificate is no longer accepted.
     drop(third);
     let id = std::fs::read_to_string(ticket(c)).unwrap();
     let id: serde_json::Value = serde_json::from_str(&id).unwrap();

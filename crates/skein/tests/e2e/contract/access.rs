@@ -1,4 +1,4 @@
-//! Users, rights and tokens.
+//! Tests of users, permissions and tokens.
 
 use crate::support::locked::{Locked, bearer};
 use crate::support::wire::{Connection, Reply, ask, head};
@@ -94,13 +94,13 @@ fn a_batch_with_one_forbidden_row_writes_nothing_and_names_it() {
     let refused = cell.data(&web, "POST", "/batch-write", &batch);
     problem(&refused, 403, "forbidden");
     assert!(refused.text().contains("airports") && refused.text().contains("OSL"), "{refused:?}");
-    // Of a table that the user may not know, it does not tell the name.
+    // The server does not reveal the name of a table that the user may not see.
     let hidden = cell.user("hidden", "write airports");
     let refused =
         cell.data(&hidden, "POST", "/batch-write", &json!([op("0x1000", "a", "delete")]).to_string());
     assert!(refused.status == 403 && !refused.text().contains("orders"), "{refused:?}");
     assert_eq!(cell.data(&cell.root, "GET", "/orders/a", "").status, 404);
-    // A hold reveals whether a row has changed, so it needs a right to it.
+    // A hold reveals whether a row has changed, so it requires permission on that row.
     let hold =
         |table: &str| json!([op("orders", "a", "update"), json!({"table": table, "key": "x", "op": "hold"})]);
     assert_eq!(cell.data(&web, "POST", "/batch-write", &hold("airports").to_string()).status, 200);
@@ -312,7 +312,8 @@ fn a_cell_with_users_lets_no_peer_in_without_a_certificate() {
     let refused = add();
     assert!(!refused.status.success() && said(&refused).contains("skein tickets"), "{}", said(&refused));
     server.stop();
-    // Alone it has no peer port, and may have users. Then it does not open one.
+    // A solo server has no peer port, so it may have users. Once it does, it will not open a peer
+    // port.
     std::fs::remove_file(dir.join("skein.toml")).unwrap();
     let server = Server::start(&["--solo"], &dir);
     let mut command = skein();
@@ -428,7 +429,7 @@ fn health_checks_need_no_user_and_tell_strangers_little() {
 fn the_local_key_is_for_the_owner_and_ends_with_the_server() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path().join("db");
-    // On the network, nobody gets in before there is a user.
+    // On a public address, no client has access until a user exists.
     let public = ["--solo", "--init", "--http-addr", "0.0.0.0:0", "--admin-addr", "0.0.0.0:0"];
     let server = Server::start(&public, &dir);
     let port = |addr: &str| format!("127.0.0.1:{}", addr.rsplit(':').next().unwrap());
@@ -448,7 +449,8 @@ fn the_local_key_is_for_the_owner_and_ends_with_the_server() {
     let mine = [("Authorization", &*bearer(&token))];
     assert_eq!(ask(&http, "GET", "/table/1?key=a", &mine, b"").text(), "1");
     if let Some(own) = own_address() {
-        // From another machine: the key is not valid, and a token in clear text is lost.
+        // From another machine, the local key is invalid, and a token sent in clear text is
+        // compromised.
         let http = http.replace("127.0.0.1", &own);
         problem(&ask(&http, "GET", "/table/1?key=a", &as_local, b""), 401, "unauthenticated");
         problem(&ask(&http, "GET", "/table/1?key=a", &mine, b""), 403, "needs-tls");
@@ -486,7 +488,7 @@ fn each_version_says_who_wrote_it() {
     problem(&cell.data(&bob, "POST", "/batch-write", batch), 400, "bad-request");
     let batch = r#"[{"op":"update","table":"orders","key":"2","value":2}]"#;
     assert_eq!(cell.data(&bob, "POST", "/batch-write", batch).status, 200);
-    // A deletion has an author, too, and the past keeps its own.
+    // A deletion also has an author, and earlier versions keep theirs.
     let deleted = read("/orders/1");
     assert_eq!((deleted.status, deleted.header("value-by")), (404, Some("bob")));
     let past = [("Authorization", &*bearer(&ann)), ("Read-TxClock", &*at)];

@@ -1,4 +1,4 @@
-//! Tests of `/batch-write`: atomicity, refusals, and the order in which errors are reported.
+//! Tests of `/batch-write`: atomicity, rejections, and the order in which errors are reported.
 
 use crate::support::shared::{Table, etag, problem, problem_saying, solo, written};
 use crate::support::wire::{Reply, ask};

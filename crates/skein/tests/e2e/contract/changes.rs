@@ -117,7 +117,7 @@ fn a_batch_takes_the_same_changes_and_a_condition_for_each_row() {
     assert_eq!((table.get("n").text(), table.get("t").text()), ("5", "hi"));
     assert_eq!(table.get("m").json(), serde_json::json!({"a": 1}));
 
-    // One refusal stops all, and names the row.
+    // One rejected operation fails the whole batch, and the error names the row.
     let move_all =
         [op("n", "\"op\": \"add\", \"by\": -6, \"min\": 0"), op("k", "\"op\": \"add\", \"by\": 6")];
     problem_saying(&batch(&move_all), 409, "change-refused", "\"n\"");

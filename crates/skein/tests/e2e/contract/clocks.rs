@@ -1,5 +1,5 @@
-//! Tests of times: their notation, how far in the future they may be, and what a read at a given
-//! time guarantees.
+//! Tests of timestamps: their notation, how far in the future they may be, and what a read at a
+//! given timestamp guarantees.
 
 use crate::support::Server;
 use crate::support::shared::{Table, etag, problem, problem_saying, solo, written};
@@ -275,7 +275,7 @@ fn an_answer_that_may_be_old_says_which_time_it_shows() {
     std::thread::sleep(Duration::from_secs(1));
     let read = table.ask("GET", "a", &[("Cache-Control", "max-age=1")], "");
     assert_eq!((read.status, read.text()), (200, "1"), "the write is more than a second old");
-    // An explicit time takes precedence.
+    // An explicit timestamp takes precedence.
     let past = (time - 1).to_string();
     let read = table.ask("GET", "a", &[("Cache-Control", "max-age=3600"), ("Read-TxClock", &past)], "");
     assert_eq!((read.status, read.number("read-txclock")), (404, time - 1));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 const JSON_PATCH: (&str, &str) = ("Content-Type", "application/json-patch+json");
 
-/// A JSON Patch that doubles an object so many times.
+/// A JSON Patch that doubles an object the given number of times.
 fn doubling(times: usize) -> Value {
     (0..times).map(|n| json!({"op": "copy", "from": "", "path": format!("/c{n}")})).collect()
 }
@@ -17,14 +17,14 @@ fn seed() -> Value {
     json!({"a": "x".repeat(1000)})
 }
 
-/// A batch with the same operation on so many rows.
+/// A batch that applies the same operation to the given number of rows.
 fn batch(rows: usize, op: &str, value: &Value) -> Value {
     let op =
         |n: usize| json!({"table": "plain", "key": n.to_string(), "op": op, "value": value, "orSkip": true});
     (0..rows).map(op).collect()
 }
 
-/// A JSON Patch that shifts all elements of an array so many times.
+/// A JSON Patch that shifts all elements of an array the given number of times.
 fn shifts(times: usize) -> Value {
     json!(vec![json!({"op": "add", "path": "/0", "value": 1}); times])
 }

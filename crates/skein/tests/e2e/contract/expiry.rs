@@ -70,7 +70,7 @@ fn a_session_lasts_while_it_is_used_and_watchers_see_its_end() {
         sleep(Duration::from_millis(200));
     }
     assert_eq!(send("GET", "/sessions/left", b"").status, 404);
-    // The end is a version like a deletion, so a watcher sees it.
+    // An expiry creates a version, like a deletion, so a watcher sees it.
     let changes = send("GET", &format!("/sessions?since={time}&pick=between"), b"");
     let ends = |key: &str| {
         let list = changes.json();
@@ -101,7 +101,7 @@ fn every_read_by_key_extends_a_sliding_ttl_without_a_new_version() {
     let send = |method, target: &str, headers: &[(&str, &str)], body: &str| {
         ask(&server.http, method, target, headers, body.as_bytes())
     };
-    // Ten minutes are left, so that the next use has to extend the TTL.
+    // Ten minutes are left, so the next use must extend the TTL.
     let end = send("GET", "/s/none", &[], "").number("read-txclock") + 600_000_000;
     let put = |row: &str| written(&send("PUT", row, &[("Expires-In", &format!("1h idle until {end}"))], "1"));
     let keys = ["app", "batch", "get", "head", "recent", "snapshot", "unused"];

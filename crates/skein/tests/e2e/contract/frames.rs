@@ -1,4 +1,4 @@
-//! Tests of concurrent requests on one connection, as in `docs/HTTP.md`, "Shared connections".
+//! Tests of concurrent requests on one connection. See `docs/http/connections.md`.
 
 use crate::support::Server;
 use crate::support::shared::Table;

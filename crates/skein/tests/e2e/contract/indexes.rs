@@ -41,7 +41,7 @@ impl Shop {
         self.ask("GET", &format!("/t?{query}"), Value::Null)
     }
 
-    /// The keys that a query finds, also on further pages.
+    /// The keys that a query finds, across all pages.
     fn keys(&self, query: &str) -> String {
         let page = self.get(query);
         assert_eq!(page.status, 200, "{query}: {page:?}");
@@ -196,7 +196,7 @@ fn rows_whose_index_rows_fill_several_log_entries_expire_and_are_deleted() {
     let rewind = format!("/admin/tables/t/rewind?to={last}");
     assert_eq!(ask(&shop.server.admin, "POST", &rewind, &[], b"").json()["rows"], 8);
 
-    // All of them end while the server is down, so that one round finds them.
+    // All of these rows expire while the server is down, so that one round finds them.
     keys("brief").for_each(|key| _ = time(&key));
     let Shop { server, _dir: dir } = shop;
     server.kill();

@@ -1,5 +1,4 @@
-//! Users whom others have identified: with client certificates, and with tokens of an OpenID
-//! Connect server.
+//! Tests of external authentication, with client certificates and with OpenID Connect tokens.
 
 use crate::contract::access::problem;
 use crate::support::locked::{Locked, bearer};
@@ -173,7 +172,7 @@ fn a_token_of_an_openid_connect_server_identifies_a_user_with_its_roles() {
     let (claims, signature) = (ann.rsplit_once('.').unwrap().0, bob.rsplit_once('.').unwrap().1);
     let altered = format!("{claims}.{signature}");
     problem(&cell.data(&altered, "GET", "/orders/1", ""), 401, "unauthenticated");
-    // When the issuer's keys change, the old ones end.
+    // When the issuer's keys change, the old keys become invalid.
     std::fs::write(&keys, "{\"keys\":[]}").unwrap();
     let refused = |reply: &Reply| (reply.status == 401).then_some(());
     within(|| refused(&cell.data(&ann, "GET", "/orders/1", "")));

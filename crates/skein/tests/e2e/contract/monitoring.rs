@@ -11,7 +11,7 @@ use std::time::Duration;
 #[test]
 fn problems_are_explained_in_the_words_of_the_manual() {
     // Links keep only their text.
-    let mut manual = include_str!("../../../../../docs/OPERATIONS.md").replace('[', "");
+    let mut manual = include_str!("../../../../../docs/operations/monitoring.md").replace('[', "");
     while let Some(start) = manual.find("](") {
         manual.replace_range(start..=start + manual[start..].find(')').unwrap(), "");
     }

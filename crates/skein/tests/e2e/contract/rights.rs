@@ -1,10 +1,10 @@
-//! The rights that each route needs.
+//! Tests of the permissions that each route requires.
 
 use crate::support::locked::{Locked, bearer};
 use crate::support::wire::ask;
 
-/// The rights that open a route, as `docs/HTTP.md` lists them. `None`: no token is needed. An empty
-/// list: any user.
+/// The permissions that grant access to a route, as listed in `docs/http/`. `None` means that no
+/// token is needed, and an empty list means any user.
 fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
     let reads = matches!(method, "get" | "head");
     Some(match path {
@@ -93,14 +93,15 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
                 let target = target.replace("{key}", "a").replace("{catalogKey}", "a").replace("{fact}", "a");
                 let target =
                     target.replace("{app}", "shop").replace("{handler}", "a").replace("{category}", "a");
-                // By its ID, because the requests before it on the admin port drop `orders`.
+                // Address the table by ID, because earlier requests on the admin port drop
+                // `orders`.
                 let target = if ["/table/{table}", "/flock/latest/{table}"].contains(&path.as_str()) {
                     path.replace("{table}", "0x77?key=a")
                 } else {
                     target
                 };
                 let status = |headers: &[(&str, &str)]| {
-                    // The body is not valid anywhere, so a request that is let in changes nothing.
+                    // The body is invalid on every route, so an authorised request changes nothing.
                     let body: &[u8] = if matches!(method.as_str(), "put" | "post") { b"{" } else { b"" };
                     ask(port, &method.to_uppercase(), &target, headers, body).status
                 };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const METHODS: [&str; 6] = ["GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"];
 
-/// All paths and their methods besides OPTIONS, as in `docs/HTTP.md`.
+/// All paths and their methods besides OPTIONS, as listed in `docs/http/`.
 const DATA: &[(&str, &str)] = &[
     ("/table/{table}", "GET HEAD PUT POST PATCH DELETE"),
     ("/{name}/{key}", "GET HEAD PUT POST PATCH DELETE"),

@@ -1,5 +1,5 @@
-//! Tests of what concerns a table as a whole: settings, counts, several rows at one time, and the
-//! deletion of many.
+//! Tests of table-wide operations: settings, counts, snapshot reads of several rows, and range
+//! deletion.
 
 use crate::support::shared::{Table, problem_saying, written};
 use crate::support::wire::ask;
@@ -162,7 +162,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
 
     failed(&["purge", "old", "--yes"], "no dropped table");
     for _ in 0..10 {
-        // A restore overtakes the end of the drop.
+        // A restore races with the end of the drop.
         std::thread::scope(|scope| {
             scope.spawn(|| ask(&server.admin, "DELETE", "/admin/tables/old", &[], b""));
             assert!(

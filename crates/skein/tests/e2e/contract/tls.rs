@@ -119,7 +119,7 @@ fn a_server_without_a_certificate_says_what_it_needs() {
     let server = Server::solo(&scratch.path().join("db"));
     let refused = run(&["status", "--admin-url", &format!("https://{}", server.admin)]);
     assert!(!refused.status.success());
-    // Plain HTTP goes on.
+    // Plain HTTP still works.
     problem(&ask(&server.http, "GET", "/table/1?key=a", &[], b""), 404, "row-not-found");
 }
 
@@ -138,9 +138,10 @@ async fn a_public_server_makes_a_certificate_for_itself_and_keeps_it() {
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.contains(" 200 "), "{answer}");
         server.stop();
-        // A part of it is no obstacle, but the whole is kept.
+        // An incomplete certificate is replaced, but a complete certificate is kept.
         std::fs::write(dir.join("https/host.key"), "").unwrap();
     }
-    // It is for clients only. Peers need certificates that others can have, too.
+    // The certificate is for clients only. Peer certificates must come from a CA that other peers
+    // can also use.
     assert!(!dir.join("tls").exists());
 }

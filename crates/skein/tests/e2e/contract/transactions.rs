@@ -1,4 +1,4 @@
-//! Tests of transaction IDs and `/tx-status`: outcomes never change, and writes can be repeated.
+//! Tests of transaction IDs and `/tx-status`: outcomes never change, and writes can be retried.
 
 use crate::support::Server;
 use crate::support::shared::{Table, problem, problem_saying, solo, written};

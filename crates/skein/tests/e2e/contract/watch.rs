@@ -48,7 +48,7 @@ impl Watcher {
         }
     }
 
-    /// Returns the next `count` rows and the closed time after them.
+    /// Returns the next `count` rows and the closed timestamp after them.
     fn rows(&mut self, count: usize) -> (Vec<Value>, u64) {
         let mut rows = Vec::new();
         loop {

@@ -5,7 +5,7 @@ use crate::support::shared::{Table, written};
 use crate::support::wire::{Connection, Reply};
 use serde_json::Value;
 
-/// A version in the response to a scan: key, time, value (`null` for a deletion).
+/// A version in a scan response: key, timestamp, value (`null` for a deletion).
 type Version = (Vec<u8>, u64, Value);
 
 /// Keys as written in a parameter, and their bytes, in byte order.
@@ -25,7 +25,7 @@ const KEYS: [(&str, &[u8]); 9] = [
 struct History {
     table: Table,
     versions: Vec<(Version, bool)>,
-    /// Times of the writes, in order.
+    /// The timestamps of the writes, in order.
     times: Vec<u64>,
 }
 
@@ -298,7 +298,7 @@ fn a_link_keeps_every_parameter_and_settles_the_snapshot() {
     let wanted: Vec<_> = wanted.iter().map(|(name, value)| format!("{name}={value}")).collect();
     assert_eq!(query.split_once("&tableId=").unwrap().0.split('&').collect::<Vec<_>>(), wanted);
 
-    // Without `until`, the link contains the read time of the page.
+    // Without `until`, the link contains the read timestamp of the page.
     let path = format!("/{}?limit=1&slice=0&nslices=1", table.name());
     let page = table.solo.get(&path);
     let target = next(&path, &page).unwrap();

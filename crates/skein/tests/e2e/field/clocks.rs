@@ -53,7 +53,7 @@ impl Watcher {
         line
     }
 
-    /// Returns the next closed time.
+    /// Returns the next closed timestamp.
     fn closed(&mut self) -> u64 {
         loop {
             let line = self.line();

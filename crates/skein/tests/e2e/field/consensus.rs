@@ -26,7 +26,7 @@ impl Cell {
         (cell, peers)
     }
 
-    /// Restarts a host, which must find the other peers by itself.
+    /// Restarts a host, which must rediscover the other peers automatically.
     fn start(&self, host: &str) -> Peer {
         self.start_hailing(host, None)
     }

@@ -181,8 +181,8 @@ fn hands_over_when_its_disk_hangs(cohorts: usize) {
     });
     assert_latency(longest, Duration::from_secs(5));
 
-    // The peer reports the cause, and still serves requests by forwarding them. It may have handed
-    // over for another reason just before.
+    // The peer reports the cause, and still serves requests by forwarding them. It may have just
+    // transferred leadership for another reason.
     let why = within(|| Some(ready(leader)).filter(|(status, _)| *status == 503)).1;
     assert!(why.contains("has been running"), "{why}");
     leader.server.raises("disk-slow");
@@ -408,7 +408,7 @@ fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true
         let reply = read.reply_to("GET").unwrap();
         assert!(reply.text() == "2" || reply.status == 503 || reply.status == 504, "{reply:?}");
     }
-    // Rejecting every read would be safe, too, but the peer has to serve again.
+    // Rejecting every read would also be safe, but the peer must resume serving.
     for read in &mut reads {
         let reply =
             within(|| Some(read.ask("GET", "/table/0x1?key=a", &[], b"")).filter(|it| it.status == 200));

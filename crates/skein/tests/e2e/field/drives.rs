@@ -1,5 +1,5 @@
-//! Several drives in one server: the commands of "Replace a disk" in `docs/OPERATIONS.md`, disks
-//! that fail, and the answers of `/admin/drives`.
+//! Tests of several drives in one server: the commands under "Replace a disk" in
+//! `docs/operations/disks.md`, disk failures, and the responses of `/admin/drives`.
 
 use crate::field::disks::{Cell, ready, while_writing};
 use crate::support::peers::{FIRST, Ground, Peer};
@@ -22,7 +22,7 @@ fn drives(peer: &Peer) -> Value {
 
 /// Runs the first block of commands under a heading of the guide.
 fn follow_the_guide(heading: &str, peer: &Peer, ground: &Ground) -> String {
-    let section = include_str!("../../../../../docs/OPERATIONS.md").split_once(heading).unwrap().1;
+    let section = include_str!("../../../../../docs/operations/disks.md").split_once(heading).unwrap().1;
     let block = section.split("```").nth(1).unwrap().replace("/mnt/", ground.path("").to_str().unwrap());
     let commands = block.lines().skip(1).map(|line| line.strip_prefix("skein ").unwrap());
     commands.map(|line| peer.command(&line.split_whitespace().collect::<Vec<_>>())).collect()
@@ -176,7 +176,7 @@ fn copies_and_nested_directories_are_refused() {
         assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
         assert!(refusal(to).contains("it is a copy"));
     }
-    // Each start raises the mark of the drive. A crash explains a lead of one.
+    // Each start increments the drive's mark. A difference of one could be due to a crash.
     (0..2).for_each(|_| Server::solo(&a).kill());
     std::fs::remove_dir_all(&a).unwrap();
     assert!(refusal(&old).contains("an older copy than its drive"));
@@ -194,15 +194,15 @@ fn a_peer_whose_data_directory_has_died_keeps_the_replicas_on_its_other_drives()
         files.filter(|it| it.file_stem().is_some_and(|it| it == "life")).collect()
     };
     let kept = ids(&ground.path("b"));
-    // Other peers remember a mark of the directory from its start, and from every ten seconds.
+    // Other peers record the directory's mark at startup, and then every ten seconds.
     peers.remove(0).server.kill();
     let restarted = ground.start(FIRST, peers.first());
     within(|| (ready(&restarted).0 == 200).then_some(()));
     restarted.server.kill();
     std::fs::remove_dir_all(ground.dir(FIRST)).unwrap();
 
-    let block =
-        include_str!("../../../../../docs/OPERATIONS.md").split_once("### If the data directory dies\n");
+    let block = include_str!("../../../../../docs/operations/disks.md")
+        .split_once("### If the data directory dies\n");
     let line = block.unwrap().1.lines().find_map(|it| it.strip_prefix("skein ")).unwrap();
     let line = line.replace("/mnt/new", ground.dir(FIRST).to_str().unwrap());
     let line = line.replace("/mnt/", ground.path("").to_str().unwrap());

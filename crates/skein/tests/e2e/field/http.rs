@@ -135,7 +135,7 @@ fn a_schema_that_leaves_out_a_table_with_rows_needs_if_match() {
     let tag = ask(&server.admin, "GET", "/admin/schema", &[], b"").said("etag").to_owned();
     assert_eq!(put("/admin/schema", &[("If-Match", &tag)], "").status, 200);
     assert_eq!(ask(&server.http, "GET", "/table/0x1000?key=OSL", &[], b"").text(), "1");
-    // The path of the reference implementation drops tables without a condition, as that one does.
+    // The compatibility path drops tables unconditionally, as the reference implementation does.
     assert_eq!(put("/admin/schema", &[], both).status, 200);
     assert_eq!(put("/admin/treode/schema", &[], "").status, 200);
 }
@@ -172,7 +172,8 @@ fn a_misspelt_parameter_does_not_give_the_whole_table() {
     let page = table.scan("prefix=OS&limit=1");
     let rest = page.said("link").split_once('?').unwrap().1.split_once('>').unwrap().0.to_owned();
     assert_eq!((keys(&page), keys(&table.scan(&rest))), (vec!["OSL".to_owned()], vec!["OSS".to_owned()]));
-    // The present must not pass for the past when a client sends a header as a parameter.
+    // A header that is sent as a parameter must not cause current data to be returned for a
+    // time-travel read.
     problem_saying(&table.scan("key=OSL&Read-TxClock=7"), 400, "bad-request", "key, at");
     problem_saying(&table.solo.get("/catalog?prefx=a"), 400, "bad-request", "Did you mean prefix?");
     let drain = table.solo.admin("POST", "/admin/drain?hots=0x1", &[], "");
@@ -335,7 +336,7 @@ fn a_caching_proxy_never_serves_the_past_as_the_present() {
             assert_eq!(ask(&proxy, "GET", target, headers, b"").said("cached"), "MISS", "{target}");
         }
     }
-    // A 304 updates the stored headers, so it has to have those of the 200.
+    // A 304 updates the cached headers, so it must have the same headers as the 200.
     let whole = table.ask("GET", "a", &[gzip], "");
     let unchanged = table.ask("GET", "a", &[gzip, ("If-None-Match", whole.said("etag"))], "");
     assert_eq!(unchanged.status, 304);
@@ -375,7 +376,7 @@ fn pages_lead_on_and_watches_speak_through_a_proxy_with_its_defaults() {
     }
     for accept in ["application/x-ndjson", "text/event-stream"] {
         let mut stream = TcpStream::connect(&proxy).unwrap();
-        // The timeout is far too short for closed times alone to fill a buffer of nginx.
+        // The timeout is far too short for closed timestamps alone to fill an nginx buffer.
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let target = format!("{}?watch", table.path());
         stream.write_all(&head("GET", &target, &[("Accept", accept)], b"")).unwrap();

@@ -372,7 +372,7 @@ fn an_export_is_imported_as_it_was_without_further_flags() {
     };
     import("piped", &["-"]);
     import("file", &[file.to_str().unwrap()]);
-    // A user may name the member "key" with --key.
+    // A user may select the field "key" with --key.
     import("named", &["--key", "key", file.to_str().unwrap()]);
     let scan = |table: &str| get(&place.addr, &format!("/table/{table}")).body;
     let without_times = |text: String| {

@@ -1,4 +1,4 @@
-//! Tests that an overloaded or stuck server refuses requests early and with a definite outcome.
+//! Tests that an overloaded or stuck server rejects requests early and with a definite outcome.
 
 use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
 use crate::support::{get, http, within};
@@ -26,7 +26,7 @@ fn write_without_followers() -> bool {
     let leads = within(|| {
         let status = peers[0].status();
         let cohort = &status["cohorts"][0];
-        // Any other leader is about to hand over.
+        // Any other leader is about to transfer leadership.
         let leader = cohort["leader"].as_str().filter(|leader| cohort["preferred"] == *leader)?;
         peers.iter().position(|peer| peer.host == leader)
     });
@@ -52,7 +52,7 @@ fn write_without_followers() -> bool {
         assert!(is_refused, "{key}: {response:?}");
     }
 
-    // Once the cell works again, the refused writes are absent.
+    // Once the cell works again, the rejected writes are absent.
     let _back: Vec<Peer> = others.into_iter().map(|host| ground.start(host, Some(&leader))).collect();
     let read = |key: &str| {
         within(|| {

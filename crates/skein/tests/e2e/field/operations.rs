@@ -118,7 +118,8 @@ fn the_last_peer_answers_for_a_moment_ago_whoever_led() {
     let keys: Vec<String> = (0..24).map(|key| format!("/table/1?key={key}")).collect();
     keys.iter().for_each(|key| drop(first.put(key, "1")));
     let recent = |key: &String| third.ask("GET", key, &[("cache-control", "max-age=60")], "").status;
-    // While clients read from it, the peer learns closed times from the leaders, including itself.
+    // While clients read from it, the peer learns closed timestamps from the leaders, including
+    // itself.
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(3) {
         keys.iter().for_each(|key| assert_eq!(recent(key), 200));
@@ -163,7 +164,7 @@ fn peers_that_are_stopped_one_after_the_other_end_soon() {
         done.store(true, Ordering::Relaxed);
         took
     });
-    // Requests that no leader answers do not delay the shutdown of the last peers.
+    // Requests that are waiting for a leader do not delay the shutdown of the last peers.
     assert_eq!(took.map(|(code, _)| code), [Some(0); 3]);
     took.into_iter().for_each(|(_, took)| assert_latency(took, Duration::from_secs(4)));
 }
@@ -275,7 +276,7 @@ fn only_an_open_server_is_on_the_network_also_after_a_restart() {
     let (ip, port) = listens_on(&ready);
     assert!(ip.is_loopback(), "{ready}");
     if std::net::TcpListener::bind("[::1]:0").is_ok() {
-        // Programs may take localhost for either address.
+        // Programs may resolve localhost to either address.
         assert_eq!(get(&format!("[::1]:{port}"), "/health/live").status, 200);
     }
     let dir = scratch.path().join("open");

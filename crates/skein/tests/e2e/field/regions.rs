@@ -151,7 +151,7 @@ fn a_link_works_through_a_proxy_with_its_defaults() {
         assert_eq!(http(&server.admin, "PUT", "/admin/schema", &[], "table orders { id: 1; };").status, 200);
         assert_eq!(http(&server.admin, "PUT", "/admin/groups/shop", &[], &document.to_string()).status, 200);
     }
-    // The first row may come with the first copy. The second one is a change.
+    // The first row may arrive with the initial copy. The second row is replicated as a change.
     for path in ["/orders/first", "/orders/second"] {
         put(&ams.http, path, "1");
         within(|| (get(&osl.http, path).status == 200).then_some(()));

@@ -69,13 +69,13 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
             let mut sender = Connection::open(&server.http);
             let head =
                 format!("PUT /table/0x1?key=k{i} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n", 4 << 20);
-            // The server closes a refused connection without reading the rest.
+            // The server closes a rejected connection without reading the rest.
             let _ = sender.send(head.as_bytes()).and_then(|()| sender.send(&part));
             sender
         })
         .collect();
-    // Together the clients send 200 MiB and announce 400. The allocator may retain the memory of
-    // refused requests for a while, but it must not accumulate.
+    // Together the clients send 200 MiB and announce 400 MiB. The allocator may retain the memory
+    // of rejected requests for a while, but it must not accumulate.
     let resident = server.resident_bytes();
     assert!(resident < 240 << 20, "{resident} bytes for bodies that never end");
     // Reads do not need this memory.

@@ -74,7 +74,7 @@ fn heads_that_are_too_long_are_refused_as_such() {
         let reply = say(addr, &raw("GET", table.row("a").as_bytes(), headers.as_bytes(), b"")).unwrap();
         assert_eq!(reply.status, 431, "{reply:?}");
     }
-    // An endless header is refused, too.
+    // An endless header is also rejected.
     let endless = format!("GET / HTTP/1.1\r\nX-Long: {}", "x".repeat(200 << 10));
     assert_eq!(say(addr, endless.as_bytes()).unwrap().status, 431);
     let target = format!("{}&x={}", table.row("a"), "x".repeat(70_000));
@@ -90,7 +90,7 @@ fn heads_that_are_too_long_are_refused_as_such() {
 fn bytes_that_are_not_utf_8_are_data_in_keys_and_mistakes_elsewhere() {
     let table = Table::new();
     let addr = &table.solo.server.http;
-    // Raw bytes in a target are either accepted unchanged or refused, but never truncated.
+    // Raw bytes in a target are either accepted unchanged or rejected, but never truncated.
     for target in [format!("{}\u{ff}", table.row("a")), format!("{}?key=\u{80}", table.path())] {
         let target: Vec<u8> = target.chars().map(|c| c as u32 as u8).collect();
         if let Some(reply) = say(addr, &raw("PUT", &target, b"", b"1")) {

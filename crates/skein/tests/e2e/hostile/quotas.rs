@@ -9,7 +9,7 @@ use crate::support::{run, said, within};
 use skein_client::Connector;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// The most connections on the admin port.
+/// The maximum number of connections on the admin port.
 const ADMIN_CONNECTIONS: usize = 256;
 
 /// Opens connections and sends the same bytes on each.

@@ -23,7 +23,8 @@ pub struct Cells {
     pub scratch: tempfile::TempDir,
     /// The values of `Authorization`, by user.
     tokens: Vec<(&'static str, String)>,
-    /// To the main cell's data port. A long run would exhaust the ports without it.
+    /// A persistent connection to the main cell's data port. Without it, a long run would exhaust
+    /// the ports.
     connection: Option<Connection>,
     requests: u64,
     pub renamed: BTreeSet<Table>,
@@ -68,7 +69,7 @@ impl Cells {
         ] {
             assert!(matches!(reply.status, 200 | 201), "{reply:?}");
         }
-        // Indexes are built in the background, also those of an empty table.
+        // Indexes are built in the background, even for an empty table.
         for table in ["docs", "shared"] {
             for index in ["tag", "email"] {
                 within(|| (cells.get(&format!("/{table}?by={index}&is=0")).status == 200).then_some(()));
@@ -84,7 +85,7 @@ impl Cells {
         json!({"cells": cells, "tables": [{"table": table, "writer": "main"}]}).to_string()
     }
 
-    /// The present name of a table.
+    /// The current name of a table.
     pub fn name(&self, table: Table) -> String {
         format!("{table:?}{}", if self.renamed.contains(&table) { "_renamed" } else { "" }).to_lowercase()
     }
@@ -121,7 +122,7 @@ impl Cells {
         self.send("root", "GET", target, &[], b"")
     }
 
-    /// Asks for the cell's present time.
+    /// Fetches the cell's current timestamp.
     pub fn tick(&mut self) -> u64 {
         self.get("/seen/none");
         self.now
@@ -152,7 +153,7 @@ impl Cells {
         output
     }
 
-    /// The rows that a watch delivers after `since`, and a closed time at or after `until`.
+    /// The rows that a watch delivers after `since`, and a closed timestamp at or after `until`.
     pub fn watch(&self, table: Table, since: u64, until: u64) -> (Vec<Value>, u64) {
         let (target, token) =
             (format!("/{}?watch&since={since}", self.name(table)), format!("Bearer {}", self.token("root")));

@@ -1,8 +1,8 @@
 //! The reference model: what the documentation says about rows, over a `BTreeMap`. It shares no
 //! code with the server.
 //!
-//! The model has no clock. It gets the timestamps of writes and reads from the responses. Where a
-//! response does not tell one, the model keeps bounds, and the next scan narrows them.
+//! The model has no clock. It takes the timestamps of writes and reads from the responses. If a
+//! response has no timestamp, the model keeps bounds, and the next scan narrows them.
 
 use serde_json::{Value, json};
 use std::cell::Cell;
@@ -47,7 +47,7 @@ pub enum Body {
         padded: bool,
     },
     Text(String),
-    /// [`LARGE_BYTES`] bytes of text, followed by this one.
+    /// [`LARGE_BYTES`] bytes of text, followed by this string.
     Large(String),
 }
 

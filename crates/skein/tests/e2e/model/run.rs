@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The pairs of an operation and a property that have met.
+/// The pairs of an operation and a property that have been tested together.
 pub type Coverage = BTreeSet<(&'static str, &'static str)>;
 
 const TEXT: &str = "text/plain";
@@ -20,8 +20,8 @@ const TEXT: &str = "text/plain";
 pub struct Run {
     cells: Cells,
     model: Model,
-    /// For each table: the last closed time of its watch, and the newest version of each key so
-    /// far.
+    /// For each table: the last closed timestamp of its watch, and the newest version of each key
+    /// so far.
     watched: BTreeMap<Table, (u64, BTreeMap<String, Value>)>,
     cohorts: usize,
     pub coverage: Coverage,
@@ -355,7 +355,7 @@ impl Run {
             self.model.rows = after.unwrap_or_else(|status| panic!("expected {status}: {reply:?}"));
             return;
         }
-        // A rejection has no timestamp. It has to be right at some moment during the request.
+        // A rejection has no timestamp. It must be correct at some moment during the request.
         let ends = self.model.rows.values().filter_map(|row| Some(row.expiry.get()?.latest));
         let moments = ends.filter(|end| (began..=self.cells.now).contains(end)).chain([began]);
         let expected: Vec<_> = moments.map(|at| self.model.after(ops, user, began, at).map(drop)).collect();
@@ -419,7 +419,7 @@ impl Run {
             let mut found = mirror.get(&format!("k{}", key.1)).cloned().unwrap_or_default();
             match self.model.rows.get_mut(&key).filter(|row| row.may_be_live(closed)) {
                 Some(row) => {
-                    // A watcher does not learn of extensions.
+                    // A watcher is not notified of TTL extensions.
                     row.idle()
                         .and(row.expiry.get())
                         .iter()

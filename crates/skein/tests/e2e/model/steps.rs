@@ -1,10 +1,10 @@
-//! The steps of a sequence: how they are drawn, and how a failing sequence is shrunk.
+//! The steps of a sequence: how they are generated, and how a failing sequence is shrunk.
 
 use super::reference::{Body, Key, ON_DISK, Op, Table, Ttl, Write};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-/// The number of keys in each table. It is small, so that operations meet.
+/// The number of keys in each table. It is small, so that operations often hit the same key.
 pub const KEYS: u8 = 6;
 const HOUR: u64 = 3600;
 
@@ -76,7 +76,7 @@ impl Dice {
             8 if is_alone => Write::Append(format!("<{serial}>")),
             _ => return Op { key, write: Write::Delete, ttl: Ttl::Unset },
         };
-        // Responses about a table in memory do not tell exactly when a sliding TTL ends.
+        // Responses for an in-memory table do not report exactly when a sliding TTL expires.
         let idle = if key.0 == Table::Cache { HOUR } else { self.pick(&[1, 1, HOUR]) };
         let (seconds, micros) = (self.pick(&[1, HOUR]), self.pick(&[1, 20_000, 300_000]));
         let (unset, fixed) = (Ttl::Unset, Ttl::Seconds(seconds));

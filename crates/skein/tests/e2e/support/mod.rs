@@ -46,12 +46,12 @@ pub fn without_settings(mut command: Command) -> Command {
     command
 }
 
-/// Runs the binary to its end.
+/// Runs the binary to completion.
 pub fn run(args: &[&str]) -> Output {
     skein().args(args).output().unwrap()
 }
 
-/// Runs the binary to its end with this standard input.
+/// Runs the binary to completion with this standard input.
 pub fn run_with_input(args: &[&str], input: &[u8]) -> Output {
     let mut child = skein()
         .args(args)
@@ -147,7 +147,7 @@ impl Server {
         self.memory("VmRSS:")
     }
 
-    /// The most resident memory so far, in bytes.
+    /// The peak resident memory, in bytes.
     pub fn peak_bytes(&self) -> u64 {
         self.memory("VmHWM:")
     }
@@ -213,13 +213,13 @@ pub fn within<T>(mut ask: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Waits until retention has discarded the present state of a row, and all that came before it.
+/// Waits until retention has discarded the current state of a row and all earlier states.
 pub fn until_history_is_gone(addr: &str, row: &str) {
     let present = get(addr, row).header("read-txclock").unwrap();
     within(|| (http(addr, "GET", row, &[("Read-TxClock", &present)], "").status == 410).then_some(()));
 }
 
-/// Bytes that do not compress, the same for each seed.
+/// Incompressible bytes, determined by the seed.
 pub fn noise(seed: u64, size: usize) -> Vec<u8> {
     let mut bytes = vec![0; size];
     rand::rngs::Xoshiro256PlusPlus::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -256,7 +256,7 @@ pub fn get(addr: &str, path: &str) -> Answer {
     http(addr, "GET", path, &[], "")
 }
 
-/// Writes a row and returns its time.
+/// Writes a row and returns its timestamp.
 pub fn put(addr: &str, path: &str, value: &str) -> u64 {
     let answer = http(addr, "PUT", path, &[], value);
     assert_eq!(answer.status, 200, "{answer:?}");

@@ -110,12 +110,12 @@ impl Table {
         self.ask("GET", key, &[], "")
     }
 
-    /// Writes a row and returns its time.
+    /// Writes a row and returns its timestamp.
     pub fn put(&self, key: &str, value: &str) -> u64 {
         written(&self.ask("PUT", key, &[], value))
     }
 
-    /// Deletes a row and returns the time of the deletion.
+    /// Deletes a row and returns the timestamp of the deletion.
     pub fn delete(&self, key: &str) -> u64 {
         written(&self.ask("DELETE", key, &[], ""))
     }
@@ -126,7 +126,7 @@ impl Table {
     }
 }
 
-/// Checks that a write succeeded, and returns its time.
+/// Checks that a write succeeded, and returns its timestamp.
 pub fn written(reply: &Reply) -> u64 {
     assert_eq!(reply.status, 200, "{reply:?}");
     assert!(reply.whole && reply.body.is_empty(), "{reply:?}");

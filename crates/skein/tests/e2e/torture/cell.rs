@@ -47,7 +47,7 @@ enum Fault {
     CutOff,
     /// All messages from the peer to this other peer are lost.
     Deaf(usize),
-    /// The peer is shut down in order, and restarts with the binary under test.
+    /// The peer is shut down gracefully, and restarts with the binary under test.
     Upgrade,
 }
 

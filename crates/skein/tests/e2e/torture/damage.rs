@@ -1,5 +1,5 @@
 //! Torture test of damaged directories: flipped bits, truncated and missing files. The server
-//! reports the damage or serves correct data, but never returns a wrong answer.
+//! reports the damage or serves correct data, but never returns wrong data.
 
 use crate::support::start::try_start;
 use crate::support::wire::{Connection, Reply, ask};
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::atomic::Ordering;
 
-/// Small files. Log only errors, because this test causes many refused requests.
+/// Use small files. Log only errors, because this test causes many rejected requests.
 const FLAGS: [&str; 7] =
     ["--solo", "--log-segment", "64KiB", "--checkpoint-every", "128KiB", "--log-level", "error"];
 /// Number of cases by default, unless they take longer than [`SHORT_FORM`].
@@ -23,15 +23,15 @@ const CASES: u64 = 40;
 /// write if it is damaged.
 const LAST: &str = "last";
 
-/// The directory of a stopped server, and the answers that it must give.
+/// The directory of a stopped server, and the responses that it must return.
 struct Original {
     root: tempfile::TempDir,
     versions: History,
     latest: History,
-    /// Times of committed transactions, by ID.
+    /// The timestamps of committed transactions, by ID.
     committed: Vec<(String, u64)>,
-    /// Value and time of [`LAST`]. `None` if the server was shut down in order, because the row is
-    /// then like all others.
+    /// The value and timestamp of [`LAST`]. `None` if the server was shut down gracefully, because
+    /// the row then needs no special treatment.
     last: Option<(Row, u64, String)>,
 }
 
@@ -191,11 +191,11 @@ enum Verdict {
     Refused,
     /// The server started and reported damage.
     Reported,
-    /// All answers were correct.
+    /// All responses were correct.
     Right,
 }
 
-/// Starts a server on the directory and compares all its answers with the original. `damaged` is
+/// Starts a server on the directory and compares all its responses with the original. `damaged` is
 /// relative to the directory.
 fn judge(original: &Original, dir: &Path, damaged: &Path, what: &str) -> Verdict {
     let before = contents(dir);
@@ -241,7 +241,7 @@ fn names(text: &str, dir: &Path, file: &Path) -> bool {
     says(dir) && says(Path::new(file.file_name().unwrap()))
 }
 
-/// Reads everything. A wrong answer fails the test. Returns the details of all responses that
+/// Reads everything. A wrong response fails the test. Returns the details of all responses that
 /// report damage.
 fn question(original: &Original, server: &Server, what: &str) -> Vec<String> {
     let mut reported = Vec::new();

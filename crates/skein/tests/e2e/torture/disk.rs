@@ -1,10 +1,10 @@
 //! A simulated disk in memory that loses unsynced data at a power failure. It is deterministic: the
 //! caller passes the random numbers.
 //!
-//! It behaves as badly as a file system may that preserves the order of directory changes. Of these
-//! changes a prefix survives, which includes at least all changes before the last sync of any
-//! directory. Of a file's contents, all synced bytes survive, and any subset of the other sectors.
-//! Its length is the old or the new one.
+//! It models the worst behaviour allowed for a file system that preserves the order of directory
+//! changes. A prefix of these changes survives, including at least all changes before the last sync
+//! of any directory. All synced bytes of a file survive, along with an arbitrary subset of its
+//! other sectors. The file has either its old or its new length.
 
 use crate::torture::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Torture test of a disk that is full or fails: writes are refused as a whole, reads continue, and
+//! Torture test of a full or failing disk: writes are rejected atomically, reads continue, and
 //! writes resume when there is space again.
 
 use crate::support::small_disk::{DISK_BYTES, MIB, SmallDisk};
@@ -213,7 +213,7 @@ fn dropping_a_table_frees_a_full_disk() {
     (0..200).for_each(|row| assert_eq!(put(&format!("/large/{row:04}")), 200));
     disk.leave(4 * MIB);
     within(|| (put("/large/more") == 507).then_some(()));
-    // The ceiling runs out meanwhile.
+    // The clock passes the leader's timestamp ceiling during this sleep.
     std::thread::sleep(Duration::from_secs(4));
     for (method, path) in [("DELETE", "/admin/tables/large"), ("POST", "/admin/tables/large/purge")] {
         let reply = ask(&server.admin, method, path, &[], b"");

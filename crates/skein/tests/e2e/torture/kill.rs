@@ -178,7 +178,7 @@ pub fn settle(server: &Server, ledger: &mut Ledger, rng: &mut Rng) {
     ledger.check_settled(&after);
 }
 
-/// Waits actively, because a sleep is not precise enough for such short times.
+/// Busy-waits, because a sleep is not precise enough for such short durations.
 fn pass(time: Duration) {
     let begun = Instant::now();
     while begun.elapsed() < time {

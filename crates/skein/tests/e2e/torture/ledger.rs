@@ -31,7 +31,7 @@ pub fn brief(value: Option<&str>) -> String {
 pub enum WriteCertainty {
     /// The server was gone before it responded, or reported that the outcome is unknown.
     Unknown,
-    /// Written at this time.
+    /// Committed at this timestamp.
     Committed(u64),
     /// Not written. The decision is final.
     Dead,
@@ -49,7 +49,7 @@ pub struct Attempt {
     pub id: Option<String>,
     /// `PUT`, `POST` or `DELETE` for a single row, or `BATCH`.
     pub method: &'static str,
-    /// The condition time.
+    /// The condition timestamp.
     pub condition: Option<u64>,
     /// The writes.
     pub changes: Vec<Change>,
@@ -62,9 +62,9 @@ pub struct Attempt {
 pub struct Seen {
     /// The row.
     pub row: Row,
-    /// The read time.
+    /// The read timestamp.
     pub at: u64,
-    /// The time of the version. 0 if there was none.
+    /// The timestamp of the version, or 0 if there was none.
     pub time: u64,
 }
 
@@ -75,7 +75,8 @@ pub struct Ledger {
     pub attempts: BTreeMap<u64, Attempt>,
     /// The reads, unordered.
     pub seen: Vec<Seen>,
-    /// Whether transactions may have equal times, because several cohorts issue them independently.
+    /// Whether transactions may have equal timestamps, because several cohorts issue them
+    /// independently.
     pub times_may_meet: bool,
 }
 
@@ -161,7 +162,7 @@ impl Ledger {
     }
 
     /// Checks that require all outcomes to be known: each deletion was requested, and no two
-    /// transactions have the same time.
+    /// transactions have the same timestamp.
     pub fn check_settled(&self, history: &History) {
         let mut times: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
         for attempt in self.attempts.values() {
@@ -257,7 +258,7 @@ mod tests {
         refuses(WriteCertainty::Committed(7), |_, history| drop(history.pop_last()));
         refuses(WriteCertainty::Unknown, |_, history| drop(history.pop_last()));
         refuses(WriteCertainty::Committed(7), |_, history| history.clear());
-        // A deletion that was never requested, with a time of its own or the time of another write.
+        // A deletion that was never requested, with its own timestamp or that of another write.
         refuses(WriteCertainty::Committed(7), |_, h| {
             drop(h.insert(("0x2", "c".into()), Versions::from([(9, None)])))
         });
@@ -267,7 +268,7 @@ mod tests {
         // A read that found no row, although it was written at that time.
         let read = Seen { row: ("0x1", "a".into()), at: 7, time: 0 };
         refuses(WriteCertainty::Committed(7), |ledger, _| ledger.seen.push(read));
-        // A second transaction with the same time.
+        // A second transaction with the same timestamp.
         refuses(WriteCertainty::Committed(7), |ledger, history| {
             let row: Row = ("0x1", "z".into());
             let value = value_of(2, &row, 1);

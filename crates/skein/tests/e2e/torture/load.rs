@@ -43,9 +43,9 @@ pub struct Load {
     pub next: AtomicU64,
     /// Number of acknowledged writes.
     pub acknowledged: AtomicU64,
-    /// Number of writes refused because the disk is full or has failed.
+    /// The number of writes rejected because the disk is full or has failed.
     pub full: AtomicU64,
-    /// The latest write time that any client has received.
+    /// The latest write timestamp that any client has received.
     pub latest_time: AtomicU64,
     /// Whether the server may stop.
     pub may_remove: AtomicBool,
@@ -62,7 +62,7 @@ pub struct Load {
     pub several_cohorts: bool,
 }
 
-/// A client with its connection, and the times of its own rows.
+/// A client with its connection, and the timestamps of its own rows.
 pub struct Client<'a> {
     load: &'a Load,
     rng: Rng,

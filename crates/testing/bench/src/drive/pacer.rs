@@ -9,8 +9,11 @@ use std::time::Instant;
 /// end of the run.
 ///
 /// It uses its own thread, which sleeps in the kernel. The runtime's timers would round each wait
-/// up to a full millisecond, longer than most responses take. The thread ends with the run. Errors:
-/// [`BenchError::Start`].
+/// up to a full millisecond, longer than most responses take. The thread ends with the run.
+///
+/// # Errors
+///
+/// Returns [`BenchError::Start`].
 pub(super) fn release(queue: Arc<Queue>, moments: Moments) -> Result<(), BenchError> {
     let pace = move || {
         let mut released = 0;

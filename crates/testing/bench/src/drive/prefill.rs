@@ -17,8 +17,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes rows `0..keys` with random values of `value_bytes` bytes, on the calling runtime.
 ///
-/// Errors: those of [`Target::connect`], and [`BenchError::Prefill`] if a request failed. A client
-/// stops at its first failure, so that a dead server does not get a request for every row.
+/// # Errors
+///
+/// Returns the errors of [`Target::connect`], and [`BenchError::Prefill`] if a request failed. A
+/// client stops at its first failure, so that a dead server does not get a request for every row.
 pub async fn prefill<T: Target>(
     target: &T,
     keys: u64,

@@ -3,7 +3,7 @@ use crate::limits::hello::HelloServer;
 use crate::tally::Done;
 use std::collections::BTreeSet;
 
-/// A target that records its requests and gives a fixed answer.
+/// A target that records its requests and gives a fixed response.
 #[derive(Clone, Default)]
 struct Notebook {
     asked: Arc<Mutex<Vec<(u64, Op)>>>,

@@ -21,7 +21,11 @@ pub struct EchoServer {
 }
 
 impl EchoServer {
-    /// Starts the server on a free loopback port. Errors: [`BenchError::Start`].
+    /// Starts the server on a free loopback port.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BenchError::Start`].
     pub fn start() -> Result<Self, BenchError> {
         let (listener, address) = listen("the echo server")?;
         let (stop, stopped) = oneshot::channel();

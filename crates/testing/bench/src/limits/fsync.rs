@@ -23,15 +23,18 @@ struct Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // A remaining file is harmless: its name says what it is, and the next run overwrites it.
+        // A leftover file is harmless: its name identifies it, and the next run overwrites it.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
 /// Repeatedly appends `plan.value_bytes` bytes to a scratch file in `dir` and syncs them.
 ///
-/// Blocks the calling thread. Errors: [`BenchError::File`] if the file cannot be created. A failed
-/// append is counted.
+/// Blocks the calling thread.
+///
+/// # Errors
+///
+/// Returns [`BenchError::File`] if the file cannot be created. A failed append is counted.
 pub fn measure(plan: &Plan, dir: &Path) -> Result<Tally, BenchError> {
     let path = dir.join(format!("skein-bench-fsync-{}", std::process::id()));
     let file_error = |action| {

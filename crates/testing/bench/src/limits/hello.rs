@@ -18,8 +18,11 @@ pub struct HelloServer {
 }
 
 impl HelloServer {
-    /// Starts the server on a free loopback port. Each response is 200 with `body` as JSON. Errors:
-    /// [`BenchError::Start`].
+    /// Starts the server on a free loopback port. Each response is 200 with `body` as JSON.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`BenchError::Start`].
     pub fn start(body: Bytes) -> Result<Self, BenchError> {
         let (listener, address) = listen("the hello server")?;
         let (stop, stopped) = oneshot::channel();

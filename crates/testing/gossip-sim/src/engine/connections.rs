@@ -6,7 +6,7 @@ use super::Node;
 
 const INLINE: usize = 6;
 
-/// Marks a free place.
+/// Marks a free slot.
 const NOBODY: u32 = u32::MAX;
 
 /// One end of a connection.
@@ -56,9 +56,9 @@ impl Connection {
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(super) struct Connections {
-    /// Used places come first, the others are [`NOBODY`].
+    /// Used slots come first, the others are [`NOBODY`].
     peers: [u32; INLINE],
-    /// Further connections when the inline places are full.
+    /// Additional connections when the inline slots are full.
     #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
     more: Option<Box<Vec<(Node, Connection)>>>,
     first: [Connection; INLINE],
@@ -110,7 +110,7 @@ impl Connections {
         let Some(at) = (0..count).find(|at| self.peers[*at] == peer.0 && self.first[*at].id == id) else {
             return false;
         };
-        // The last connection takes its place.
+        // The last connection takes its slot.
         if let Some((last_peer, last)) = self.more.as_mut().and_then(|more| more.pop()) {
             (self.peers[at], self.first[at]) = (last_peer.0, last);
             self.tidy();

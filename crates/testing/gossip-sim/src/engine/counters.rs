@@ -35,7 +35,7 @@ impl Counters {
         sum
     }
 
-    /// The difference to an earlier state.
+    /// The difference from an earlier state.
     pub fn since(&self, earlier: &Counters) -> Counters {
         let mut diff = self.clone();
         diff.events -= earlier.events;

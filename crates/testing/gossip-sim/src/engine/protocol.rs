@@ -9,7 +9,7 @@ use skein_gossip::{Time, Unreachable};
 pub struct Node(pub u32);
 
 impl Node {
-    /// As an index.
+    /// Returns the number as an index.
     pub fn index(self) -> usize {
         self.0 as usize
     }
@@ -18,7 +18,7 @@ impl Node {
 /// An event of a peer.
 #[derive(Clone, Debug)]
 pub enum Event<M> {
-    /// The peer starts. Exactly once, before any other event.
+    /// The peer starts. Delivered exactly once, before any other event.
     Start,
     /// A message arrived.
     Received {
@@ -49,11 +49,11 @@ pub trait Protocol: Sized {
 
     /// Handles one event; sends and reports through `io`.
     fn handle(&mut self, event: Event<Self::Message>, io: &mut Io<'_, Self>);
-    /// When to deliver [`Event::Deadline`]. Called after every event, so it has to be cheap.
+    /// When to deliver [`Event::Deadline`]. Called after every event, so it must be cheap.
     fn next_deadline(&self) -> Option<Time>;
-    /// Prefetches state into the processor's caches by reading parts of it; the result is
-    /// meaningless. Called four times, with `step` 0 to 3, because data behind a pointer can be
-    /// read only after the pointer.
+    /// Prefetches state into the CPU's caches by reading parts of it; the result is meaningless.
+    /// Called four times, with `step` 0 to 3, because data behind a pointer can be read only after
+    /// the pointer.
     /// * `message`: the message about to arrive; `None` for other events.
     fn touch(&self, _message: Option<&Self::Message>, _step: u8) -> u64 {
         0

@@ -16,7 +16,7 @@
 //!
 //! Peers are named like the columns of a spreadsheet: A to Z, AA, AB and so on, in the order in
 //! which they were added. Adjacent words of the same counting kind are merged: `t500.t500` becomes
-//! `t1000`. So each text has one canonical form.
+//! `t1000`. As a result, each text has one canonical form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -39,7 +39,7 @@ pub const SLOW_MILLIS_MAX: u32 = 10_000;
 pub struct PeerNo(pub u16);
 
 impl PeerNo {
-    /// As an index into a list of all peers.
+    /// Returns the number as an index into a list of all peers.
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -70,7 +70,7 @@ pub enum Action {
     KillShare(u32),
     /// Restarts a dead peer.
     Restart(PeerNo),
-    /// A peer leaves in an orderly way.
+    /// Makes a peer leave gracefully.
     Leave(PeerNo),
     /// Adds this many milliseconds to the latency of a peer's messages.
     Slow(PeerNo, u32),
@@ -105,14 +105,14 @@ impl fmt::Display for Action {
     }
 }
 
-/// Why a text is not a valid list of actions.
+/// The reason why a text is not a valid list of actions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseError {
     /// The text is too long.
     #[error("the actions have {bytes} bytes, and at most {TEXT_BYTES_MAX} are read")]
     TooLong {
-        /// Its length.
+        /// The length of the text, in bytes.
         bytes: usize,
     },
     /// There are too many actions.
@@ -231,8 +231,8 @@ impl Actions {
         Ok(())
     }
 
-    /// The common beginning of two lists: the number of equal actions, and the common part of the
-    /// next one if it is a counting action of the same kind.
+    /// The common prefix of two lists: the number of equal actions, and the common part of the next
+    /// one if it is a counting action of the same kind.
     pub fn common_prefix(&self, other: &Actions) -> (usize, Option<Action>) {
         let whole = self.list.iter().zip(&other.list).take_while(|(a, b)| a == b).count();
         let part = match (self.list.get(whole), other.list.get(whole)) {

@@ -28,9 +28,9 @@ pub enum LedgerKind {
     Graft,
     /// A request to stop pushing.
     Prune,
-    /// Facts and their digests.
+    /// Node attributes and their digests.
     Facts,
-    /// Queries and their answers.
+    /// Queries and their results.
     Query,
     /// Accusations and refutations.
     Health,

@@ -12,7 +12,7 @@ const PEERS_TOGETHER_MAX: usize = 4 * PEERS_MAX;
 /// The maximum seed: the largest integer range that is exact in JavaScript.
 pub const SEED_MAX: u64 = (1 << 53) - 1;
 
-/// A request of the web page for the state after some actions.
+/// A request from the web page for the state after some actions.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Question {
@@ -30,7 +30,7 @@ pub struct Question {
     pub since: Option<u64>,
 }
 
-/// Why a state cannot be computed.
+/// The reason why a state cannot be computed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabError {
     /// The text is not a valid list of actions.
@@ -76,8 +76,8 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// The state after the actions of a question. The result depends only on the question, not on
-    /// the cache.
+    /// The state after the actions of a request. The result depends only on the request, not on the
+    /// cache.
     pub fn view(&mut self, question: &Question) -> Result<View, LabError> {
         let wanted: Actions = question.actions.parse()?;
         let origin = question.origin.as_deref().map(origin).transpose()?;

@@ -36,7 +36,7 @@ pub struct View {
     pub edges: Vec<(u16, u16, u8)>,
     /// The names of the message kinds, by number.
     pub kinds: [LedgerKind; LedgerKind::ALL.len()],
-    /// Messages that were in flight at any time since the question's `since`.
+    /// Messages that were in flight at any time since the request's `since`.
     pub flights: Vec<Flight>,
     /// The latest broadcasts, newest first.
     pub broadcasts: Vec<BroadcastView>,
@@ -63,8 +63,7 @@ pub struct PeerView {
     pub passive: Vec<u16>,
     /// The memory of its state, in bytes.
     pub bytes: usize,
-    /// The number of links that the shown broadcast passed to get here; absent if it has not
-    /// arrived.
+    /// The hop count with which the shown broadcast arrived here; absent if it has not arrived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hops: Option<u8>,
     /// The peer from which the shown broadcast came; absent at its origin.
@@ -117,7 +116,7 @@ pub struct BroadcastView {
     pub payloads: u64,
     /// Relative message redundancy: payloads per peer reached, minus one; 0 until a peer is
     /// reached.
-    /// * Source: Leitão et al., "Epidemic LedgerBroadcast Trees" (2007), section 4.
+    /// * Source: Leitão et al., "Epidemic Broadcast Trees" (2007), section 4.
     pub rmr: f64,
     /// Last delivery hop: the maximum number of links to any peer.
     pub ldh: u8,

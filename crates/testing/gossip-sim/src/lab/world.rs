@@ -16,7 +16,7 @@ use skein_model::splitmix::mix;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of events in a session; they take some seconds to simulate.
+/// The maximum number of events in a session; they take a few seconds to simulate.
 pub const EVENTS_MAX: u64 = 30_000_000;
 /// The maximum simulated time of a session.
 const TIME_MAX: Duration = Duration::from_secs(3600);
@@ -29,7 +29,7 @@ const LATENCY_MEDIAN: Duration = Duration::from_millis(40);
 /// The spread of the latencies; the 95th percentile is 1.6 times the median.
 const LATENCY_SIGMA: f64 = 0.3;
 
-/// Why an action is not possible at its position in the list. The world is unchanged.
+/// The reason why an action is not possible at its position in the list. The world is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Impossible {
@@ -113,8 +113,8 @@ impl LabWorld {
             Action::Leave(who) => {
                 let node = self.up(who)?;
                 self.sim.act(node, |resident, io| resident.bring(Input::Leave, io));
-                // The process ends right after its farewell: messages in flight still arrive, then
-                // its connections close.
+                // The process ends right after its leave messages: messages in flight still arrive,
+                // then its connections close.
                 self.end(node, Death::Refusing);
                 Ok(())
             }

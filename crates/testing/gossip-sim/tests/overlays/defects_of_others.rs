@@ -12,8 +12,8 @@ fn settled(seed: u64) -> Cluster {
     cluster
 }
 
-/// Checks that a broadcast of each live peer reaches all others. This is a stronger test than the
-/// links.
+/// Checks that a broadcast of each live peer reaches all others. This is a stronger test than
+/// inspecting the links.
 fn all_hear_all(cluster: &mut Cluster) {
     let live = cluster.live();
     let numbers: Vec<usize> = live.iter().map(|node| cluster.broadcast(*node)).collect();

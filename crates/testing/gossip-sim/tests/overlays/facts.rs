@@ -1,4 +1,5 @@
-//! Facts and settings of whole overlays, with real membership and broadcasts on a lossy network.
+//! Node attributes and settings of whole overlays, with real membership and broadcasts on a lossy
+//! network.
 
 use skein_gossip::facts::Facts;
 use skein_gossip::io::Input;
@@ -18,7 +19,7 @@ fn facts(cluster: &Cluster) -> impl Iterator<Item = (Node, &Facts)> {
     cluster.sim.live().map(|(node, peer)| (node, peer.node.facts()))
 }
 
-/// The time until all live peers have equal facts.
+/// The time until all live peers have equal node attributes.
 fn agreed(cluster: &mut Cluster, within: Duration) -> Option<Duration> {
     cluster.run_while_not(Duration::from_millis(100), within, |cluster| {
         let sums = cluster.sim.live().next().map(|(_, peer)| peer.node.facts().sums());
@@ -26,7 +27,7 @@ fn agreed(cluster: &mut Cluster, within: Duration) -> Option<Duration> {
     })
 }
 
-/// The first live peer at which the fact of `node` differs from `value`.
+/// The first live peer at which the node attribute of `node` differs from `value`.
 fn ignorant(cluster: &Cluster, node: Node, key: &str, value: Option<&str>) -> Option<Node> {
     let host = cluster.sim.get(node).expect("a live peer").node.me().id;
     let value = value.map(str::as_bytes);

@@ -116,7 +116,7 @@ impl Site {
         position
     }
 
-    /// Sends one of the latest requests with an ID again. It may still be running elsewhere.
+    /// Retries a recent request that has an ID. The request may still be running elsewhere.
     async fn repeat(&self, rng: &mut Rng) {
         let position = {
             let ledger = self.ledger.borrow();
@@ -132,7 +132,7 @@ impl Site {
         }
     }
 
-    /// Sends a request of the ledger, and records the answer.
+    /// Sends a request of the ledger, and records the response.
     pub(super) async fn send(&self, position: usize, rng: &mut Rng) {
         let (request, sending) = {
             let asked = &mut self.ledger.borrow_mut().asked[position];
@@ -143,7 +143,7 @@ impl Site {
         let within = Duration::from_millis(if rng.one_in(8) { rng.between(10, 200) } else { 1500 });
         let mode = request.mode;
         let mut answer = self.apps.call(request, Instant::now() + within).await;
-        // Replies that come while the run may still go on must be complete, too.
+        // Replies that arrive while the run may still be in progress must also be complete.
         if let Ok(Called::Began(run)) = answer
             && rng.one_in(2)
             && let Ok(Some(replies)) = self.apps.replies(APP, run, None, Instant::now() + within / 3).await
@@ -170,7 +170,7 @@ impl Site {
         json!({ "mark": rng.draw() >> 16, "fires": self.ledger.borrow().has_triggers, "padding": padding })
     }
 
-    /// Writes up to three rows in one transaction, which may have several cohorts.
+    /// Writes up to three rows in one transaction, which may span several cohorts.
     async fn write_notes(&self, rng: &mut Rng) {
         let keys: BTreeSet<String> = (0..rng.between(1, 3)).map(|_| note_key(rng)).collect();
         let op = |key: String| {

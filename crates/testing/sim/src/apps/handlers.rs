@@ -38,7 +38,7 @@ struct Conversation<'a> {
 }
 
 impl Site {
-    /// Takes one call after the other.
+    /// Processes calls one at a time.
     pub(super) async fn be_worker(self, mut rng: Rng) {
         loop {
             if !self.ledger.borrow().has_app {
@@ -141,7 +141,7 @@ impl Conversation<'_> {
             "hear" | "hear-lists" => return self.hear(&call.handler, data).await,
             "tick" => {
                 self.site.shared.count("ticks run");
-                // If the cell's clock is set back, another event may have the same time.
+                // If the cell's clock is set back, another event may have the same timestamp.
                 let is_set = |it: &Fault| matches!(it, Fault::ClockJump | Fault::ClockOff);
                 let event = if self.site.shared.plan.faults.iter().any(is_set) { call.seed } else { 0 };
                 self.effect(&format!("tick {} {event:x}", data["time"]), Json::Null);
@@ -154,7 +154,7 @@ impl Conversation<'_> {
         Some(json!({ "reply": self.effect(id, result), "emit": emit }))
     }
 
-    /// An event that stays in the cohort of its run, or goes to any.
+    /// An event that stays in the cohort of its run, or goes to any cohort.
     fn event(&mut self, name: &str, id: String) -> Json {
         let key = self.rng.one_in(2).then(|| format!("lane-{}", self.rng.below(32)));
         json!({ "name": name, "key": key, "value": { "id": id } })
@@ -183,7 +183,7 @@ impl Conversation<'_> {
         self.ask(json!({ "done": { "value": effect } })).await.map(|_| effect)
     }
 
-    /// Appends the time and the mark of each change to a list for its row.
+    /// Appends the timestamp and the mark of each change to a list for its row.
     async fn hear(&mut self, handler: &str, data: Json) -> Option<Json> {
         for change in data.as_array().map_or(std::slice::from_ref(&data), Vec::as_slice) {
             let key = format!("{handler} {}", text(&change["key"]));

@@ -17,7 +17,7 @@ pub(super) struct Version {
     pub(super) value: Json,
 }
 
-/// What the cell holds when no event is left. Versions are in the order of their times.
+/// The cell's contents after all events have been processed. Versions are in timestamp order.
 pub(super) struct Evidence {
     pub(super) state: Vec<Version>,
     pub(super) effects: Vec<Version>,
@@ -69,7 +69,7 @@ impl Asked {
 }
 
 impl Evidence {
-    /// The error names a promise that was broken.
+    /// Runs all checks. The error names the guarantee that was violated.
     pub(super) fn judge(&self, ledger: &Ledger, tally: &mut Tally) -> Result<(), String> {
         let effects = by_name(&self.effects)?;
         tally.add("effects of handlers", effects.len() as u64);
@@ -86,7 +86,8 @@ impl Evidence {
         self.check_dead(ledger)
     }
 
-    /// All replies to a request are its effects, which are there as a whole or not at all.
+    /// Checks that all replies to a request match its effects, and that either all or none of those
+    /// effects exist.
     fn check_answers(&self, asked: &Asked, effects: &Effects) -> Result<(), String> {
         let names = asked.effect_names();
         let found: Vec<&Json> =
@@ -139,8 +140,8 @@ impl Evidence {
         Ok(())
     }
 
-    /// The orders of an article lead from its first stock to its last, each from where the one
-    /// before it ended.
+    /// Checks that the orders for a product form a chain from its initial stock to its final stock,
+    /// each starting where the previous order ended.
     fn check_stocks(&self, ledger: &Ledger, effects: &Effects) -> Result<(), String> {
         for (article, mut stock) in STOCKS {
             let orders = || ledger.asked.iter().filter(|it| it.data()["article"] == article);
@@ -167,8 +168,9 @@ impl Evidence {
         Ok(())
     }
 
-    /// The calls that raise the pair count from 1 without a gap. A reader sees two values that were
-    /// there together, and none older than what was acknowledged before it began.
+    /// Checks that the calls that increment the pair count from 1 without gaps. A reader must see
+    /// two values that existed together, and neither may be older than what was acknowledged before
+    /// the read began.
     fn check_pair(&self, ledger: &Ledger, effects: &Effects) -> Result<(), String> {
         let raised = |asked: &Asked| {
             let (data, is_raise) = (asked.data(), asked.request.name == "raise");
@@ -195,8 +197,8 @@ impl Evidence {
         Ok(())
     }
 
-    /// Each trigger has heard the versions of each row from some version on, in their order. That
-    /// includes all whose writes began after the upload was answered.
+    /// Checks that each trigger received the versions of each row in order, from some version
+    /// onwards. This must include every write that began after the deployment returned.
     fn check_triggers(&self, tally: &mut Tally) -> Result<(), String> {
         for key in self.notes.iter().map(|it| &it.key).collect::<BTreeSet<_>>() {
             let versions: Vec<_> = self.notes.iter().filter(|it| it.key == *key).collect();
@@ -217,7 +219,7 @@ impl Evidence {
         Ok(())
     }
 
-    /// The events that always fail are dead, and no others.
+    /// Checks that the dead letters are exactly the events that always fail.
     fn check_dead(&self, ledger: &Ledger) -> Result<(), String> {
         let sent = || ledger.asked.iter().filter(|it| it.request.name == "poison");
         let acknowledged = sent().filter(|it| matches!(it.answers[..], [Some(Ok(_))])).count();
@@ -231,8 +233,8 @@ impl Evidence {
     }
 }
 
-/// An event without a delay takes effect after those of its key that were acknowledged before it
-/// was sent.
+/// Checks that an event without a delay takes effect after those of its key that were acknowledged
+/// before it was sent.
 fn check_event_order(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> Result<(), String> {
     let effect_time = |asked: &Asked| {
         let CallRequest { name, key, mode, .. } = &asked.request;
@@ -251,7 +253,8 @@ fn check_event_order(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> R
     Ok(())
 }
 
-/// The steps of a workflow, and the events that it calls, take effect one after the other.
+/// Checks that the steps of a workflow, and the events that it calls, take effect one after the
+/// other.
 fn check_workflows(ledger: &Ledger, effects: &Effects) -> Result<(), String> {
     for asked in ledger.asked.iter().filter(|it| it.request.name == "flow") {
         let times: Vec<_> =

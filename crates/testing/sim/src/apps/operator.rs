@@ -1,5 +1,6 @@
 //! The simulated operator, who deploys the app, adds its triggers under load, and finally waits for
-//! all events and runs the checker. If its peer crashes, it goes on where the ledger says.
+//! all events and runs the checker. If its peer crashes, the operator resumes from the state in the
+//! ledger.
 
 use super::handlers::manifest;
 use super::judge::{Evidence, Version, by_name};
@@ -13,8 +14,8 @@ use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Pick, TableId};
 use std::fmt::Display;
 
-/// If the same events wait for so many looks, all clocks jump ahead by the longest pause between
-/// two attempts of an event. That saves simulating those minutes.
+/// If the same events are still queued after this many polls, all clocks jump ahead by the longest
+/// pause between two attempts of an event. That saves simulating those minutes.
 const IDLE_LOOKS: u32 = 10;
 const SKIPPED_MICROS: i64 = 300_000_000;
 
@@ -55,14 +56,14 @@ impl Site {
             Ok(()) => self.shared.trace.say(|| "the app has kept its promises".into()),
             Err(why) => self.shared.break_with(why),
         }
-        // A dead event is an alert, and the cell has to end without any.
+        // A dead letter raises an alert, and the cell must end without alerts.
         let clear = async || self.apps.clear_dead(&*self.apps.app(APP, soon()).await?, None, false).await;
         self.insist("an empty list of dead events", clear).await;
         self.ledger.borrow_mut().is_judged = true;
     }
 
-    /// Ends the run at the first double effect. A workflow that runs twice doubles with each sleep,
-    /// so the run would not reach its end.
+    /// Ends the run at the first duplicate effect. A workflow that runs twice doubles with each
+    /// sleep, so the run would not reach its end.
     pub(super) async fn watch_effects(self) {
         while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
             pause(1000).await;
@@ -78,7 +79,7 @@ impl Site {
         pause(200).await;
     }
 
-    /// Repeats a request until it succeeds.
+    /// Retries a request until it succeeds.
     async fn insist<T, E: Display>(&self, what: &str, request: impl AsyncFn() -> Result<T, E>) -> T {
         loop {
             match request().await {

@@ -88,7 +88,7 @@ impl Link {
 }
 
 /// Adds the target's directory and group to the message. A host with another directory must not
-/// answer it.
+/// respond to it.
 fn framed(to: ReplicaAddr, group: RaftGroupId, body: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(16 + body.len());
     bytes.put_u64_le(to.store.0);
@@ -112,7 +112,7 @@ fn peer_error(error: CallError) -> PeerError {
 impl Peers for Link {
     fn send(&self, to: ReplicaAddr, group: RaftGroupId, body: Bytes, order: MessageOrder) {
         if let Some(transport) = self.transport() {
-            // Raft repeats messages that are lost.
+            // Raft retransmits messages that are lost.
             let line = (order == MessageOrder::InOrder).then_some(group.0);
             let _ = transport.send(to.host, RAFT, framed(to, group, &body), line);
         }
@@ -229,7 +229,7 @@ impl Handler for Link {
 }
 
 impl Inner {
-    /// Answers a request from this peer's own replica.
+    /// Serves a request from this peer's own replica.
     async fn here(&self, cohort: usize, ask: Ask, deadline: Instant) -> CohortResponse {
         let found = locked(&self.cohorts).get(&RaftGroupId(cohort as u64 + 1)).cloned();
         let Some(cohort) = found else { return CohortResponse::NotLeader(None) };
@@ -315,7 +315,7 @@ async fn answer(cohort: &Cohort, ask: Ask, deadline: Instant) -> Result<CohortRe
         Outcome::Committed(time) => CohortResponse::Committed(time),
         Outcome::Refused(Refusal::Collision { .. }) => CohortResponse::Collision,
         Outcome::Refused(Refusal::Stale { latest, .. }) => CohortResponse::Stale(latest),
-        // Nothing but counters is changed, and these always can be.
+        // Only counters are patched, and those patches always succeed.
         Outcome::Refused(Refusal::Change { .. }) => CohortResponse::Collision,
         Outcome::Aborted => CohortResponse::Aborted,
     };
@@ -371,7 +371,8 @@ pub async fn scan(
                     }
                 }
             };
-            // This client has no clock, so its margin always starts at the leaders' present.
+            // This client has no clock, so its margin always starts at the leaders' current
+            // timestamp.
             find_cut(&vec![Slice::ALL; cohorts], false, TxClock::MAX, ask, deadline).await.map_err(no_cut)?
         }
         Some(at) => {

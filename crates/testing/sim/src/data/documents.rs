@@ -10,7 +10,7 @@ use skein_model::{ContentType, Order, Patch, RowOp, Ttl, Value, WriteOp};
 use skein_values::Values;
 use std::collections::BTreeSet;
 
-/// The numbers of rows, and of the values of each member.
+/// The number of rows, and the number of distinct values of each field.
 const ROWS: u64 = 12;
 const COLOURS: u64 = 3;
 const TAGS: u64 = 4;
@@ -32,7 +32,7 @@ fn draw_op(row: u64, rng: &mut Rng) -> RowOp {
     RowOp { ttl, or_skip: rng.one_in(8), ..RowOp::new(DOCUMENTS, format!("document-{row}").into(), op) }
 }
 
-/// The numbers that a row has in a member.
+/// The numbers that a row has in a field.
 fn numbers(row: &ScanRow, member: &str) -> BTreeSet<u64> {
     let document = row.value.as_ref().and_then(|value| serde_json::from_slice::<Json>(&value.bytes).ok());
     match &document.unwrap_or_default()[member] {
@@ -53,7 +53,7 @@ impl DataSite {
         outcomes.into_iter().try_for_each(|outcome| outcome.map(drop))
     }
 
-    /// Compares a query with a scan at the same time. Returns whether the index was ready.
+    /// Compares a query with a scan at the same timestamp. Returns whether the index was ready.
     pub(super) async fn compare_query(&self, rng: &mut Rng) -> Result<bool, RequestError> {
         let (rows, at) = self.scan(DOCUMENTS).await?;
         let mails: Vec<u64> = rows.iter().flat_map(|row| numbers(row, "mail")).collect();

@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 
 /// The number of rows.
 pub(super) const COUNT: u64 = 3;
-/// If chunks are left for so many looks, all clocks jump beyond the life of an upload whose peer
-/// has crashed.
+/// If chunks remain after this many polls, all clocks jump beyond the expiry time of an upload
+/// whose peer has crashed.
 const IDLE_LOOKS: u32 = 25;
 const SKIPPED_MICROS: i64 = 601_000_000;
 
@@ -27,7 +27,7 @@ fn chunk(upload: UploadId, number: u32) -> Bytes {
 }
 
 impl DataSite {
-    /// Replaces, extends, shortens or deletes a value. Some uploads are given up.
+    /// Replaces, extends, shortens or deletes a value. Some uploads are abandoned.
     pub(super) async fn write_file(&self, rng: &mut Rng) -> Result<(), RequestError> {
         let key = key(rng.below(COUNT));
         if rng.one_in(8) {
@@ -59,7 +59,7 @@ impl DataSite {
         self.write(vec![RowOp { expect, ..op }, upload.closing()], rng.one_in(3)).await.map(drop)
     }
 
-    /// Checks all bytes of the present value, and returns its manifest.
+    /// Checks all bytes of the current value, and returns its manifest.
     pub(super) async fn read_file(&self, file: u64) -> Result<LargeManifest, RequestError> {
         let read = Box::pin(self.cell.read(FILES, key(file), None, soon())).await?;
         let manifest = read.value.as_ref().and_then(LargeManifest::of).unwrap_or_default();

@@ -26,17 +26,18 @@ pub struct ClientWrite {
     pub changes: BTreeMap<Row, Change>,
     pub expires: bool,
     pub invoked: u64,
-    /// The greatest number unless it was acknowledged.
+    /// When the write was acknowledged; `u64::MAX` if it was not.
     pub answered: u64,
-    /// Present if it is known to be committed.
+    /// The write's origin, if the write is known to be committed.
     pub origin: Option<Origin>,
     /// Whether its outcome is unknown.
     pub is_open: bool,
-    /// Whether a new writer has made it of a divergent write that it had.
+    /// Whether a new writer created this write by adopting one of its own divergent writes.
     pub is_adopted: bool,
-    /// When a second cell was reported to have it.
+    /// When the write was reported as replicated to a second cell.
     pub copied_at: Option<u64>,
-    /// The reads of its first row that have waited for it, each with its region and time.
+    /// The reads of the write's first row that waited for the write, each with its region and
+    /// timestamp.
     pub promised: Vec<(usize, TxClock)>,
 }
 
@@ -44,11 +45,11 @@ struct GroupClient {
     stage: Rc<Stage>,
     region: usize,
     cell: Geo,
-    /// The last row that it has read, and the time of that read.
+    /// The last row that the client read, and the timestamp of that read.
     seen: Option<(Row, TxClock)>,
 }
 
-/// Sends requests until the story ends them.
+/// Sends requests until the scenario stops the clients.
 pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
     let mut client = GroupClient { stage: stage.clone(), region, cell, seen: None };
     while stage.clients_run.get() {
@@ -57,7 +58,7 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
                 0 => client.scan().await,
                 1 | 2 => client.read().await,
                 6 => client.follow().await,
-                // One write right after the other shows whether they keep their order.
+                // Back-to-back writes test whether replication preserves their order.
                 3..=5 => {
                     client.write().await;
                     client.write().await;
@@ -69,7 +70,8 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
     }
 }
 
-/// Writes orders while the story asks for that, so that some are under way when the writer changes.
+/// Writes orders while the scenario asks for that, so that some are in progress when the writer
+/// changes.
 pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
     while stage.clients_run.get() {
         if stage.rush.get() == Some(region) {
@@ -80,7 +82,7 @@ pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
     }
 }
 
-/// All rows of a table that a scan of the present picks, and the time of that scan.
+/// Scans a table at the current timestamp, and returns the selected rows and that timestamp.
 pub async fn scan(cell: &Cell, table: TableId, pick: Pick) -> Result<(TxClock, Vec<ScanRow>), RequestError> {
     let window = ScanWindow { pick, since: TxClock::ZERO, until: None };
     let request = ScanRequest { window, keys_only: false, ..ScanRequest::keys(table, Bytes::new(), None) };
@@ -93,7 +95,7 @@ pub async fn scan(cell: &Cell, table: TableId, pick: Pick) -> Result<(TxClock, V
     Ok((scan.until(), rows))
 }
 
-/// Records whether the write with this number gets its copies.
+/// Records whether the write with this number is replicated to the required cells.
 async fn await_copies(stage: Rc<Stage>, cell: Geo, plan: CopiesPlan, number: usize, time: TxClock) {
     let report = cell.await_copies(&plan, time, deadline()).await;
     let written = report.cells.values().filter(|it| **it == CopyState::Written).count();
@@ -135,7 +137,7 @@ impl GroupClient {
         }
     }
 
-    /// Reads a row after the last write of another cell, as a client does that switches.
+    /// Reads a row after the last write of another cell, like a client that switches cells.
     async fn follow(&self) {
         let is_foreign = |(number, it): (usize, &ClientWrite)| {
             let row = it.changes.keys().next().filter(|row| row.table != OFFERS && it.region != self.region);

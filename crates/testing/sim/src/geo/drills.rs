@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a write waits for its copies.
+/// How long a write waits for replication to other cells.
 const COPIES_WITHIN: Duration = Duration::from_secs(2);
 
 /// A committed write of one row. Its value is the number of its region.
@@ -127,7 +127,7 @@ impl Stage {
         self.put(1, (ORDERS, "a".into()), None, None).await.map(drop)
     }
 
-    /// The region ends in the step in which one of two clients gets its last 200.
+    /// The region is destroyed in the step in which one of two clients gets its last 200.
     async fn loss(&self) -> Result<(), String> {
         if self.draw(3) != 0 {
             self.wan.cut(1 + self.draw(2) as usize, 0, true);
@@ -151,7 +151,7 @@ impl Stage {
             Err("too few writes get a second copy".to_owned())
         };
         select(Box::pin(client("a")), Box::pin(client("b"))).await.factor_first().0?;
-        // Answers that are still on their way are lost, too.
+        // Responses that are still in flight are also lost.
         self.isolate(0);
         self.demolish(0);
         let (lost_at, confirmed) = (self.micros(), confirmed.take());
@@ -205,7 +205,8 @@ impl Stage {
         Ok(())
     }
 
-    /// A write gets the first time after its condition, if the clock has just got there.
+    /// A write gets the first timestamp after its condition timestamp, if the clock has only just
+    /// reached it.
     async fn tie(&self) -> Result<(), String> {
         self.isolate(0);
         let tie = async || {
@@ -224,8 +225,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Each new leader begins at the ceiling, up to 3 s ahead. So times are within a
-    /// second of the true one only before the hand-over, and from 8 s after it.
+    /// Each new leader starts at the ceiling, up to 3 s ahead. Timestamps are therefore within a
+    /// second of the true time only before the leadership transfer, and from 8 s after it.
     async fn peer_ahead(&self) -> Result<(), String> {
         let led_by = async |machine: usize| {
             let count = async |cell: Geo| {
@@ -236,7 +237,8 @@ impl Stage {
             self.on_one_of(machine..machine + 1, count).await
         };
         let writes = RefCell::new(Vec::new());
-        // Writes rows in both cohorts. No time may be further ahead, or a second behind.
+        // Writes rows in both cohorts. No timestamp may be more than `ahead_millis` ahead, or a
+        // second behind.
         let write_within = async |ahead_millis: u64| {
             for _ in 0..8 {
                 let (sent, key) = (EPOCH_MICROS + self.micros(), writes.borrow().len().to_string());
@@ -262,7 +264,7 @@ impl Stage {
             self.pause(100).await;
         }
         self.in_time("the hand-over", jumped_at, 5)?;
-        // Times advance at half speed until the clock has caught up with them.
+        // Timestamps advance at half speed until the clock has caught up with them.
         for ahead_millis in [4_000, 4_000, 4_000, 4_000, 1_000, 1_000] {
             write_within(ahead_millis).await?;
             self.pause(2_000).await;
@@ -271,7 +273,7 @@ impl Stage {
         self.everywhere(&writes.take()).await.map(drop)
     }
 
-    /// A write waits for its copies while one cell is cut off.
+    /// A write waits for replication while one cell is cut off.
     async fn quorum(&self) -> Result<(), String> {
         let away = 1 + self.draw(2) as usize;
         self.isolate(away);

@@ -1,4 +1,4 @@
-//! The convergence check at the end of a run: without faults and clients, the cells have to become
+//! The convergence check at the end of a run: without faults and clients, the cells must become
 //! equal and quiescent.
 
 use super::clients::scan;
@@ -24,7 +24,7 @@ pub struct Held {
 /// The versions of each row, oldest first.
 pub type HeldRows = BTreeMap<Row, Vec<Held>>;
 
-/// What a cell has in the end.
+/// The final contents of a cell.
 pub struct Remains {
     pub region: usize,
     pub group: Arc<GeoGroup>,
@@ -60,7 +60,7 @@ async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
     for row in scan(&cell, DIVERGENT_WRITES, Pick::Latest).await?.1 {
         let mut key = &row.key[GROUP.len() + 1..];
         let [_, hash, time, site] = [(); 4].map(|()| key.get_u64());
-        // The row with the value follows that with the record.
+        // The row with the value follows the row with the record.
         let value = row.value.filter(|_| !key.is_empty()).map(|it| it.bytes);
         divergent_writes.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
     }
@@ -68,13 +68,14 @@ async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
     Ok(Remains { region, group: cell.group(GROUP)?, heads, versions, conflicts, divergent_writes })
 }
 
-/// Settles all open writes, waits until the cells are equal, and reads all that they have.
+/// Resolves all writes with unknown outcomes, waits until the cells converge, and reads their
+/// contents.
 pub async fn conclude(stage: &Stage) -> Result<Vec<Remains>, String> {
     stage.pause(500).await;
     let writes = stage.writes.borrow().clone();
     for (number, write) in writes.into_iter().enumerate() {
         let (region, id) = (&stage.regions[write.region], write.id.clone());
-        // The checkers of histories want the word of the cell on a refusal, too.
+        // The history checkers also need the cell to confirm that a write was rejected.
         if write.origin.is_some() || !region.exists.get() {
             continue;
         }
@@ -132,7 +133,7 @@ async fn equal(stage: &Stage) -> Result<(), String> {
     equal_heads(stage).await.map(drop)
 }
 
-/// The newest version of each row in a region, without its local time.
+/// The newest version of each row in a region, without its local timestamp.
 pub async fn heads(stage: &Stage, region: usize) -> Result<HeldRows, String> {
     let mut heads = stage.on(region, async |cell| rows(&cell, Pick::Latest).await).await?;
     heads.values_mut().flatten().for_each(|it| it.time = TxClock::ZERO);

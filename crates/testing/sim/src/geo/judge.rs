@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A write that the status of a link may not have counted yet is at most this old, in µs.
 const LAG_MICROS: u64 = 2_500_000;
-/// The clocks of a run are at most this far ahead, unless a whole cell has a wrong one.
+/// The clocks of a run are at most this far ahead, unless a whole cell has a wrong clock.
 const AHEAD_MICROS: u64 = 15_000_000;
 
 /// A committed write of one row.
@@ -29,11 +29,11 @@ struct Judge<'a> {
     stage: &'a Stage,
     cells: &'a [Remains],
     writes: &'a [ClientWrite],
-    /// By ascending origin.
+    /// The writes of each row, in ascending order of origin.
     rows: BTreeMap<&'a Row, Vec<RowWrite<'a>>>,
 }
 
-/// The error describes the first broken promise.
+/// Runs all checks. The error describes the first violated guarantee.
 pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
     if stage.plan.story == Story::Quarrel {
         add_adoptions(stage, cells);
@@ -70,7 +70,7 @@ pub fn judge(stage: &Stage, cells: &[Remains]) -> Result<(), String> {
     stage.tally.borrow().require([("commits", 20), ("reads", 1)])
 }
 
-/// A cell that takes over while it has divergent writes writes them again. Records these writes.
+/// Records the writes with which the new writer adopts its own divergent writes after a failover.
 fn add_adoptions(stage: &Stage, cells: &[Remains]) {
     let (mut writes, group) = (stage.writes.borrow_mut(), &cells[0].group);
     let spans = group.ranges[0].divergent_spans();
@@ -102,7 +102,7 @@ fn add_adoptions(stage: &Stage, cells: &[Remains]) {
     }
 }
 
-/// The time from which a cell has a write of a row, or a later one.
+/// The timestamp from which a cell has this write of a row, or a later write.
 fn arrival(versions: &HeldRows, row: &Row, origin: Origin) -> TxClock {
     versions
         .get(row)
@@ -110,7 +110,7 @@ fn arrival(versions: &HeldRows, row: &Row, origin: Origin) -> TxClock {
         .map_or(TxClock::MAX, |it| it.time)
 }
 
-/// The version of a row that has an origin.
+/// The version of a row that has this origin.
 fn held<'a>(versions: &'a HeldRows, row: &Row, origin: Origin) -> Option<&'a Held> {
     versions.get(row)?.iter().find(|it| it.origin == origin)
 }
@@ -133,7 +133,8 @@ impl Judge<'_> {
             || self.open(row).any(|(of, value)| is_it(of, value))
     }
 
-    /// Each row has its greatest valid write, unless that was within the lag of a destroyed region.
+    /// Checks that each row holds the valid write with the greatest origin, unless that write was
+    /// within the replication lag of a destroyed region.
     fn winners(&self) -> Result<(), String> {
         let heads = &self.cells[0].heads;
         let away_from = self.stage.facts.borrow().away_from.filter(|_| self.stage.plan.forgets);
@@ -156,7 +157,8 @@ impl Judge<'_> {
                 let removes = |it: &RowWrite<'_>| !it.is_divergent && (it.value.is_none() || it.of.expires);
                 let is_right = match head {
                     Some(head) if write.origin <= head.origin => true,
-                    // A forgotten deletion does not win over a write that its cell has never seen.
+                    // A deletion whose tombstone was removed does not win over a write that its
+                    // cell has never seen.
                     Some(head) => {
                         let is_unseen =
                             |from| shown.is_none_or(|it| from < it.of.answered.saturating_add(LAG_MICROS));
@@ -179,8 +181,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Only a take-over makes divergent writes, and only of writes that it did not promise to have.
-    /// The last divergent write of each row is listed with its value.
+    /// Checks that only a failover causes divergent writes, and only among writes that it did not
+    /// report as replicated. The last divergent write of each row must be listed with its value.
     fn divergent_writes(&self) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         for (row, writes) in &self.rows {
@@ -229,7 +231,8 @@ impl Judge<'_> {
         })
     }
 
-    /// Each version is a client's write. It comes once, after its origin and after lesser ones.
+    /// Checks that each version is a client's write, and that it appears once, after its origin
+    /// timestamp and after the versions with lesser origins.
     fn histories(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let site = self.stage.regions[cell.region].site.get();
         for (row, versions) in versions {
@@ -258,7 +261,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// The checks of a single cell. A copy counts as a write that may have happened at any moment.
+    /// Runs the single-cell checkers. A replicated version counts as a write that may have happened
+    /// at any time.
     fn serializable(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let region = &self.stage.regions[cell.region];
         let (mut history, mut truth) = (region.history.borrow().clone(), Truth::default());
@@ -286,7 +290,7 @@ impl Judge<'_> {
         checks.iter().try_for_each(|check| check(&history, &truth)).map_err(|it| it.0)
     }
 
-    /// A cell writes an order only when it has all earlier valid writes of that row.
+    /// Checks that a cell writes an order only when it has all earlier valid writes of that row.
     fn one_writer(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == ORDERS) {
             let exists =
@@ -304,7 +308,7 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// A read that has waited for a value of another cell shows it, or a later write.
+    /// Checks that a read that waited for another cell's write returns that write or a later one.
     fn reads_after(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for (row, writes) in &self.rows {
             let is_read =
@@ -319,15 +323,16 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// No time shows half a batch, or a write without one that had ended before it began. Of the
-    /// versions of a row that were written during a cut, one travels.
+    /// Checks that no snapshot contains part of a batch, or contains a write but not an earlier
+    /// write that finished before it began. Of a row's versions that were written during a
+    /// partition, only one is replicated.
     fn order(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         let facts = self.stage.facts.borrow();
         let Some(from) = facts.steady_from else { return Ok(()) };
         let mut copied = Vec::new();
         for write in self.writes.iter().filter(|it| it.region != cell.region && from < it.invoked) {
             let Some(origin) = write.origin else { continue };
-            // A third cell cannot pass on a version that has lost there.
+            // A third cell cannot relay a version that lost a conflict there.
             let is_replaced = |row: &Row| {
                 self.cells.len() == 3
                     && self.of_row(row).iter().any(|it| origin < it.origin && it.origin.site != origin.site)
@@ -359,7 +364,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// A listed conflict is one. Of two cells, the winner's lists the loser's last write.
+    /// Checks that every listed conflict is real. With two cells, the winner's cell must list the
+    /// loser's last write.
     fn conflicts(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for conflict in &cell.conflicts {
             let row = Row { table: conflict.table, key: conflict.key.clone() };
@@ -382,7 +388,7 @@ impl Judge<'_> {
             if loser.of.invoked < self.stage.facts.borrow().linked_at {
                 continue;
             }
-            // Two deletions agree.
+            // Two deletions do not conflict.
             let may_agree = loser.value.is_none()
                 && writes.iter().any(|it| loser.origin < it.origin && it.value.is_none());
             let is_listed = cell.conflicts.iter().any(|it| it.key == row.key && it.loser == loser.origin);

@@ -1,7 +1,7 @@
-//! Model-based test of the operator's procedures for groups, in random sequences.
+//! Model-based test of the operator's procedures for replication groups, in random sequences.
 //!
 //! Each procedure starts from whatever the earlier ones have left: epochs, divergent writes, former
-//! sites, and backups and disk snapshots from any earlier moment. After each one, all cells have to
+//! sites, and backups and disk snapshots from any earlier moment. After each one, all cells must
 //! accept the same writer and hold exactly the writes that a second cell has confirmed.
 
 use super::ending::equal_heads;
@@ -173,7 +173,7 @@ impl Operator<'_> {
         self.stage.isolate(old);
         match self.stage.take_over(successor, &[old]).await {
             Ok(_) => self.writer = self.stage.regions[successor].name,
-            // It would lose confirmed writes, so the operator waits for the old writer.
+            // A failover would lose confirmed writes, so the operator waits for the old writer.
             Err(why) if why.contains("no reachable cell has all") => return Ok(()),
             Err(_) => self.take_over(successor, old).await?,
         }
@@ -185,7 +185,7 @@ impl Operator<'_> {
         self.save(old).await
     }
 
-    /// Lets a region write while a third one, if there is any, may miss that.
+    /// Lets a region write while a third region, if there is one, may miss the writes.
     async fn write_unevenly(&mut self, region: usize) -> Result<Option<usize>, String> {
         let (stage, others) = (self.stage, self.stage.others(region));
         self.save(region).await?;
@@ -196,7 +196,8 @@ impl Operator<'_> {
         Ok(lagging)
     }
 
-    /// A region is destroyed and restored, perhaps with a failover before or during its first copy.
+    /// A region is destroyed and restored, perhaps with a failover before or during its initial
+    /// sync.
     async fn restore(&mut self, region: usize) -> Result<(), String> {
         let (stage, was_writer) = (self.stage, region == self.writer());
         let Some(spare) = stage.regions.get(region + stage.plan.cells.len()) else { return Ok(()) };
@@ -221,7 +222,8 @@ impl Operator<'_> {
         }
     }
 
-    /// A region's disk returns to its snapshot. The cell that can tell may be cut off at first.
+    /// A region's disk is rolled back to its snapshot. The cell that can detect the rollback may be
+    /// cut off at first.
     async fn rollback(&mut self, region: usize) -> Result<(), String> {
         let (stage, machine) = (self.stage, self.stage.regions[region].machines.start);
         let lagging = self.write_unevenly(region).await?;
@@ -238,7 +240,7 @@ impl Operator<'_> {
         // Another cell may have been restored since the snapshot.
         stage.apply_document(&stage.living(), 2).await?;
         stage.pause(stage.pick(&[stage.draw(3_000), 7_000])).await;
-        // The other two may meet before the rollback is detected.
+        // The other two cells may sync with each other before the rollback is detected.
         if lagging.is_some() && stage.draw(2) == 0 {
             stage.wan.heal();
             stage.isolate(region);
@@ -247,7 +249,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// A region is away, perhaps for longer than the history is kept.
+    /// A region is unreachable, perhaps for longer than the history is kept.
     async fn outage(&mut self, region: usize) -> Result<(), String> {
         self.stage.isolate(region);
         for _ in 0..3 {

@@ -26,16 +26,17 @@ use tokio::time::Instant;
 pub const GROUP: &str = "shop";
 /// One cell writes this table.
 pub const ORDERS: TableId = TableId(1);
-/// All cells write this one.
+/// All cells write this table.
 pub const CARTS: TableId = TableId(2);
-/// All cells write this one, and some of its rows expire. It may join the group later.
+/// All cells write this table, and some of its rows expire. It may join the replication group
+/// later.
 pub const OFFERS: TableId = TableId(3);
 pub const TABLES: [TableId; 3] = [ORDERS, CARTS, OFFERS];
 pub const TICK_MICROS: u64 = 4_000;
-/// How long a story waits for something that has to happen.
+/// How long a scenario waits for something that must happen.
 const PATIENCE_MICROS: u64 = 45_000_000;
 
-/// What happens in a run. `stories.rs` tells each.
+/// The scenario of a run. Each is implemented in `stories.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Story {
     Faults,
@@ -50,7 +51,8 @@ pub enum Story {
     Drill(Drill),
 }
 
-/// A short story that makes its own few writes, and judges them itself. `drills.rs` tells each.
+/// A short scenario that makes a few writes and checks them itself. Each is implemented in
+/// `drills.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Drill {
     Loss,
@@ -73,7 +75,7 @@ pub struct GeoPlan {
     pub forgets: bool,
     pub keys: u64,
     latency_millis: u64,
-    /// The most by which the clocks of two cells differ.
+    /// The maximum clock skew between two cells.
     skew_millis: u64,
 }
 
@@ -148,15 +150,16 @@ pub struct Region {
     /// The backup from which it is about to be restored.
     pub backup: Slot<Option<Snapshot>>,
     pub site: Slot<Option<SiteId>>,
-    /// The tables that it has in the group.
+    /// The number of tables that the region shares with the replication group.
     pub shared_tables: Slot<usize>,
-    /// If it is destroyed: the time up to which another cell has reported to have its writes.
+    /// For a destroyed region, the timestamp up to which another cell reported having replicated
+    /// its writes.
     pub copied_until: Slot<TxClock>,
     /// The calls of its clients, except those for [`OFFERS`].
     pub history: RefCell<History>,
 }
 
-/// What only the run itself can do, with machines by their index.
+/// An action that only the simulation loop can perform. Machines are identified by index.
 #[derive(Debug, Clone, Copy)]
 pub enum Act {
     Stop(usize),
@@ -171,22 +174,22 @@ pub enum Act {
 /// Work for a peer.
 type PeerJob = Box<dyn FnOnce(Geo) -> LocalBoxFuture<'static, ()>>;
 
-/// What the story has done, as far as the checks depend on it. Moments are in µs of the run.
+/// What the scenario has done, as far as the checks depend on it. Moments are in µs of the run.
 #[derive(Default)]
 pub struct Facts {
-    /// When the first copies of the last document were complete.
+    /// When the initial syncs of the last document were complete.
     pub linked_at: u64,
-    /// From this moment on no full sync is needed, so batches have to arrive whole and in order.
+    /// From this moment on no full sync is needed, so batches must arrive whole and in order.
     pub steady_from: Option<u64>,
-    /// From this moment on a cell may have missed deletions that are forgotten.
+    /// From this moment on a cell may have missed deletions whose tombstones have been removed.
     pub away_from: Option<u64>,
-    /// When the first take-over began.
+    /// When the first failover began.
     pub taken_over_at: Option<u64>,
-    /// Whether a take-over has given up two cells, and thus perhaps both copies of a write.
+    /// Whether a failover has abandoned two cells, and thus perhaps both copies of a write.
     pub has_given_up_two: bool,
-    /// The only take-over has reported to have the first writer's writes up to this time.
+    /// The timestamp up to which the run's only failover reported having the first writer's writes.
     pub has_until: TxClock,
-    /// A region, and the time in which it could pull from no other.
+    /// Each isolated region, and the period in which it could not pull from any other region.
     pub isolations: Vec<(usize, Range<u64>)>,
 }
 
@@ -202,7 +205,7 @@ pub struct Stage {
     /// The running peers, by machine.
     pub jobs: RefCell<BTreeMap<usize, mpsc::UnboundedSender<PeerJob>>>,
     pub clients_run: Slot<bool>,
-    /// A region whose clients write orders without waiting for answers.
+    /// A region whose clients write orders without waiting for responses.
     pub rush: Slot<Option<usize>>,
     pub writes: RefCell<Vec<ClientWrite>>,
     pub facts: RefCell<Facts>,
@@ -269,7 +272,7 @@ impl Stage {
         self.now.load(Ordering::Relaxed)
     }
 
-    /// A random number below this one.
+    /// A random number less than `below`.
     pub fn draw(&self, below: u64) -> u64 {
         self.rng.borrow_mut().below(below)
     }
@@ -301,7 +304,7 @@ impl Stage {
         self.acts.borrow_mut().extract_if(.., |(at, _)| *at <= self.micros()).map(|(_, act)| act).collect()
     }
 
-    /// Waits until all faults have ended that end by themselves.
+    /// Waits until all temporary faults have ended.
     pub async fn calm(&self) {
         self.when(|| self.acts.borrow().is_empty()).await;
     }
@@ -311,7 +314,7 @@ impl Stage {
         self.when(|| end <= self.micros()).await;
     }
 
-    /// The story is polled after each step, so it needs no waker.
+    /// The scenario is polled after each step, so it needs no waker.
     async fn when(&self, holds: impl Fn() -> bool) {
         std::future::poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
@@ -341,7 +344,7 @@ impl Stage {
         result.await.map_err(|_| "the peer has stopped")?
     }
 
-    /// Repeats an attempt until it succeeds. The run fails if that takes too long.
+    /// Retries an operation until it succeeds. The run fails if that takes too long.
     pub async fn until<T>(
         &self,
         what: &str,
@@ -358,7 +361,7 @@ impl Stage {
         }
     }
 
-    /// Repeats a job until it succeeds.
+    /// Retries a job until it succeeds.
     pub async fn insist<T: 'static, E: ToString>(
         &self,
         what: &str,

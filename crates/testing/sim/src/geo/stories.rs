@@ -18,7 +18,7 @@ use std::time::Duration;
 
 pub const HOUR_MICROS: i64 = 3_600_000_000;
 
-/// Founds the cells, tells the story of the plan, and judges the result.
+/// Bootstraps the cells, runs the plan's scenario, and checks the result.
 pub async fn tell(stage: &Stage) -> Result<(), String> {
     let plan = &stage.plan;
     let retain = if plan.forgets { "retain: 1s;" } else { "" };
@@ -70,7 +70,7 @@ pub async fn tell(stage: &Stage) -> Result<(), String> {
 impl Stage {
     async fn put_atlas(&self, region: usize, cohorts: usize) -> Result<(), String> {
         let hosts = self.regions[region].machines.clone().map(|it| self.machines.borrow()[it].host);
-        // Of two peers, each has half of the cohorts.
+        // With two peers, each has half of the cohorts.
         let hosts: Vec<_> = hosts.collect();
         let of = |at: usize| {
             if hosts.len() == 2 { [hosts[at % 2]].into() } else { hosts.iter().copied().collect() }
@@ -90,7 +90,7 @@ impl Stage {
         self.on(region, async |cell| cell.group_status(GROUP, soon()).await).await
     }
 
-    /// Applies a document with the first tables in these regions, and waits for the first copies.
+    /// Applies a document with the first tables in these regions, and waits for the initial syncs.
     pub async fn join(&self, regions: &[usize], tables: usize) -> Result<(), String> {
         self.apply_document(regions, tables).await?;
         for region in regions {
@@ -133,8 +133,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Succeeds if no full sync runs in a region. Agrees to the deletions of a full sync that
-    /// waits.
+    /// Succeeds if no full sync runs in a region. Approves the deletions of a full sync that is
+    /// waiting for confirmation.
     pub async fn linked(&self, region: usize) -> Result<GeoStatus, String> {
         let status = self.status(region).await?;
         if status.links.iter().flat_map(|it| &it.full_syncs).any(|it| it.needs_consent) {
@@ -170,7 +170,7 @@ impl Stage {
         }
     }
 
-    /// Causes random faults for a time. Each of them ends by itself.
+    /// Injects random faults for a period. Each fault heals automatically.
     async fn faults(&self, millis: u64) {
         let end = self.micros() + millis * 1000;
         while self.micros() < end {
@@ -204,7 +204,7 @@ impl Stage {
             self.calm().await;
         }
         if self.living().len() == 3 && self.draw(2) == 0 {
-            // A ring.
+            // Cut the links in a ring.
             (0..3).for_each(|region| self.wan.cut(region, (region + 1) % 3, true));
         }
         self.faults(5_000).await;
@@ -215,13 +215,14 @@ impl Stage {
         self.facts.borrow_mut().isolations.push((region, from..self.micros()));
     }
 
-    /// Repeats a hand-over until it succeeds. Only the first attempt has a fault of its own.
+    /// Retries a switchover until it succeeds. Only the first attempt has a fault of its own.
     async fn insist_on_hand_over(&self) -> Result<(), String> {
         let is_first = std::cell::Cell::new(true);
         self.until("a hand-over", async || self.hand_over(is_first.replace(false)).await).await
     }
 
-    /// Has the region that takes itself for the writer hand the orders to another one.
+    /// Makes the region that considers itself the writer switch the orders table over to another
+    /// region.
     async fn hand_over(&self, parts_a_peer: bool) -> Result<(), String> {
         for region in self.living() {
             if self.status(region).await?.ranges[0].writer == self.regions[region].name {
@@ -264,7 +265,7 @@ impl Stage {
         Ok(taken)
     }
 
-    /// Has a random region take over from the first one.
+    /// Fails over from the first region to a random region.
     async fn replace_the_first_writer(&self) -> Result<(), String> {
         let region = self.pick(&self.others(0));
         let taken = self.until("a take-over", async || self.take_over(region, &[0]).await).await?;
@@ -298,7 +299,7 @@ impl Stage {
         self.insist_on_hand_over().await
     }
 
-    /// Changes of the writer at random, under faults. Most of them are refused.
+    /// Changes of the writer at random, under faults. Most of them are rejected.
     async fn quarrel(&self) {
         let changes = async {
             for _ in 0..6 {
@@ -319,7 +320,7 @@ impl Stage {
         join(changes, self.faults(6_000)).await;
     }
 
-    /// A cell is away for longer than the history is kept.
+    /// A cell is unreachable for longer than the history is kept.
     async fn lapse(&self) {
         self.pause(2_000).await;
         self.facts.borrow_mut().away_from = Some(self.micros());
@@ -341,7 +342,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Stops all machines of a region for good.
+    /// Stops all machines of a region permanently.
     pub fn demolish(&self, region: usize) {
         self.regions[region].exists.set(false);
         self.regions[region].machines.clone().for_each(|machine| self.act_in(0, Act::Stop(machine)));

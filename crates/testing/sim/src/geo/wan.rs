@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
-/// A request of another cell, and the way back.
+/// A request from another cell, and the channel for its response.
 type LinkCall = (Bytes, oneshot::Sender<Bytes>);
 
 /// Clones share the network. A cell's ID is the number of its region.
@@ -22,7 +22,7 @@ pub struct Wan(Arc<Mutex<WanState>>);
 struct WanState {
     rng: Rng,
     latency_millis: u64,
-    /// One in so many messages is lost.
+    /// One in this many messages is lost.
     loss: u64,
     /// The first region of a pair cannot pull from the second one.
     cuts: BTreeSet<(usize, usize)>,

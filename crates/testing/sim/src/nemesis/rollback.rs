@@ -67,7 +67,8 @@ impl Incident {
         steps.extend(victims.iter().copied().map(Stop));
         steps.push(Wait(rng.below(2) * rng.below(2000)));
         steps.extend(holders.iter().copied().map(Stop));
-        // A majority that cannot know better would serve the past, and acknowledge further writes.
+        // A majority that cannot detect the rollback would serve stale data and acknowledge new
+        // writes.
         steps.push(HoldClients(rollback != Rollback::Recognised));
         let others = rng.sample(&[stale, victims].concat(), peers - holders.len());
         if rollback != Rollback::LostDisks {
@@ -82,7 +83,7 @@ impl Incident {
             holders.iter().flat_map(|machine| [Start(*machine), Wait(rng.below(2) * rng.below(5000))]),
         );
         if rollback != Rollback::Recognised {
-            // Nothing may be lost while the operator is on the way, either.
+            // Nothing may be lost before the operator intervenes, either.
             steps.extend([
                 Wait(rng.between(8000, 25_000)),
                 Recover(holders[0]),

@@ -1,4 +1,4 @@
-//! A database that is correct because it is trivial: a map that all peers share, outside of all
+//! A database that is correct because it is trivial: a map that all peers share, outside all
 //! faults.
 //!
 //! It shows that the simulator accepts a correct database and, with a planted [`Bug`], that it
@@ -31,7 +31,7 @@ pub enum Bug {
     ReadsStale,
     /// The end of a scan includes writes that happened after its start.
     TearsScans,
-    /// A transaction that is sent again is executed again.
+    /// A retried transaction is executed again.
     WritesTwice,
     /// A precondition is checked too early, before the write waits.
     LosesUpdates,
@@ -39,7 +39,7 @@ pub enum Bug {
     ReplicasDiffer,
     /// A move never ends.
     NeverSettles,
-    /// A write takes effect although the answer said that it did not.
+    /// A write takes effect although the response reported that it did not.
     LiesAboutNothing,
     /// A conditional write of a catalog key ignores the condition.
     OverwritesKeys,
@@ -85,7 +85,7 @@ impl Store {
         newest.map_or((TxClock::ZERO, None), |(time, value)| (*time, value.clone()))
     }
 
-    /// Why the transaction must be refused, if it must.
+    /// The reason why the transaction must be rejected, if it must.
     fn refusal(&self, tx: &Transaction) -> Option<Answer> {
         let latest = tx.ops.iter().map(|op| self.newest(&row(op.table, &op.key), TxClock::MAX).0).max();
         tx.ops.iter().find_map(|op| {

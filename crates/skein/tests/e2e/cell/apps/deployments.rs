@@ -81,7 +81,7 @@ fn a_deployment_retries_failed_events_at_once() {
     let peer = solo(&ground, &["t"]);
     upload(&peer, "shop", "export function ship() { throw 'bug' }");
     peer.ask("POST", "/shop@ship", ASYNC, "");
-    // After the sixth failure, the pause is longer than the test's patience.
+    // After the sixth failure, the retry delay exceeds the test's timeout.
     for number in 0..6 {
         if logs(&peer, "bug") < 6 {
             upload(&peer, "shop", &format!("export function ship() {{ throw 'bug {number}' }}"));

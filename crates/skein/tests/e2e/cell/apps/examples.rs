@@ -12,7 +12,7 @@ fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/apps").join(name)
 }
 
-/// A server with a certificate of its own CA that answers with the key and the body of a request.
+/// An HTTPS server with its own CA, which echoes the key and the body of each request.
 const POST_OFFICE: &str = "
 import http.server, json, ssl, sys
 class Office(http.server.BaseHTTPRequestHandler):

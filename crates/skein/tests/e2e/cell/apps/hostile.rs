@@ -103,7 +103,7 @@ fn a_worker_that_answers_wrongly_twice_or_never_fails_only_its_own_calls() {
     assert_eq!(peer.get("/t/k").status, 404);
 }
 
-/// The detail of the first dead event of an app.
+/// The error detail of an app's first dead letter.
 fn death(peer: &Peer, app: &str) -> String {
     within(|| {
         Some(admin(peer, "GET", &format!("/admin/apps/{app}/dead"), "").text().to_owned())

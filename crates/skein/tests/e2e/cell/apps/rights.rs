@@ -1,4 +1,4 @@
-//! An app acts as the user with its name.
+//! Tests that an app runs as the user of the same name.
 
 use super::*;
 use crate::support::{said, skein};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// A client of these cells that gives a cell up after this many seconds.
+/// A client of these cells that fails over after this many seconds.
 fn connect(runtime: &Runtime, world: &World, names: [&str; 2], patience: u64) -> GroupClient {
     let mut config = Config::cells(names.map(|name| (name, [world.server(name).url()])));
     config.switch_reads_after = Duration::from_secs(patience);
@@ -33,7 +33,8 @@ async fn count(client: &GroupClient, table: &Table, key: &str) -> Result<u64, Er
     client.transaction(body).await
 }
 
-/// A proxy that has led to ams now leads to osl, which would call each write of ams aborted.
+/// A proxy that pointed to ams now points to osl, which would report every write from ams as
+/// aborted.
 fn ask_for_an_outcome_behind_a_proxy(runtime: &Runtime, world: &World) {
     let [ams, osl] = ["ams", "osl"].map(|name| world.server(name).http.clone());
     let refusals = Arc::new(AtomicU64::new(0));
@@ -110,7 +111,7 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
         true
     });
     assert_eq!(runtime.block_on(client.put(&carts, "k", one())).unwrap().cell, "osl");
-    // The table of this ID in osl is another one.
+    // In osl, this ID belongs to a different table.
     let brief = client.within(Duration::from_millis(500));
     assert!(runtime.block_on(brief.put(&local, "k", one())).is_err());
     assert!(runtime.block_on(brief.get(&local, "k")).is_err());

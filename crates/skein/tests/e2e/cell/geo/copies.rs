@@ -1,4 +1,4 @@
-//! The headers of rows in groups, and what a copy refuses.
+//! Tests of the headers of replicated rows, and of the requests that a copy rejects.
 
 use super::world::{World, ended, eventually};
 use crate::support::{Answer, get, http, put, run};
@@ -129,7 +129,7 @@ fn a_copy_serves_nothing_before_it_is_complete_and_takes_no_writes() {
     let import = run(&["import", file.to_str().unwrap(), "--table", "orders", "--key", "id", "--url", &url]);
     assert!(ended(1, &import).contains("written-elsewhere"));
 
-    // Conditions are about the cell that is asked.
+    // Conditions refer to the cell that receives the request.
     put(&ams, "/carts/k", "1");
     eventually("it arrives", || get(&osl, "/carts/k").status == 200);
     let etag = get(&osl, "/carts/k").header("etag").unwrap();

@@ -20,7 +20,7 @@ pub fn lose_rows(dir: &Path, keys: &[&str]) {
             fence: u64::MAX,
             ..RowOp::new(TableId(1), key.to_owned().into(), WriteOp::Delete)
         };
-        // With one origin among its operations, a transaction passes for that of a link.
+        // If one of its operations has an origin, a transaction is treated as coming from a link.
         let pass = RowOp {
             origin: Some(Origin { time: TxClock(1), site: cell.state().home().site }),
             ..delete("~")

@@ -90,7 +90,7 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
     let ids = "table orders has the ID 0x0000000000000001 in ams and 0x0000000000000007 in osl";
     has(&ended(1, &run(&["group", "apply", &file, "--url", &both])), &["nothing changed", ids]);
     assert_eq!(get(&ams.admin, "/admin/groups").body, "[]\n");
-    // One cell at a time, the command can only warn.
+    // When applied to one cell at a time, the command can only warn.
     ended(0, &world.group("ams", &["apply", &file]));
     has(&ended(0, &world.group("osl", &["apply", &file])), &["warning", "with the same ID"]);
     is_refused(&world, "with the same ID");
@@ -100,7 +100,7 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
 fn a_link_passes_addresses_that_hang_refuse_or_lead_elsewhere() {
     let world = World::start(&["ams", "osl"]);
     put(&world.server("ams").http, "/carts/a", "1");
-    // The kernel accepts its connections, and no answer ever comes.
+    // The kernel accepts connections to this listener, but it never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let (ams, osl) = (world.server("ams"), world.server("osl"));
     let mut document = world.document();

@@ -37,7 +37,7 @@ fn scan(server: &Server, query: &str) -> Vec<(Value, Value)> {
     rows.into_iter().map(|mut row| (row["key"].take(), row["value"].take())).collect()
 }
 
-/// `GROUP_KILLS=100` makes it longer.
+/// Set `GROUP_KILLS=100` for a longer run.
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn kills_of_the_peer_that_runs_the_link_repeat_no_version_and_a_check_finds_a_damaged_replica() {

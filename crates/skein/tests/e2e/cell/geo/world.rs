@@ -25,13 +25,13 @@ pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The output of a command that has to end with this code.
+/// The output of a command that must exit with this code.
 pub fn ended(code: i32, output: &Output) -> String {
     assert_eq!(output.status.code(), Some(code), "{}", said(output));
     said(output)
 }
 
-/// Stops a loop on another thread, also if the test fails.
+/// Stops a loop on another thread, even if the test fails.
 pub struct Stop<'a>(pub &'a AtomicBool);
 
 impl Drop for Stop<'_> {
@@ -43,7 +43,7 @@ impl Drop for Stop<'_> {
 #[derive(Default)]
 struct Network {
     cut: BTreeSet<String>,
-    /// The cell that asks, the cell that answers, and a socket of their connection.
+    /// The requesting cell, the responding cell, and a socket of their connection.
     open: Vec<(String, String, TcpStream)>,
     is_over: bool,
 }
@@ -59,7 +59,7 @@ struct Member {
 pub struct World {
     members: Vec<Member>,
     flags: Vec<String>,
-    /// The address of the relay for each cell that asks and each cell that answers.
+    /// The relay address for each pair of requesting and responding cells.
     relays: BTreeMap<(String, String), String>,
     network: Arc<Mutex<Network>>,
     root: tempfile::TempDir,
@@ -148,7 +148,7 @@ impl World {
         last.unwrap()
     }
 
-    /// Applies the document in all cells, and waits for the first copies.
+    /// Applies the document in all cells, and waits for the initial copies.
     pub fn join(&self) {
         ended(0, &self.apply(&self.document()));
         self.wait_until_linked();
@@ -270,8 +270,8 @@ fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> S
     addr
 }
 
-/// Starts a server that answers each request with a status and a body, and returns its address.
-/// `answer` gets the first line of the request, and its headers.
+/// Starts a stub server and returns its address. The callback receives each request's first line
+/// and headers, and returns a status and a body.
 pub fn stub(answer: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + Sync + 'static) -> String {
     let (listener, answer) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(answer));
     let addr = listener.local_addr().unwrap().to_string();

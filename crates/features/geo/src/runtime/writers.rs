@@ -67,7 +67,7 @@ impl Geo {
             let mut group = self.group(name)?;
             let survivors: Vec<String> =
                 group.others().filter(|cell| !lost.contains(*cell)).cloned().collect();
-            let mut wanted = Vec::new();
+            let (mut wanted, mut unable) = (Vec::new(), lost.clone());
             for cell in &survivors {
                 let (newer, state) = self.state_of(name, cell, deadline).await.map_err(|error| match error {
                 GeoError::Link { .. } => GeoError::Refused(format!(
@@ -76,6 +76,8 @@ impl Geo {
                 error => error,
             })?;
                 group = newer;
+                // Such a survivor serves no full sync, and may itself be waiting for a lost cell.
+                unable.extend((state.is_cleaning || state.is_rolled_back).then(|| cell.clone()));
                 let state = Arc::new(state);
                 wanted
                     .extend(group.ranges.iter().enumerate().map(|(at, range)| (range.id, at, state.clone())));
@@ -91,7 +93,7 @@ impl Geo {
                 {
                     // Other full syncs wait for the one that replaces divergent writes.
                     let is_blocked = lost.iter().any(|cell| range.is_cleaned_from(cell, &group.me));
-                    is_syncing |= full_sync.is_some_and(|it| !lost.contains(&it.source) && !is_blocked);
+                    is_syncing |= full_sync.is_some_and(|it| !unable.contains(&it.source) && !is_blocked);
                     if !progress.marks(range.id).has_any() {
                         let why = format!(
                             "this cell has no complete copy of {}; take over in another cell",

@@ -56,7 +56,7 @@ impl Target for EtcdTarget {
     }
 }
 
-/// One client; its requests share a connection with those of others.
+/// A benchmark client, which shares its connection with other clients.
 pub struct EtcdClient {
     kv: KvClient,
     own_key: Vec<u8>,
@@ -148,7 +148,7 @@ impl Client for EtcdClient {
                 let mut next = Some(from);
                 while let Some(from) = next {
                     next = self.page(from, end.clone(), (PAGE_ROWS, &mut revision), &mut done).await?;
-                    // The least key after the last one.
+                    // Continue from the immediate successor of the last key.
                     next.iter_mut().for_each(|key| key.push(0));
                 }
                 Ok(done)

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::net::TcpStream;
 
-/// What the script `run` sets up: a bucket, and a key that may use it.
+/// The bucket and access key created by the `run` script.
 const BUCKET: &str = "/bench";
 const KEY_ID: &str = "GK000000000000000000000001";
 const SECRET: &str = "0101010101010101010101010101010101010101010101010101010101010101";
@@ -34,7 +34,7 @@ const SECRET: &str = "0101010101010101010101010101010101010101010101010101010101
 /// All rows are in one partition, within which they are sorted.
 const PARTITION: &str = "rows";
 const ROWS: &str = "/bench/rows";
-/// Names the version that a read found.
+/// The header that identifies the version returned by a read.
 const TOKEN: &str = "x-garage-causality-token";
 /// Rows per request during the initial load.
 const FILL_ROWS: u64 = 500;
@@ -182,7 +182,7 @@ impl GarageClient {
     /// Returns the row, or a 404 response.
     async fn read(&mut self, key: &str) -> Result<Response<Bytes>, Failure> {
         let query = format!("sort_key={key}");
-        // As JSON, since there may be several values.
+        // Request JSON, because the row may have several values.
         self.ask((Method::GET, ROWS, &query), &[("accept", "application/json")], Bytes::new()).await
     }
 

@@ -1,4 +1,4 @@
-//! NATS JetStream's key-value store as a target, with NATS's own client.
+//! The NATS JetStream key-value benchmark target, accessed with the official NATS client.
 //!
 //! That client reads from any replica, so its reads may be stale, whereas reads from Skein and etcd
 //! are linearizable.
@@ -14,7 +14,7 @@ use skein_bench::{BenchError, Client, Failure, Op, Outcome, Target, Values, Work
 use std::error::Error;
 
 const BUCKET: &str = "skein-bench";
-/// Puts that a client sends before it waits for their acknowledgements, while filling.
+/// The number of puts that a client pipelines during the initial load.
 const FILL_ROWS: u64 = 100;
 
 /// The servers of one NATS cluster.
@@ -67,7 +67,7 @@ impl Target for NatsTarget {
     }
 }
 
-/// One client; its requests share a connection with those of others.
+/// A benchmark client, which shares its connection with other clients.
 pub struct NatsClient {
     store: Store,
     number: u64,

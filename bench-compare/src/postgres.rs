@@ -1,5 +1,5 @@
-//! PostgreSQL as a target: a table of keys and values, each operation a prepared statement that is
-//! its own transaction.
+//! The PostgreSQL benchmark target. It uses a key-value table, and runs each operation as a
+//! prepared statement in its own transaction.
 
 use futures_util::TryStreamExt;
 use skein_bench::request::Key;
@@ -11,8 +11,8 @@ use std::sync::Arc;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Error, NoTls, Statement};
 
-/// Keys are compared byte by byte, as everywhere else here. `version` counts the updates, for
-/// conditions.
+/// Keys are compared bytewise, as in the other targets. `version` is an update counter for
+/// conditional writes.
 const TABLE: &str = "CREATE TABLE IF NOT EXISTS skein_bench \
     (key text COLLATE \"C\" PRIMARY KEY, value bytea NOT NULL, version bigint NOT NULL DEFAULT 0)";
 const UPDATE: &str =

@@ -29,7 +29,7 @@ pub enum SummaryError {
         #[source]
         source: serde_json::Error,
     },
-    /// There is no first round.
+    /// No results were found for the first round.
     #[error("{dir} holds no skein-1.json: nothing to sum up")]
     Empty {
         /// The directory.
@@ -69,7 +69,7 @@ pub struct Side {
     pub p50_us: Vec<f64>,
     /// 99th percentile in microseconds.
     pub p99_us: Vec<f64>,
-    /// Failed operations of all rounds.
+    /// The number of failed operations across all rounds.
     pub errors: u64,
 }
 
@@ -90,7 +90,7 @@ impl Side {
     }
 }
 
-/// One workload with one number of clients.
+/// The results for one workload at one client count.
 #[derive(Debug, Serialize)]
 pub struct Line {
     /// The name of the workload.
@@ -151,7 +151,7 @@ pub struct Limit {
 pub struct Summary {
     /// The number of rounds.
     pub rounds: usize,
-    /// The machine, as the first round describes it.
+    /// The machine description recorded in the first round.
     pub machine: Value,
     /// Versions, commit and settings, as given on the command line.
     pub facts: BTreeMap<String, String>,
@@ -263,7 +263,7 @@ impl Summary {
         &mut self.limits[place].numbers
     }
 
-    /// The tables, ready for a Markdown page.
+    /// Renders the tables as Markdown.
     pub fn markdown(&self) -> String {
         let mut out = format!(
             "Skein's operations per second over the others', medians of {} rounds in turns, and each round. The limit is a bare HTTP \
@@ -342,7 +342,7 @@ fn row<T: AsRef<str>>(out: &mut String, cells: impl IntoIterator<Item = T>) {
     out.push('\n');
 }
 
-/// Round `round` of `system`; `None` if it did not take part.
+/// Reads the results for `system` in `round`. Returns `None` if the system did not take part.
 fn read(dir: &Path, system: &str, round: usize) -> Result<Option<Round>, SummaryError> {
     let path = dir.join(format!("{system}-{round}.json"));
     let bytes = match std::fs::read(&path) {

@@ -49,11 +49,11 @@ impl Target for ValkeyTarget {
     }
 }
 
-/// One client; its requests share a connection with those of others.
+/// A benchmark client, which shares its connection with other clients.
 pub struct ValkeyClient {
     connection: MultiplexedConnection,
     own_key: Vec<u8>,
-    /// What this client wrote to its own key last, if that is known.
+    /// The last value that this client wrote to its own key, if known.
     own_value: Option<Vec<u8>>,
 }
 

@@ -1,4 +1,4 @@
-//! Turning a fuzzer's bytes into numbers.
+//! Converts fuzzer input into numbers.
 
 /// Consumes fields from the front of the input. Reads past the end yield zeros, so any input is
 /// valid.

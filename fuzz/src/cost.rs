@@ -1,4 +1,4 @@
-//! Turns excessive allocation and CPU time into findings.
+//! Reports excessive allocation or CPU time as a fuzzing failure.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;

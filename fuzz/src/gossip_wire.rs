@@ -7,7 +7,7 @@ use skein_gossip::{broadcast, facts, health, membership, query};
 use std::fmt::Debug;
 use std::str::from_utf8;
 
-/// Checks one reader on one message.
+/// Checks one decoder against one message.
 fn message<M: Debug + PartialEq>(
     data: &[u8],
     decode: impl Fn(u8, Reader) -> Result<M, DecodeError>,
@@ -49,7 +49,8 @@ fn stable_but<M: Debug>(
 /// Membership messages: heartbeats, joins, random walks and shuffles.
 pub fn gossip_membership(data: &[u8]) {
     use membership::MembershipMessage::{self, Link, Offer, Return};
-    // Contacts may come back in another order: those on the first one's port are written first.
+    // Encoding may reorder contacts, because those that share the first contact's port are written
+    // first.
     let sorted = |message: &MembershipMessage| {
         let mut message = message.clone();
         if let Link { known } | Offer { known } | Return { known } = &mut message {

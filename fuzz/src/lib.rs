@@ -143,16 +143,16 @@ pub fn numbers(data: &[u8]) {
     }
 }
 
-/// The body of a batch.
+/// Fuzzes batch request bodies.
 pub fn batch(data: &[u8]) {
-    /// The parsed operations of the largest batch.
+    /// The memory needed for the parsed operations of a maximum-size batch.
     const OPERATIONS_BYTES: usize = 8 << 20;
     let body = expand(data);
     bounded(body.len(), OPERATIONS_BYTES.min(256 * body.len()), || fuzzing::batch(&body));
 }
 
-/// A JSON value, a line feed, and a patch to apply to it. The budget is small, so that a cost that
-/// is not charged to it stands out.
+/// Fuzzes patches. The input is a JSON value, a line feed and a patch. The budget is small, so that
+/// any unaccounted cost stands out.
 pub fn patch(data: &[u8]) {
     let end = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
     let (old, change) = (expand(&data[..end]), expand(data.get(end + 1..).unwrap_or_default()));
@@ -161,28 +161,28 @@ pub fn patch(data: &[u8]) {
     });
 }
 
-/// The path and query of a request.
+/// Fuzzes request paths and query strings.
 pub fn target(data: &[u8]) {
     if let Ok(text) = from_utf8(data) {
         bounded(data.len(), 0, || fuzzing::target(text));
     }
 }
 
-/// The frames received on a shared connection.
+/// Fuzzes the frames received on a shared connection.
 pub fn frames(data: &[u8]) {
     // The buffer grows to the length that a frame announces.
     bounded(data.len(), 2 * REQUEST_BYTES_MAX + 64 * data.len(), || fuzzing::frames(data));
 }
 
-/// The headers of a request, one to a line.
+/// Fuzzes request headers, given one per line.
 pub fn headers(data: &[u8]) {
     if let Ok(text) = from_utf8(data) {
         bounded(data.len(), 64 * data.len(), || fuzzing::headers(text));
     }
 }
 
-/// The link from one page of a scan to the next: a query, a line feed, and the row that the next
-/// page begins with.
+/// Fuzzes scan pagination links. The input is a query, a line feed and the first row of the next
+/// page.
 pub fn link(data: &[u8]) {
     let end = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
     let Ok(query) = from_utf8(&data[..end]) else { return };
@@ -217,13 +217,13 @@ pub fn entry(data: &[u8]) {
     assert_eq!(WriteEntry::decode(again), Ok(entry));
 }
 
-/// Raft's own metadata in the log and the store.
+/// Fuzzes the Raft metadata in the log and the store.
 pub fn raft(data: &[u8]) {
     skein_raft::fuzzing::raft_records(data);
 }
 
-/// Values of the row store. The records of transactions are canonical: they are written back as
-/// they were read.
+/// Fuzzes row store values. Transaction records are canonical, so they must re-encode to the same
+/// bytes.
 pub fn rows(data: &[u8]) {
     let encoded = Bytes::copy_from_slice(data);
     let _ = skein_storage::rows::raw_entries(&encoded);
@@ -246,7 +246,7 @@ pub fn rows(data: &[u8]) {
     }
 }
 
-/// The catalog file, both raw and behind a valid header line, and a catalog log entry.
+/// Fuzzes the catalog file, both raw and after a valid header line, and catalog log entries.
 pub fn catalog(data: &[u8]) {
     for bytes in [data, &file::with_body(data)] {
         match file::parse(bytes, "fuzz/catalog") {
@@ -260,38 +260,38 @@ pub fn catalog(data: &[u8]) {
     }
 }
 
-/// Frames between peers, one after the other, with checksums and without.
+/// Fuzzes sequences of peer frames, with and without checksums.
 pub fn frame(data: &[u8]) {
     skein_transport::wire::fuzz(data);
 }
 
-/// Connection handshakes and multicast packets, both raw and with corrected checksums.
+/// Fuzzes connection handshakes and multicast packets, both raw and with corrected checksums.
 pub fn greeting(data: &[u8]) {
     skein_transport::hello::fuzz(data);
     skein_transport::lan::fuzz(data);
 }
 
-/// Manifests and schedules of apps, and the reports of their workers.
+/// Fuzzes app manifests, schedules and worker reports.
 pub fn apps(data: &[u8]) {
     skein_apps::fuzzing::manifests_and_reports(data);
 }
 
-/// Messages between the replicas of a Raft group, including snapshot chunks.
+/// Fuzzes messages between Raft replicas, including snapshot chunks.
 pub fn group(data: &[u8]) {
     skein_raft::fuzzing::group_messages(data);
 }
 
-/// Requests and responses between peers about rows and cohorts.
+/// Fuzzes the row and cohort requests and responses that peers exchange.
 pub fn peer_messages(data: &[u8]) {
     skein_cell::fuzzing::peer_messages(data);
 }
 
-/// Catalog messages between peers.
+/// Fuzzes catalog messages between peers.
 pub fn catalog_messages(data: &[u8]) {
     skein_cell::fuzzing::catalog_messages(data);
 }
 
-/// The gossip state that a peer persists across restarts.
+/// Fuzzes the gossip state that a peer persists across restarts.
 pub fn gossip_memory(data: &[u8]) {
     skein_cell::fuzzing::memory(data);
 }

@@ -1,4 +1,4 @@
-//! The durable log, opened on whatever disk the fuzzer describes.
+//! Fuzzes recovery of the durable log from arbitrary disk images.
 
 use crate::log_image::{SEGMENT_BYTES, build};
 use bytes::Bytes;

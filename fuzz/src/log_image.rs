@@ -11,7 +11,7 @@ use std::io;
 pub const SEGMENT_BYTES: u64 = 16 << 10;
 
 const SALT: u32 = 0x5EED_5A17;
-/// The directory of the log, which the control file names.
+/// The ID of the log's directory, as recorded in the control file.
 const STORE: u64 = 0;
 const HEADER: usize = 4096;
 
@@ -75,7 +75,7 @@ struct Records<'a> {
     sequence: u64,
     mark: u64,
     group: u64,
-    /// The index that the next entry of a group has unless the fuzzer gives another.
+    /// Each group's next entry index, unless the fuzzer overrides it.
     next: BTreeMap<u64, u64>,
 }
 
@@ -115,7 +115,7 @@ impl Records<'_> {
         out
     }
 
-    /// The body of a record; `odd` ones are less likely to make sense.
+    /// Generates a record body. With `odd`, the body is less likely to be valid.
     fn body(&mut self, kind: u8, odd: bool) -> Vec<u8> {
         let mut body = Vec::new();
         let next = self.next.entry(self.group).or_insert(1);

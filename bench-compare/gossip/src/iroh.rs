@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// The one topic.
+/// The only topic in the simulation.
 const TOPIC: [u8; 32] = [7; 32];
 
-/// How a peer is named: iroh names it by a public key of 32 bytes.
+/// A peer identifier. iroh identifies peers by their 32-byte public keys.
 pub trait Name: PeerIdentity + 'static {
     /// The name of the peer with this index.
     fn of(index: u32) -> Self;
@@ -32,7 +32,8 @@ pub trait Name: PeerIdentity + 'static {
     fn index(self) -> u32;
 }
 
-/// As long as a public key, and as random after the index, so that no encoding can shorten it.
+/// An identifier the size of a public key. The bytes after the index are random, so no encoding can
+/// shorten it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key32([u8; 32]);
 
@@ -48,7 +49,8 @@ impl Name for Key32 {
     }
 }
 
-/// As long as our host IDs: what iroh-gossip would send if its names were as short as ours.
+/// An identifier the size of a Skein host ID, for measuring iroh-gossip's traffic with equally
+/// short IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key8([u8; 8]);
 
@@ -230,7 +232,7 @@ struct Encoded {
     hash: u64,
 }
 
-/// Carries a broadcast.
+/// The message kind that carries a broadcast payload.
 const KIND_PAYLOAD: u8 = 0x10;
 
 impl Flavor for Encoded {

@@ -1,5 +1,5 @@
-//! Measures the memory used by a peer's state through the allocator, which sees memory that a
-//! protocol does not report and treats both protocols equally.
+//! Measures the memory used by a peer's state. Measuring at the allocator treats both protocols
+//! equally, and includes memory that a protocol does not report.
 
 use skein_gossip_sim::cluster::Cluster;
 use skein_gossip_sim::{Death, Subject};

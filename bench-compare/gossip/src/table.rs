@@ -12,7 +12,7 @@ const LEFT_OUT: [Measure; 5] =
 
 type Column = BTreeMap<Subject, BTreeMap<u64, Option<f64>>>;
 
-/// Prints the table; a later line for the same run takes the place of an earlier one.
+/// Prints the table. If a run appears more than once, its last line is used.
 pub fn print(files: &[PathBuf]) -> Result<(), String> {
     let mut lines: BTreeMap<(String, Subject, u64), Line> = BTreeMap::new();
     for file in files {

@@ -1,9 +1,9 @@
-//! Lists the files of the console for `include_bytes!`.
+//! Generates the list of console files to embed with `include_bytes!`.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The folders to embed, and where they appear below `/console/`.
+/// The directories to embed, and their paths under `/console/`.
 const FOLDERS: [(&str, &str); 3] =
     [("page", ""), ("vendor", "vendor/"), ("../../../clients/js/src", "client/")];
 /// The file types that a browser needs. Type declarations and backup files are excluded.

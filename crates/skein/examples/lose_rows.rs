@@ -1,4 +1,5 @@
-//! Removes rows of table 1, bypassing replication, for `bench-compare/groups`: `lose_rows DIR KEY…`
+//! Removes rows from table 1, bypassing replication. Used by `bench-compare/groups`. Usage:
+//! `lose_rows DIR KEY…`
 #![allow(clippy::unwrap_used, reason = "a tool for measurements that cannot go on says where")]
 
 #[allow(dead_code, reason = "the tests use the rest")]

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 pub struct Report(pub String, pub Value);
 
 impl Report {
-    /// Prints one of the two forms.
+    /// Prints the report as text or JSON.
     pub fn print(self, json: bool) -> Exit {
         output::out(if json { self.1.to_string() } else { self.0 }.trim_end());
         Exit::Done
@@ -101,12 +101,12 @@ fn key(args: &TargetArgs) -> Result<Option<Key>, BackupError> {
     args.key_file.as_deref().map(read).transpose()
 }
 
-/// Opens a target. With `create`, creates its directory if necessary.
+/// Opens a backup target. If `create` is set, creates its directory if necessary.
 pub fn open(args: &TargetArgs, create: bool) -> Result<Target, BackupError> {
     Target::open(&args.target, key(args)?, create)
 }
 
-/// The backups that the arguments name.
+/// Opens the backup repository specified by the arguments.
 pub async fn find(args: &RepositoryArgs) -> Result<Repository, BackupError> {
     open(&args.target, false)?.find(args.from_cell.as_deref().unwrap_or_default()).await
 }
@@ -126,7 +126,7 @@ pub fn target_of_server(config: &CheckedConfig, dir: &Path) -> Result<Option<Tar
     Ok(Some(target))
 }
 
-/// Counts rows, and shows the number if standard error is a terminal.
+/// Creates a row counter, which is displayed if standard error is a terminal.
 pub fn counter() -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {human_pos} rows in {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_spinner());
@@ -136,10 +136,11 @@ pub fn counter() -> ProgressBar {
 /// A cell that is accessed through its admin port.
 struct Remote {
     target: skein_cli::client::Target,
-    /// A pin may be renewed while a page is on its way, so there may be several connections.
+    /// A pin may be renewed while a page request is in flight, so several connections may be
+    /// needed.
     idle: Mutex<Vec<Connection>>,
     rate: CopyRate,
-    /// When the rate allows the next page.
+    /// The earliest time at which the rate limit allows the next page.
     next_page: Mutex<Instant>,
 }
 
@@ -224,7 +225,7 @@ async fn create(
     Ok(Report(text, written.iter().map(summary).collect()))
 }
 
-/// What a job would write.
+/// Performs a dry run, reporting what the job would write.
 async fn plan(job: Job<'_>, full: bool) -> Result<Report, BackupError> {
     let cut = job.cut().await?;
     let Plan { parent, full } = job.plan(&cut, full).await?;
@@ -402,7 +403,7 @@ async fn prune(
 }
 
 async fn forget(args: &BackupArgs, target: &str) -> Result<Report, CliError> {
-    // The server has registered a directory by its canonical path.
+    // The server registers a directory under its canonical path.
     let is_relative = !target.contains("://") && Path::new(target).is_relative();
     let path =
         std::fs::canonicalize(target).or_else(|_| std::path::absolute(target)).ok().filter(|_| is_relative);

@@ -11,7 +11,7 @@ use std::{fs, io};
 
 /// File name of the CA's certificate and key, without extension.
 pub const CA: &str = "ca";
-/// Upper limit for a PEM file, in bytes.
+/// The maximum size of a PEM file, in bytes.
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
 /// Runs `skein cert`.
@@ -100,14 +100,14 @@ fn keep(what: &str, dir: &Path, name: &str, pem: &Pem) -> Result<(), CliError> {
     keep_pem(what, &certificate, &pem.certificate, 0o644)
 }
 
-/// Like [`keep_pem`], but replaces a file that an interrupted run has left.
+/// Like [`keep_pem`], but replaces any file left by an interrupted run.
 pub fn replace_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
-    // If it cannot be removed, creating it fails and says why.
+    // If the file cannot be removed, creating it will fail with a suitable error.
     let _ = fs::remove_file(path);
     keep_pem(what, path, text, mode)
 }
 
-/// Creates a file with this mode, and its directory if that is missing.
+/// Creates a file with the given mode, creating its directory if necessary.
 pub fn keep_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let dir = path.parent().unwrap_or(Path::new(""));
     fs::create_dir_all(dir).map_err(|e| {

@@ -1,5 +1,5 @@
-//! The TLS certificates of a running server, with hot reloading. They are read at the start, and
-//! again when their files change.
+//! A running server's TLS certificates. They are loaded at startup and reloaded when their files
+//! change.
 
 use crate::cert::{read_pem, replace_pem};
 use crate::config::{CheckedConfig, HttpsFiles, TlsFiles};
@@ -17,26 +17,25 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The folder with the certificate that a server made for itself.
+/// The directory that holds the server's auto-generated certificate.
 const OWN_DIR: &str = "https";
 /// How often the files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Names under which clients on the server's own machine reach it.
+/// The hostnames and addresses that local clients use to reach the server.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// The names in a server's certificate: the one by which others reach it, and those of this
-/// machine.
+/// The names to include in a server certificate: the advertised host and the loopback names.
 pub fn names(host: &str) -> Vec<String> {
     let mut names = vec![host.to_owned()];
     names.extend(LOCAL_NAMES.iter().filter(|name| **name != host).map(|name| (*name).to_owned()));
     names
 }
 
-/// The certificates of a server, and the files that they come from.
+/// A server's certificates and their source files.
 pub struct Certificates {
-    /// For connections between peers.
+    /// The TLS configuration for peer connections.
     pub peers: Option<Tls>,
-    /// For clients.
+    /// The TLS configuration for client connections.
     pub https: Option<Https>,
     files: Files,
     /// The state of the files before they were read.
@@ -75,8 +74,8 @@ impl Files {
 }
 
 impl Certificates {
-    /// Reads the configured certificates. If the server needs one for its clients and has none,
-    /// creates one in `dir`.
+    /// Loads the configured certificates. If the server needs an HTTPS certificate and has none,
+    /// generates one in `dir`.
     pub fn load(config: &CheckedConfig, dir: &Path, host: HostId) -> Result<Certificates, CliError> {
         let shared = config.share_http_addr.as_deref().unwrap_or("localhost");
         let name = host_of(shared).to_owned();
@@ -110,8 +109,8 @@ impl Certificates {
         has_any.then(|| signal(SignalKind::hangup()).ok()).flatten()
     }
 
-    /// Uses new certificates as soon as their files change. If they cannot be used, the old ones
-    /// stay in use, and the log says why. Never returns.
+    /// Reloads the certificates whenever their files change. If the new certificates are unusable,
+    /// logs the reason and keeps the old ones. Never returns.
     pub async fn keep(mut self, mut hangup: Signal, cell: Cell) {
         loop {
             self.watch_expiry(&cell);
@@ -209,12 +208,12 @@ fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, Cli
     })
 }
 
-/// Creates a certificate for a server that other machines reach. The CA signs nothing else: its
-/// key is discarded.
+/// Generates a certificate for a server that is reachable from other machines. The CA key is
+/// discarded, so the CA cannot sign anything else.
 fn create(dir: &Path, host: HostId, name: &str) -> Result<HttpsFiles, CliError> {
     let files = TlsFiles::in_dir(dir);
     let own = HttpsFiles { cert: files.cert.clone(), key: files.key.clone() };
-    // An interrupted start may have left incomplete files.
+    // An interrupted startup may have left incomplete files.
     if !files.ca.exists() || read_https(&own, None).is_err() {
         let what = "cannot create a certificate for clients";
         let made = make_ca().and_then(|ca| make_peer(&ca, host, &names(name)).map(|pem| (ca, pem)));

@@ -19,17 +19,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-/// Default address for connections of other peers.
+/// The default listen address for peer connections.
 const PEER_ADDR: &str = ":6278";
 /// The advice for a missing or unsuitable secret.
 const MAKE_SECRET: &str =
     "make one with `head -c 32 /dev/urandom | base64 >secret`, and copy it to all peers";
-/// Upper limit for `request_timeout`. A longer one is most likely a wrong unit.
+/// The maximum `request_timeout`. A larger value most likely has the wrong unit.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// Sizes of a log segment that the log supports.
+/// The supported range of log segment sizes.
 const LOG_SEGMENT_BYTES: RangeInclusive<u64> = (64 << 10)..=(2 << 30);
 
-/// All settings of `skein.toml`. The defaults are defined here and nowhere else.
+/// All settings in `skein.toml`. This is the only place where defaults are defined.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
@@ -37,77 +37,78 @@ pub struct Config {
     pub open: bool,
     /// Whether a proxy in front of the server terminates TLS.
     pub behind_proxy: bool,
-    /// Address for row requests over HTTP: `host:port`, or `:port` for this machine only. With
-    /// `open`, `:port` means all addresses of the machine. On an address that other machines reach,
-    /// every request needs a user, unless the server is `open`.
+    /// The HTTP listen address for row requests: `host:port`, or `:port` for loopback only. If
+    /// `open` is set, `:port` means all interfaces. If the address is reachable from other
+    /// machines, every request must be authenticated unless `open` is set.
     pub http_addr: String,
-    /// Address for administration over HTTP.
+    /// The HTTP listen address for administration.
     pub admin_addr: String,
-    /// Address for connections of other peers. Default: `:6278`, or none if `solo` is set.
+    /// The listen address for peer connections. Default: `:6278`, or none if `solo` is set.
     pub peer_addr: Option<String>,
-    /// Address at which other peers reach `peer_addr`. Default: `peer_addr` itself or, if that
-    /// means all addresses, one that this machine has.
+    /// The peer address advertised to other peers. Default: `peer_addr` or, if that is a wildcard
+    /// address, one of this machine's addresses.
     pub share_peer_addr: Option<String>,
-    /// Peers to contact first, each as `ID=host:port`.
+    /// Seed peers, each given as `ID=host:port`.
     pub hail: Vec<String>,
-    /// File with more peers to contact, one per line.
+    /// A file that lists additional seed peers, one per line.
     pub hail_file: Option<PathBuf>,
     /// Where to look for peers by multicast.
     pub find: Option<Find>,
-    /// TTL of that multicast.
+    /// The TTL of multicast discovery packets.
     pub find_ttl: NonZeroU8,
-    /// File with the secret that all peers share.
+    /// A file containing the secret shared by all peers.
     pub secret_file: Option<PathBuf>,
     /// CA certificate (PEM) that signed the certificates of all peers. Turns on mutual TLS between
     /// peers.
     pub peer_tls_ca: Option<PathBuf>,
-    /// Certificate of this host (PEM).
+    /// This host's certificate (PEM).
     pub peer_tls_cert: Option<PathBuf>,
-    /// Private key of this host's certificate (PEM).
+    /// The private key for this host's certificate (PEM).
     pub peer_tls_key: Option<PathBuf>,
-    /// Certificate for clients that use TLS (PEM). Default: the one for peers.
+    /// The certificate presented to HTTPS clients (PEM). Default: the peer certificate.
     pub http_tls_cert: Option<PathBuf>,
-    /// Private key of this certificate (PEM).
+    /// The private key for `http_tls_cert` (PEM).
     pub http_tls_key: Option<PathBuf>,
-    /// CA certificate (PEM) of users that have client certificates. The access list says which
-    /// certificate belongs to which user.
+    /// The CA certificate (PEM) used to verify client certificates. The access list maps
+    /// certificates to users.
     pub http_tls_client_ca: Option<PathBuf>,
-    /// Address at which others reach `http_addr`. Default: `http_addr`, with the machine's name for
-    /// `:port`.
+    /// The advertised address for `http_addr`. Default: `http_addr`, using the machine's hostname
+    /// for `:port`.
     pub share_http_addr: Option<String>,
-    /// Address at which others reach `admin_addr`. Default: `admin_addr`, with the machine's name
+    /// The advertised address for `admin_addr`. Default: `admin_addr`, using the machine's hostname
     /// for `:port`.
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum.
     pub request_timeout: Span,
     /// Whether each read confirms leadership with a majority instead of relying on the lease.
     pub confirm_reads: bool,
-    /// Whether this peer leads only what no other peer can lead.
+    /// Whether this peer takes leadership only when no other peer can.
     pub lead_last: bool,
     /// The target of the server's scheduled backups.
     pub backup_to: Option<String>,
-    /// The key for these backups.
+    /// The key file for scheduled backups.
     pub backup_key_file: Option<PathBuf>,
-    /// The directory with the tokens and CAs for the other cells of groups.
+    /// The directory containing tokens and CA certificates for the other cells in replication
+    /// groups.
     pub group_credentials: Option<PathBuf>,
     /// Requests that take longer than this are logged.
     pub slow_request: Span,
-    /// Memory budget of the whole process: caches, write buffers and requests in flight.
+    /// The memory budget for the whole process: caches, write buffers and in-flight requests.
     pub memory: Memory,
     /// Free disk space below which writes are rejected with 507.
     pub disk_reserve: Bytes,
-    /// Size of one file of the durable log. A transaction can take three quarters of it at most.
+    /// The size of one durable log segment. A transaction can occupy at most three quarters of a
+    /// segment.
     pub log_segment: Bytes,
-    /// Size of the log at which the store is checkpointed and the log before it reused.
+    /// The log size that triggers a store checkpoint, after which the earlier log space is reused.
     pub checkpoint_every: Bytes,
     /// Speed at which rows are copied to new replicas on other hosts.
     pub copy_rate: CopyRate,
     /// Format of log lines.
     pub log_format: LogFormat,
-    /// Which log lines are written: a level, or `tracing` directives such as
-    /// `info,skein_server=debug`.
+    /// The log filter: a level, or `tracing` directives such as `info,skein_server=debug`.
     pub log_level: String,
-    /// Whether this host alone is the cell.
+    /// Whether this host runs as a single-node cell.
     pub solo: bool,
     /// The settings from the ticket with which the server joined its cell.
     #[serde(skip)]
@@ -156,7 +157,7 @@ impl Default for Config {
     }
 }
 
-/// A setting that cannot be used, and where it comes from.
+/// An invalid setting and its source.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file named with `--config` cannot be read.
@@ -183,7 +184,7 @@ pub enum ConfigError {
 /// Validated settings, ready for the cell and the server.
 #[derive(Debug, Clone)]
 pub struct CheckedConfig {
-    /// Who may use the server, as long as the cell has no users.
+    /// The access policy that applies while the cell has no users.
     pub access: Access,
     /// Whether only trusted peers can join the cell.
     pub trusts_peers: bool,
@@ -191,31 +192,31 @@ pub struct CheckedConfig {
     pub behind_proxy: bool,
     /// The token of the first administrator, from the ticket.
     pub first_admin: Option<(TokenId, SecretHash)>,
-    /// Listen address for rows.
+    /// Listen address for the data port.
     pub http_addr: SocketAddr,
     /// Listen address for administration.
     pub admin_addr: SocketAddr,
-    /// Listen address for other peers. `None` disables it.
+    /// Listen address for peer connections. `None` disables the peer port.
     pub peer_addr: Option<SocketAddr>,
-    /// Address at which other peers reach this one, if configured.
+    /// The advertised peer address, if configured.
     pub share_peer_addr: Option<String>,
-    /// Addresses of the peers to contact first, with their IDs if these were given.
+    /// The seed peers' addresses, with their IDs if specified.
     pub hail: Vec<(Option<HostId>, String)>,
     /// See [`Config::hail_file`].
     pub hail_file: Option<PathBuf>,
-    /// TTL of the multicast that finds peers. `None` disables it.
+    /// The TTL of multicast discovery packets. `None` disables multicast discovery.
     pub find_ttl: Option<u8>,
     /// The secret that all peers share.
     pub secret: Option<Secret>,
     /// Files for mutual TLS between peers. `None` disables TLS.
     pub peer_tls: Option<TlsFiles>,
-    /// Files for clients that use TLS.
+    /// The certificate and key files for HTTPS.
     pub https: Option<HttpsFiles>,
-    /// The CA of client certificates.
+    /// The CA used to verify client certificates.
     pub client_ca: Option<PathBuf>,
-    /// Address at which others reach the row port. `None` if the port is only known after binding.
+    /// The advertised address of the data port. `None` if the port is not known until it is bound.
     pub share_http_addr: Option<String>,
-    /// The name under which browsers reach the admin port, if it was given.
+    /// The admin address advertised to browsers, if configured.
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum.
     pub request_timeout: Duration,
@@ -225,31 +226,32 @@ pub struct CheckedConfig {
     pub lead_last: bool,
     /// The target of the server's scheduled backups.
     pub backup_to: Option<String>,
-    /// The key for these backups.
+    /// The key file for scheduled backups.
     pub backup_key_file: Option<PathBuf>,
-    /// The directory with the tokens and CAs for the other cells of groups.
+    /// The directory containing tokens and CA certificates for the other cells in replication
+    /// groups.
     pub group_credentials: Option<PathBuf>,
     /// Requests that take longer than this are logged.
     pub slow_request: Duration,
-    /// The memory setting as the user wrote it, for the start message.
+    /// The memory setting as the user specified it, for the startup message.
     pub memory_setting: Memory,
-    /// The memory that a percentage refers to.
+    /// The total memory against which a percentage budget is calculated.
     pub available: Available,
     /// The memory budget and how it is divided.
     pub memory: Split,
-    /// Disk space that stays free, in bytes.
+    /// The disk space to keep free, in bytes.
     pub disk_reserve: u64,
-    /// Size of one file of the durable log, in bytes.
+    /// The size of one durable log segment, in bytes.
     pub log_segment: u64,
-    /// Size of the log at which the store is checkpointed, in bytes.
+    /// The log size that triggers a store checkpoint, in bytes.
     pub checkpoint_every: u64,
     /// Speed at which rows are copied to new replicas on other hosts.
     pub copy_rate: CopyRate,
     /// Format of log lines.
     pub log_format: LogFormat,
-    /// Which log lines are written.
+    /// The log filter.
     pub log_level: String,
-    /// Whether this host alone is the cell.
+    /// Whether this host runs as a single-node cell.
     pub solo: bool,
 }
 
@@ -271,7 +273,7 @@ impl TlsFiles {
     }
 }
 
-/// The PEM files for clients that use TLS.
+/// The PEM files for serving HTTPS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpsFiles {
     /// The certificate chain, up to a CA that clients trust.
@@ -281,7 +283,7 @@ pub struct HttpsFiles {
 }
 
 impl CheckedConfig {
-    /// Whether clients on other machines send tokens to this server itself.
+    /// Whether remote clients send tokens directly to this server.
     pub fn needs_https(&self) -> bool {
         self.access == Access::Users && !self.behind_proxy
     }
@@ -325,7 +327,8 @@ impl Config {
         self
     }
 
-    /// Applies flags and environment variables, which clap has already merged, over the file.
+    /// Overrides the file's settings with flags and environment variables, which clap has already
+    /// merged.
     pub fn overlay(mut self, settings: &Settings) -> Config {
         fn lay<T: Clone>(over: &Option<T>, under: &mut T) {
             if let Some(value) = over {
@@ -574,7 +577,7 @@ fn read_secret(path: &Path) -> Result<Secret, ConfigError> {
     })
 }
 
-/// Parses a peer to contact: `host:port`, `ID=host:port`, or the name of SRV records.
+/// Parses a seed peer: `host:port`, `ID=host:port`, or a DNS SRV name.
 fn parse_hail(text: &str) -> Result<(Option<HostId>, String), ConfigError> {
     let wrong = |why: String| {
         ConfigError::Value(format!(
@@ -597,8 +600,8 @@ fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-/// Parses a listen address. `:port` becomes `127.0.0.1` or, for `everywhere`, all addresses of this
-/// machine, including IPv6 if available.
+/// Parses a listen address. `:port` means `127.0.0.1` or, if `everywhere` is set, all interfaces,
+/// including IPv6 if available.
 fn resolve(name: &str, text: &str, everywhere: bool) -> Result<SocketAddr, ConfigError> {
     let wrong = |why: String| {
         ConfigError::Value(format!(
@@ -619,8 +622,8 @@ fn resolve(name: &str, text: &str, everywhere: bool) -> Result<SocketAddr, Confi
     addrs.next().ok_or_else(|| wrong("the name has no address".into()))
 }
 
-/// The address to announce to others: the address itself, or the machine's name if it listens on
-/// all addresses. `None` for port 0.
+/// The address to advertise: the listen address itself, or the machine's hostname for a wildcard
+/// address. Returns `None` for port 0.
 fn public_form(addr: SocketAddr) -> Option<String> {
     if addr.port() == 0 {
         return None;

@@ -9,9 +9,9 @@
 //! DIR/log, DIR/cohorts  the durable log and the rows: see the cell and storage crates
 //! ```
 //!
-//! The process locks `LOCK`, `skein.id` and the directory itself. So removing one of them does not
-//! let another process in. Every second, it also [checks](Lock::check) that they are still the ones
-//! it locked.
+//! The process locks `LOCK`, `skein.id` and the directory itself, so removing any one of them does
+//! not allow another process to take over. It also [checks](Lock::check) every second that none of
+//! them has been replaced.
 
 use skein_files::{FileError, Kind};
 use skein_model::number::parse_u64;
@@ -34,9 +34,9 @@ use holder::HolderNote;
 const IDENTITY_DRAFT: &str = "skein.id.new";
 /// This file's format version applies to the whole directory.
 const IDENTITY_KIND: Kind = Kind { name: "skein-directory", format: 1, bytes_max: 4096 };
-/// The identity has this name until a restore is complete.
+/// The name of the identity file until a restore completes.
 const RESTORING_FILE: &str = "skein.restoring";
-/// The file that the process using the directory locks.
+/// The lock file, held by the process that is using the directory.
 pub const LOCK_FILE: &str = "LOCK";
 
 /// The contents of `skein.id`.
@@ -46,8 +46,8 @@ pub struct Identity {
     pub host: HostId,
     /// The cell (database) that the server belongs to.
     pub cell: CellId,
-    /// The directory's own ID, random for each new directory. A host whose disk was lost comes back
-    /// with another one.
+    /// The directory's ID, generated randomly for each new directory. A host that loses its disk
+    /// rejoins with a different store ID.
     pub store: StoreId,
     /// When the directory was initialised, in seconds since the Unix epoch.
     pub created_seconds: u64,
@@ -74,15 +74,15 @@ pub enum DataDirError {
         /// The directory.
         dir: PathBuf,
     },
-    /// The directory contains files that are not Skein's.
+    /// The directory contains files that do not belong to Skein.
     #[error("{dir} is not empty (it contains {example:?}) and is not a Skein directory")]
     Foreign {
         /// The directory.
         dir: PathBuf,
-        /// One of these files.
+        /// The name of one unexpected file.
         example: String,
     },
-    /// The directory was initialised with other IDs.
+    /// The directory was initialised with different IDs.
     #[error("{dir} already belongs to host {} of cell {}", found.host, found.cell)]
     OtherIds {
         /// The directory.
@@ -95,7 +95,7 @@ pub enum DataDirError {
     InUse {
         /// The directory.
         dir: PathBuf,
-        /// The process.
+        /// The process that holds the lock.
         holder: Holder,
     },
     /// `skein.id` cannot be read or written, is damaged, or was written by a later release.
@@ -119,7 +119,7 @@ pub fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(i
     move |source| DataDirError::Io { action, path, source }
 }
 
-/// Exclusive use of a directory, until dropped or until the process ends.
+/// An exclusive lock on a directory, released when dropped or when the process exits.
 #[derive(Debug)]
 pub struct Lock {
     dir: Arc<HeldDir>,
@@ -132,8 +132,8 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Locks the directory for this process. If another process has it, the error names that
-    /// process. The file `LOCK` is never removed.
+    /// Locks the directory for this process. If another process holds the lock, the error
+    /// identifies that process. The `LOCK` file is never removed.
     pub fn take(dir: &Path) -> Result<Lock, DataDirError> {
         if !dir.is_dir() {
             return Err(DataDirError::NotADirectory { dir: dir.to_owned() });
@@ -148,8 +148,8 @@ impl Lock {
         if lock.dir.path().join(IDENTITY_FILE).exists() {
             lock.take_identity()?;
         }
-        // The note only improves another process's error message, so a full disk must not matter.
-        // It is written in place: another file with this name would not be the locked one.
+        // The note only improves another process's error message, so a full disk must not cause a
+        // failure. Write it in place, because a replacement file would not be locked.
         let path = lock.dir.path().join(LOCK_FILE);
         let _ = fs::write(&path, HolderNote::of_this_process().to_string());
         lock.note = fs::read_to_string(&path).unwrap_or_default();
@@ -176,16 +176,16 @@ impl Lock {
         Ok(())
     }
 
-    /// The locked directory, even if its path now leads elsewhere.
+    /// The locked directory, even if its path now refers to something else.
     pub fn dir(&self) -> &Arc<HeldDir> {
         &self.dir
     }
 
     /// Checks that the directory is still in place and still belongs to this process. The error
-    /// says what happened.
+    /// describes what changed.
     ///
-    /// A missing `LOCK` is harmless, because the other locks hold. An unreadable file proves
-    /// nothing.
+    /// A missing `LOCK` is harmless, because the other locks are still held. An unreadable file is
+    /// not treated as evidence of a change.
     pub fn check(&self) -> Result<(), String> {
         let name = self.dir.name().display();
         if let Ok(false) = self.dir.is_in_place() {
@@ -219,7 +219,7 @@ impl Lock {
     }
 }
 
-/// Builds the error for a locked directory, with the holder that `LOCK` names.
+/// Builds the error for a locked directory, including the holder recorded in `LOCK`.
 fn in_use(dir: &HeldDir) -> DataDirError {
     let note = fs::read_to_string(dir.path().join(LOCK_FILE)).unwrap_or_default();
     DataDirError::InUse { dir: dir.name().to_owned(), holder: HolderNote::parse(&note).holder() }
@@ -228,7 +228,7 @@ fn in_use(dir: &HeldDir) -> DataDirError {
 /// The result of [`initialise`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Initialised {
-    /// The directory was initialised now.
+    /// The directory was initialised by this call.
     New(Identity),
     /// The directory already had the requested IDs. Nothing changed.
     Already(Identity),
@@ -256,10 +256,10 @@ pub fn create_directory(dir: &Path) -> Result<(), DataDirError> {
     sync_directory(parent)
 }
 
-/// Initialises the locked directory. Safe to interrupt and repeat.
+/// Initialises the locked directory. Safe to interrupt and retry.
 ///
-/// For a new directory, missing IDs are random numbers from the operating system. For an
-/// initialised one, they match any ID.
+/// For a new directory, unspecified IDs are generated from the OS random source. For an initialised
+/// directory, an unspecified ID matches any existing ID.
 pub fn initialise(
     dir: &Path,
     lock: &mut Lock,
@@ -300,8 +300,8 @@ fn write_identity(
     Ok(identity)
 }
 
-/// Prepares an empty directory for a restore, or removes what an unfinished one has left there. The
-/// caller holds the lock.
+/// Prepares an empty directory for a restore, or removes the files left by an unfinished restore.
+/// The caller must hold the lock.
 pub fn begin_restore(dir: &Path, ids: Option<(HostId, CellId)>) -> Result<Identity, DataDirError> {
     if let Err(DataDirError::Restoring { .. }) = read_identity(dir) {
         // Erase the identity first, so that the unfinished restore cannot be resumed after some of
@@ -337,7 +337,7 @@ pub fn interrupted_restore(dir: &Path) -> Option<Identity> {
     decode(&skein_files::read(&dir.join(RESTORING_FILE), IDENTITY_KIND).ok()??).ok()
 }
 
-/// Like [`begin_restore`], for a directory that takes the place of a lost one, with its IDs.
+/// Like [`begin_restore`], but for a directory that replaces a lost directory and reuses its IDs.
 pub fn begin_recovery(
     dir: &Path,
     (host, cell, store): (HostId, CellId, StoreId),
@@ -369,7 +369,7 @@ pub fn read_identity(dir: &Path) -> Result<Identity, DataDirError> {
 
 fn draw_id(dir: &Path) -> Result<u64, DataDirError> {
     loop {
-        // Zero is a valid ID, but looks like an unset one.
+        // Zero is a valid ID, but could be mistaken for an unset value.
         match getrandom::u64() {
             Ok(0) => {}
             Ok(id) => return Ok(id),
@@ -378,7 +378,7 @@ fn draw_id(dir: &Path) -> Result<u64, DataDirError> {
     }
 }
 
-/// Finds a file that belongs neither to Skein nor to the file system.
+/// Fails if the directory contains a file that belongs to neither Skein nor the file system.
 pub fn refuse_foreign(dir: &Path) -> Result<(), DataDirError> {
     for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
         let name = entry.map_err(io_error("list", dir))?.file_name();
@@ -407,7 +407,7 @@ fn encode(identity: &Identity) -> String {
     )
 }
 
-/// The error says what is wrong with the body.
+/// Parses the body of `skein.id`. The error describes what is invalid.
 fn decode(body: &[u8]) -> Result<Identity, String> {
     let text = std::str::from_utf8(body).map_err(|e| e.to_string())?;
     let field = |name: &str| {
@@ -428,7 +428,7 @@ fn decode(body: &[u8]) -> Result<Identity, String> {
 /// The subdirectory of the data directory that holds the certificates from a ticket.
 pub const TLS_DIR: &str = "tls";
 
-/// The default directory of the credentials, within the data directory.
+/// The default credentials directory, relative to the data directory.
 pub const CREDENTIALS_DIR: &str = "groups";
 
 /// Name of the configuration file in the data directory.

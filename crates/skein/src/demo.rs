@@ -1,8 +1,9 @@
-//! `skein demo`: a cell of real processes with data and load, and fault injection at a keystroke.
+//! `skein demo`: runs a multi-process cell with sample data, a workload, and interactive fault
+//! injection.
 //!
-//! [`processes`] runs the peers, [`directory`] removes their files, and [`load`] fills and uses the
-//! cell. [`terminal`] and [`site`] take commands from the keyboard and from the web page, and
-//! [`actions`] carries them out. [`site`] also forwards the page's requests to a living peer.
+//! [`processes`] runs the peers, [`directory`] removes their files, and [`load`] populates the cell
+//! and generates traffic. [`terminal`] and [`site`] accept commands from the keyboard and the web
+//! page, and [`actions`] executes them. [`site`] also forwards the page's requests to a live peer.
 
 mod actions;
 pub mod directory;
@@ -25,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// The time limit for each step of the start. It takes a second or two on an idle machine.
+/// The timeout for each startup step. Startup takes a second or two on an idle machine.
 const START_WITHIN: Duration = Duration::from_secs(60);
 /// The polling interval.
 const POLL: Duration = Duration::from_millis(25);
@@ -35,7 +36,7 @@ struct Demo {
     addr: SocketAddr,
     processes: Arc<Processes>,
     visitors: Arc<Visitors>,
-    /// Held during an action, so that actions take turns.
+    /// Held during an action, so that actions run one at a time.
     turn: tokio::sync::Mutex<()>,
     /// Whether standard output is reserved for JSON.
     is_json: bool,
@@ -125,7 +126,7 @@ impl Demo {
         )
     }
 
-    /// The document of `--json` and of `GET /demo`.
+    /// The JSON document returned by `--json` and `GET /demo`.
     fn describe(&self) -> serde_json::Value {
         let peers = self.processes.list().into_iter().map(|peer| {
             json!({
@@ -148,7 +149,7 @@ impl Demo {
     }
 }
 
-/// Repeats a step of the start until it succeeds, or returns its last error.
+/// Retries a startup step until it succeeds. On timeout, returns the last error.
 async fn patiently<T, F: Future<Output = Result<T, String>>>(
     mut step: impl FnMut() -> F,
 ) -> Result<T, String> {
@@ -161,8 +162,8 @@ async fn patiently<T, F: Future<Output = Result<T, String>>>(
     }
 }
 
-/// This binary as a child process, without the user's settings. It has a process group of its own,
-/// so that Ctrl-C reaches the demo alone.
+/// Builds a command that runs this binary without the user's settings. The child runs in its own
+/// process group, so that Ctrl-C is delivered only to the demo.
 fn this_binary() -> std::io::Result<std::process::Command> {
     use std::os::unix::process::CommandExt as _;
     let mut command = std::process::Command::new(std::env::current_exe()?);

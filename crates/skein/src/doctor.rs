@@ -1,9 +1,9 @@
 //! `skein doctor`: checks the directory of a stopped server and reports what is damaged, where, and
 //! what to do.
 //!
-//! It continues after the first damage, so that one run reports all of it. It repairs nothing. One
-//! thing does change: opening the store removes files that a crash left behind and that no table
-//! list names, as any start does.
+//! The check does not stop at the first problem, so a single run reports all damage. It performs no
+//! repairs. Its only side effect is shared with normal startup: opening the store removes files
+//! left by a crash that no table list references.
 
 use crate::args::DoctorArgs;
 use crate::data_dir::{self, DataDirError, Lock};
@@ -30,9 +30,9 @@ use std::time::{Duration, SystemTime};
 /// The result for one part of the directory.
 #[derive(Debug, Default)]
 struct Finding {
-    /// Results that indicate no problem.
+    /// Informational messages.
     notes: Vec<String>,
-    /// Damage, with file, position and detail.
+    /// The damage found, each entry giving the file, position and details.
     damage: Vec<String>,
     /// Why the check could not be completed, with the exit code.
     unread: Option<(String, Exit)>,
@@ -131,8 +131,8 @@ fn file_exit(error: &FileError) -> Exit {
     }
 }
 
-/// Checks the log and the stores of one drive. Groups that it does not `hold` are left over from a
-/// move, and the next start deletes them.
+/// Checks the log and the stores on one drive. Groups that the drive does not `hold` are left over
+/// from a move, and are deleted at the next startup.
 fn check_drive(
     dir: &Path,
     store_id: Option<StoreId>,
@@ -143,7 +143,7 @@ fn check_drive(
     for (group, place) in places.iter().flatten() {
         rest_on.extend(place.rests_on.map(|last| (*group, last)));
     }
-    // `check_catalog` reports errors of this file.
+    // `check_catalog` reports any errors in this file.
     rest_on.extend(catalog_rests_on(dir).ok().flatten().map(|last| (RaftGroupId::CATALOG, last)));
     let (mut log, spans) = check_log(&dir.join("log"), store_id, &rest_on);
     if let (Some(spans), Some(places)) = (&spans, places) {
@@ -163,8 +163,8 @@ fn check_drive(
     (log, store, spans)
 }
 
-/// Reports the cohorts that only this host keeps, and whose replica has left the data directory for
-/// no known drive. Other checks report files that cannot be read.
+/// Reports cohorts stored only on this host whose replica was moved out of the data directory but
+/// is not on any known drive. Unreadable files are reported by other checks.
 fn lost_cohorts(dir: &Path, host: HostId, table: &DriveTable) -> Vec<String> {
     let read = |name| file::read(&RealDisk::open(dir).ok()?, name).ok().flatten();
     let states = [file::REPLICA, file::LEARNED].into_iter().filter_map(read).map(|it| it.content.state);
@@ -221,7 +221,7 @@ fn catalog_rests_on(dir: &Path) -> Result<Option<RestsOn>, Box<dyn std::error::E
     }
 }
 
-/// Checks the catalog. `spans` has the entries that the log holds of each group; empty if the log
+/// Checks the catalog. `spans` gives each group's range of log entries, and is empty if the log
 /// could not be read.
 fn check_catalog(dir: &Path, spans: BTreeMap<RaftGroupId, DoctorSpan>) -> Finding {
     let is_used = !spans.is_empty();
@@ -298,7 +298,7 @@ struct DoctorSpan {
 /// Checks the log. Returns the findings and, if the log could be read, the span of entries of each
 /// group that ever wrote to it.
 ///
-/// `store` is the ID of the directory. `rest_on` has the entry of each group that its store depends
+/// `store` is the directory ID. `rest_on` maps each group to the log entry that its store depends
 /// on.
 fn check_log(
     dir: &Path,
@@ -339,9 +339,9 @@ fn gap(group: RaftGroupId, purged: u64, reached: u64) -> Option<String> {
     })
 }
 
-/// Reports a store that is ahead of its log. Then the end of the log is lost, the whole log is
-/// lost, or log and store come from different directories. `rests_on` is the last entry that the
-/// log must have held to produce this store.
+/// Reports a store that is ahead of its log. This means that the log has lost its tail or is
+/// missing entirely, or that the log and the store come from different directories. `rests_on` is
+/// the last entry that the log must have held to produce this store.
 fn behind(group: RaftGroupId, span: &DoctorSpan, rests_on: Option<RestsOn>) -> Option<String> {
     let last = rests_on?;
     if span.last < Some(last.index) {
@@ -397,7 +397,7 @@ fn describe_log(report: &LogReport) -> Finding {
 /// The position of a store in its group's log.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct StorePlace {
-    /// Number of entries, from the first, that the durable tables cover.
+    /// The length of the log prefix covered by the durable tables, in entries.
     reached: u64,
     /// The last entry that the log must have held to produce these tables.
     rests_on: Option<RestsOn>,
@@ -476,7 +476,7 @@ mod tests {
 
     #[test]
     fn a_store_that_the_log_goes_on_from_has_no_gap() {
-        // Entries count from 0: after removing entry 4, the log continues with the sixth.
+        // Indexes are zero-based: after entry 4 is purged, the log starts at the sixth entry.
         assert_eq!(gap(RaftGroupId(1), 4, 5), None);
         assert_eq!(gap(RaftGroupId(1), 4, 9), None);
         assert!(gap(RaftGroupId(1), 4, 4).is_some_and(|text| text.contains("after entry 4")));

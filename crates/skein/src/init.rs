@@ -30,7 +30,7 @@ pub fn describe(initialised: Initialised, dir: &Path) -> String {
     }
 }
 
-/// Turns an error about a data directory into an error message with advice.
+/// Converts a data directory error into a message with a suggested next step.
 pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
     let dir = dir.display();
     let (exit, next) = match error {

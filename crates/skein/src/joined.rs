@@ -1,4 +1,4 @@
-//! The settings that a ticket has given to a server, kept in its data directory.
+//! The settings from a server's join ticket, persisted in its data directory.
 
 use crate::data_dir::TLS_DIR;
 use serde::{Deserialize, Serialize};
@@ -12,14 +12,14 @@ pub const JOINED_FILE: &str = "joined.json";
 /// A ticket's settings for a host and its cell, as stored in the server's directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// The name or IP address by which others reach the host.
+    /// The advertised hostname or IP address.
     pub name: String,
-    /// The port for connections of peers.
+    /// The port for peer connections.
     pub peer_port: u16,
     /// The other peers, each as `ID=host:port`.
     pub hail: Vec<String>,
-    /// The ID of the first administrator's token and the hash of its secret. Only the first hosts
-    /// of a cell know it: it may have been revoked when others join.
+    /// The ID and secret hash of the initial administrator token. Only a cell's initial hosts
+    /// receive it, because it may have been revoked by the time other hosts join.
     pub first_admin: Option<String>,
 }
 
@@ -35,12 +35,12 @@ impl Joined {
         }
     }
 
-    /// The address by which others reach a port of the host. `None` for port 0.
+    /// Returns the advertised address for `port`, or `None` for port 0.
     pub fn address(&self, port: u16) -> Option<String> {
         (port != 0).then(|| format!("{}:{port}", bracketed(&self.name)))
     }
 
-    /// The token of the first administrator.
+    /// The initial administrator token.
     pub fn first_admin(&self) -> Option<(TokenId, SecretHash)> {
         let (id, hash) = self.first_admin.as_deref()?.split_once(' ')?;
         Some((id.parse().ok()?, SecretHash::from_hex(hash)?))

@@ -1,5 +1,5 @@
-//! The HTTP transport of replication links to the other cells of a group, with connection pooling
-//! and failover between addresses.
+//! HTTP transport for replication links between the cells in a group, with connection pooling and
+//! address failover.
 //!
 //! Each request tries the address that responded last, and then the others. The credentials for a
 //! cell are two files, `CELL.token` and `CELL.pem`, which may change while the server runs.
@@ -20,30 +20,31 @@ use std::time::Duration;
 use std::{fs, io};
 use tokio::time::{Instant, timeout};
 
-/// The interval at which the credentials are read again.
+/// How often the credentials are reloaded.
 const READ_EVERY: Duration = Duration::from_secs(1);
-/// The timeout for a new connection while other addresses are left to try.
+/// The connect timeout used while there are other addresses to try.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// A connection that was idle for longer is not used again, because a firewall may have dropped it.
+/// The idle timeout. Older idle connections are not reused, because a firewall may have dropped
+/// them.
 const IDLE_FOR: Duration = Duration::from_secs(20);
 /// The maximum number of idle connections per cell.
 const IDLE_MAX: usize = 16;
 
-/// The links of one peer.
+/// A peer's replication links.
 pub struct HttpLinks {
     dir: PathBuf,
-    /// By name, each with the time at which its credentials were read.
+    /// The remote cells by name, each with the time its credentials were last loaded.
     cells: Mutex<BTreeMap<String, (Instant, Arc<OtherCell>)>>,
 }
 
-/// The content of a cell's two files.
+/// The contents of a cell's two credential files.
 #[derive(PartialEq, Eq)]
 struct LinkCredentials {
     token: Option<String>,
     pem: Option<String>,
 }
 
-/// Another cell, for as long as its credentials stay the same.
+/// Connection state for a remote cell. Replaced when the cell's credentials change.
 struct OtherCell {
     credentials: LinkCredentials,
     tls: Connector,
@@ -53,8 +54,8 @@ struct OtherCell {
     idle: Mutex<Vec<(String, Instant, Connection)>>,
 }
 
-/// A request to one address. Unless it succeeds, later requests begin at the next address. That
-/// includes a request that its caller has dropped at a deadline.
+/// A request to one address. If it fails, or the caller drops it at a deadline, subsequent requests
+/// start with the next address.
 struct LinkAttempt<'a> {
     cell: &'a OtherCell,
     url: &'a str,
@@ -73,7 +74,7 @@ impl Drop for LinkAttempt<'_> {
 }
 
 impl HttpLinks {
-    /// Links with the credentials in this directory, which need not exist.
+    /// Creates links that load their credentials from `dir`, which need not exist.
     pub fn new(dir: PathBuf) -> HttpLinks {
         HttpLinks { dir, cells: Mutex::default() }
     }
@@ -137,7 +138,7 @@ impl HttpLinks {
             }
             StatusCode::UNAUTHORIZED => format!("refuses the token; {needed}"),
             StatusCode::FORBIDDEN => format!("answers {} {needed}", answer.explanation()),
-            // Skein's own errors are problem documents. Those of a proxy are web pages.
+            // Skein returns errors as problem documents, whereas proxies return web pages.
             status if answer.problem_type().is_none() => format!("answers {status}"),
             _ => format!("answers {}", answer.explanation()),
         }
@@ -211,7 +212,7 @@ fn with_cause(error: ClientError) -> String {
     error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-/// The address in a URL of a group's document.
+/// Parses the address from a URL in the group document.
 fn address(url: &str) -> Result<Address, String> {
     let address = Address::parse(url).filter(|_| url.contains("://"));
     let address = address.ok_or_else(|| format!("{url:?} is not a URL such as https://ams.example:7070"))?;

@@ -10,7 +10,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// The last lines, for `/admin/log`. Like the subscriber, they belong to the process.
+/// The most recent log lines, for `/admin/log`. Process-wide, like the subscriber.
 pub static RECENT: LazyLock<RecentLog> = LazyLock::new(RecentLog::default);
 
 struct KeepRecent;
@@ -38,8 +38,8 @@ pub fn start(config: &CheckedConfig) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Parses a list of `LEVEL` and `TARGET=LEVEL`. The parser of [`Targets`] would take a misspelt
-/// level for a target, and then log nothing.
+/// Parses a list of `LEVEL` and `TARGET=LEVEL` directives. The [`Targets`] parser would treat a
+/// misspelt level as a target and log nothing.
 fn parse_filter(text: &str) -> Result<Targets, String> {
     text.split(',').map(str::trim).try_fold(Targets::new(), |filter, directive| {
         let (target, level) =

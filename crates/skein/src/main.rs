@@ -2,8 +2,8 @@
 //! The database itself is in the `cell` crate and the crates below it. The `server` crate serves it
 //! over HTTP.
 //!
-//! Read [`args`] for the commands, and then [`serve`] for a server from start to stop. The commands
-//! that only talk to a running cell are in [`skein_cli`].
+//! Start with [`args`] for the commands, then [`serve`] for the server lifecycle. Commands that
+//! only talk to a running cell are in [`skein_cli`].
 #![forbid(unsafe_code)]
 
 mod args;
@@ -66,7 +66,7 @@ fn main() -> ExitCode {
     let outcome = match cli.command {
         Command::Demo(args) => small_runtime().and_then(|runtime| {
             let outcome = runtime.block_on(demo::run(args));
-            // Commands that talk to a peer will end, now that the peers are gone.
+            // Any commands still talking to a peer will finish now that the peers have exited.
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             outcome
         }),

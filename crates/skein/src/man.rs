@@ -1,4 +1,4 @@
-//! `skein man`: writes the texts of `--help` as man pages, one for each command.
+//! `skein man`: generates one man page per command from the `--help` text.
 
 use crate::args::Cli;
 use clap::{Command, CommandFactory as _};
@@ -22,7 +22,7 @@ pub fn run(args: &ManArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// Writes the pages of a command and of those below it, and returns their number.
+/// Writes the man pages for a command and its subcommands, and returns the page count.
 fn write(command: &Command, dir: &Path) -> io::Result<usize> {
     let man = Man::new(command.clone().after_help(None::<&str>))
         .source(concat!("Skein ", env!("CARGO_PKG_VERSION")))

@@ -8,19 +8,19 @@ pub use keeper::keep;
 use skein_cli::units::{Bytes, Memory};
 use std::path::Path;
 
-/// Smallest budget. Below it, a full batch would not fit beside a useful cache.
+/// The minimum budget: enough for a full batch and a cache of a useful size.
 pub const BUDGET_BYTES_MIN: u64 = 128 << 20;
 /// Minimum for requests in flight: one full batch, both as bytes and as parsed operations.
 const REQUEST_BYTES_MIN: u64 = 64 << 20;
-/// Fixed costs: the program, its threads, and the indexes of tables.
+/// Fixed overhead: the executable, its threads, and table indexes.
 const STANDING_BYTES: u64 = 32 << 20;
 /// Assumed RAM where the system does not report it.
 const RAM_BYTES_UNKNOWN: u64 = 2 << 30;
 
-/// The memory that a percentage refers to.
+/// The total memory against which a percentage budget is calculated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Available {
-    /// RAM of the machine, or the limit of the control group if that is lower, in bytes.
+    /// Physical RAM or the cgroup limit, whichever is lower, in bytes.
     pub bytes: u64,
     /// Whether a control group set the limit.
     pub by_cgroup: bool,
@@ -42,11 +42,11 @@ impl Available {
 pub struct Split {
     /// The whole budget.
     pub budget: u64,
-    /// Cache for blocks of tables: two thirds of what remains after requests and fixed costs.
+    /// Block cache: two thirds of what remains after requests and fixed overhead.
     pub cache: u64,
     /// Write buffers: rows that are not yet in tables. One third of the same remainder.
     pub write_buffer: u64,
-    /// Bodies of requests in flight: a quarter of the budget, at least 64 MiB.
+    /// In-flight request bodies: a quarter of the budget, but at least 64 MiB.
     pub requests: u64,
 }
 

@@ -31,7 +31,7 @@ use tokio::runtime::{Builder, Runtime};
 
 /// The maximum number of attempts to send a batch of rows while the cell is unavailable.
 const TRIES: u32 = 20;
-/// The size of such a batch before compression, without its last row.
+/// The uncompressed size of a batch of rows, excluding its last row.
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Runs `skein restore`.
@@ -151,8 +151,8 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     Ok(Report(text, report))
 }
 
-/// Restores a snapshot into a directory, and returns the number of its rows. The runtime ends
-/// first, so that no task of the cell still has a file open.
+/// Restores a snapshot into a directory and returns the row count. Shuts down the runtime before
+/// returning, so that no cell task still has a file open.
 fn fill(
     runtime: Runtime,
     snapshot: &Snapshot,
@@ -216,7 +216,7 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
         })?;
         let dir = scratch.path().join("cell");
         let new_runtime = || crate::runtime(&mut Builder::new_multi_thread());
-        // The target's connections belong to this runtime, so it lasts until the end.
+        // This runtime owns the connections to the target, so it must outlive them.
         let runtime = new_runtime()?;
         let snapshot = runtime.block_on(snapshot(&repository, None))?;
         let (identity, rows) = fill(new_runtime()?, &snapshot, Choices::default(), &dir)?;
@@ -245,7 +245,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let (schema, id) =
         (snapshot.schema().map_err(cannot("restore"))?, snapshot.table(table).map_err(cannot("restore"))?);
     let mut admin = connection(&args.admin, what)?;
-    // A new table gets its name at the end, so that it appears whole or not at all.
+    // A new table is renamed into place at the end, so that it appears atomically.
     let into = args.name.as_ref().map_or(table.to_owned(), |name| format!("{name}$restoring"));
     if let Some(name) = &args.name {
         if !skein_model::is_table_name(name) {
@@ -288,7 +288,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     Ok(Report(text, json!({"rows": rows, "time": snapshot.at.0})))
 }
 
-/// Sends the rows of the snapshot's table `id` to the table `into`. Also returns their number.
+/// Copies the rows of table `id` in the snapshot to the table `into`. Also returns the row count.
 async fn send_table(
     args: &RestoreArgs,
     what: &str,
@@ -405,7 +405,7 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
     conclude(report.print(args.json), failures)
 }
 
-/// Returns the changes, and the errors that did not stop the command.
+/// Returns the changes and any non-fatal errors.
 async fn rewind_tables(
     args: &RewindArgs,
     tables: &[String],
@@ -476,7 +476,7 @@ impl Changes {
         }
     }
 
-    /// The numbers of rows, and the triggers.
+    /// Summarises the row counts and triggers.
     fn summary(&self) -> Report {
         let Changes { rows, created, deleted, triggers, .. } = self;
         let changed = rows - created - deleted;
@@ -527,7 +527,8 @@ impl Changes {
                 admin.call(call.clone().slow()).await.map_err(|error| unreachable(args, what, &error))?;
             match answer.status {
                 StatusCode::OK => break parse(&answer, what)?,
-                // A first request that failed may have written rows, at a time that is not known.
+                // If the first request failed, it may still have written rows at an unknown
+                // timestamp.
                 StatusCode::SERVICE_UNAVAILABLE
                 | StatusCode::GATEWAY_TIMEOUT
                 | StatusCode::TOO_MANY_REQUESTS

@@ -1,9 +1,9 @@
-//! `skein serve`: runs a server, from the lock on its directory to the last request.
+//! `skein serve`: the server lifecycle, from locking the data directory to shutdown.
 //!
-//! The steps of a start: validate the settings, lock the directory and read its identity, open the
-//! cell (which repairs what a crash left behind), open the ports, report "ready". SIGTERM or SIGINT
-//! starts an orderly shutdown: the server accepts no new requests, finishes those in flight, closes
-//! the cell and exits with 0. A second signal exits at once.
+//! At startup, the server validates the settings, locks the directory, reads its identity, opens
+//! the cell (which runs crash recovery), binds the ports and reports "ready". SIGTERM or SIGINT
+//! starts a graceful shutdown: the server stops accepting requests, finishes those in flight,
+//! closes the cell and exits with status 0. A second signal forces an immediate exit.
 
 use crate::certificates::Certificates;
 use crate::config::{CheckedConfig, Config};
@@ -90,9 +90,9 @@ pub fn run(mut args: ServeArgs) -> Result<Exit, CliError> {
     let found = data_dir::read_identity(&dir);
     let is_new = args.init && matches!(found, Err(DataDirError::NotInitialised { .. }));
     let attempt = Attempt { dir: lock.dir().clone(), had, is_new, opened: AtomicBool::new(false) };
-    // Check before a new directory is initialised, and before a large store is opened for nothing.
+    // Fail early, before initialising a new directory or opening a large store.
     let checked = check_addresses(&config).map_err(|e| in_use(&dir, &e));
-    // The ticket comes before the identity. Otherwise a start that is interrupted in between would
+    // Persist the ticket before the identity. Otherwise, an interruption between the two would
     // leave a server that does not know its cell.
     let prepared = checked.and_then(|()| match &ticket {
         Some(ticket) if is_new => {
@@ -140,13 +140,14 @@ fn start(
     outcome
 }
 
-/// A start on a locked directory that may be new. If the start of a new server fails before the
-/// cell is open, the created files are removed, so that the next attempt can use other IDs.
+/// A startup attempt in a locked, possibly new directory. If a new server fails before the cell is
+/// open, the files that it created are removed, so that the next attempt can use different IDs.
 struct Attempt {
     dir: Arc<HeldDir>,
-    /// The files in the directory before the start. `None` if it did not exist.
+    /// The files present before startup, or `None` if the directory did not exist.
     had: Option<Vec<OsString>>,
-    /// Whether the directory had no identity when it was locked, so that no server has used it.
+    /// Whether the directory had no identity when it was locked, meaning that no server has used
+    /// it.
     is_new: bool,
     /// Whether the cell is open. From then on other peers may know this directory.
     opened: AtomicBool,
@@ -157,8 +158,8 @@ impl Attempt {
         if !self.is_new || self.opened.load(Ordering::Acquire) {
             return;
         }
-        // Only a directory that was found empty gets an identity. In any other one, the files may
-        // be the user's.
+        // An identity is only written to an empty directory. Without an identity, the files may
+        // belong to the user.
         let is_ours = data_dir::read_identity(self.dir.path()).is_ok();
         let had = self.had.as_deref().unwrap_or_default();
         let files = std::fs::read_dir(self.dir.path()).into_iter().flatten().flatten();
@@ -320,7 +321,8 @@ async fn serve(
     let cell = tokio::select! {
         opened = Cell::open(options) => opened.map_err(|e| cannot_open(&args.dir, &e))?,
         () = stopped(stop.clone()) => {
-            // Recovery may stop anywhere, as in a crash. The next start repeats it.
+            // Recovery can be interrupted at any point, as in a crash. It runs again at the next
+            // startup.
             output::out("stopped before it was ready");
             return Ok(Exit::Done);
         }
@@ -423,7 +425,8 @@ async fn serve(
         drop(ready_file);
         let trouble = lost_directory(&args.dir, &why);
         output::err(trouble.render().trim_end());
-        // Exit at once, as in a crash: an orderly shutdown might write to files of the new owner.
+        // Exit immediately, as in a crash: a graceful shutdown might write to the new owner's
+        // files.
         std::process::exit(trouble.exit().code().into());
     }
     // The loader stops at the same signal, and has saved its progress.
@@ -461,7 +464,7 @@ fn lost_directory(dir: &Path, why: &str) -> CliError {
     )
 }
 
-/// The first signal starts an orderly shutdown, the second exits at once.
+/// The first signal starts a graceful shutdown, and the second forces an immediate exit.
 async fn watch_signals(mut stops: Stops, stopper: watch::Sender<bool>) {
     stops.next().await;
     supervisor::notify("STOPPING=1");
@@ -474,7 +477,7 @@ async fn watch_signals(mut stops: Stops, stopper: watch::Sender<bool>) {
     std::process::exit(exit.code().into());
 }
 
-/// Waits until the channel says stop, or its sender is gone.
+/// Waits until a stop is signalled or the sender is dropped.
 async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
@@ -509,7 +512,7 @@ struct Addresses {
     admin: SocketAddr,
 }
 
-/// The address that a process on this machine uses.
+/// The address that local clients connect to.
 fn local(addr: SocketAddr) -> String {
     if addr.ip().is_unspecified() { format!("localhost:{}", addr.port()) } else { addr.to_string() }
 }
@@ -552,7 +555,7 @@ fn welcome(
     )
 }
 
-/// Whether the server already serves rows, and what the user can do next.
+/// Returns a hint stating whether the server is serving rows yet, and what to do next.
 fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String {
     let (http, admin) = (local(addrs.http), local(addrs.admin));
     let scheme = config.scheme();
@@ -561,7 +564,7 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
             format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
         }
         Readiness::Ready => format!("ready; skein status --admin-url {scheme}://{admin} shows the cell"),
-        // Normal for a moment after the start.
+        // This is expected briefly after startup.
         Readiness::NotReady(_) if !cell.atlas().is_empty() => format!(
             "listening, and waiting for the leaders of the cohorts; {scheme}://{admin}/health/ready shows \
              when rows are served"
@@ -570,7 +573,7 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
     }
 }
 
-/// Loads the files of `--import`, one after the other. Errors are printed; the server continues.
+/// Loads the `--import` files in order. Errors are printed but do not stop the server.
 async fn load(
     loads: Vec<import::once::Load>,
     host: HostId,
@@ -607,7 +610,7 @@ fn target(addr: SocketAddr, key: &str) -> Result<Target, skein_cli::client::Targ
     Ok(target)
 }
 
-/// Turns an error on opening the cell into an error message with exit code and advice.
+/// Converts a failure to open the cell into a message with an exit code and a suggested next step.
 fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
     let exit = match error {
         OpenError::Log(e) => log_exit(e),
@@ -642,7 +645,7 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
     }
 }
 
-/// The exit code for an error of the log.
+/// The exit code for a log error.
 pub fn log_exit(error: &LogError) -> Exit {
     match error {
         error if error.is_damage() => Exit::Damaged,
@@ -651,7 +654,7 @@ pub fn log_exit(error: &LogError) -> Exit {
     }
 }
 
-/// The exit code for an error of the storage engine.
+/// The exit code for a storage engine error.
 pub fn engine_exit(error: &EngineError) -> Exit {
     match error {
         EngineError::Damaged { .. } => Exit::Damaged,

@@ -11,12 +11,12 @@ use std::os::unix::net::{self, UnixDatagram};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The variable in which systemd names its socket, for units with `Type=notify`.
+/// The environment variable holding systemd's notification socket, for units with `Type=notify`.
 pub const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
-/// The interval between two checks of a server that serves no rows yet.
+/// The polling interval while waiting for the server to start serving rows.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
 
-/// Sends a state such as `READY=1` to systemd, if it has asked for that (`man sd_notify`).
+/// Sends a state such as `READY=1` to systemd, if notifications are enabled (`man sd_notify`).
 pub fn notify(state: &str) {
     let Some(name) = std::env::var_os(NOTIFY_SOCKET).filter(|name| !name.is_empty()) else { return };
     let send = || -> io::Result<usize> {
@@ -35,8 +35,8 @@ pub fn notify(state: &str) {
 
 /// Tells systemd that the server has started. A solo server first waits until it serves rows.
 ///
-/// A peer of a larger cell does not wait: it needs other peers and an atlas, which an operator may
-/// start and apply only after `systemctl start` has returned.
+/// A peer in a multi-peer cell does not wait. It needs the other peers and an atlas, which the
+/// operator might not set up until `systemctl start` has returned.
 pub async fn notify_ready(cell: Cell, is_solo: bool) {
     if std::env::var_os(NOTIFY_SOCKET).is_none() {
         return;
@@ -47,7 +47,8 @@ pub async fn notify_ready(cell: Cell, is_solo: bool) {
     notify("READY=1");
 }
 
-/// Makes the kernel kill this process when its parent ends, even if this process is stopped then.
+/// Asks the kernel to kill this process when its parent exits, even if this process is suspended at
+/// the time.
 pub fn die_with(parent: i32) -> Result<(), CliError> {
     let cannot = || CliError::new(Exit::Failed, format!("cannot run as a child of process {parent}"));
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|e| cannot().because(e))?;

@@ -1,6 +1,5 @@
-//! `skein tickets`: prepares the peers of a cell that others can reach over a network. A ticket
-//! holds what one host needs to join: IDs, addresses and certificates. `skein serve --join` uses
-//! it.
+//! `skein tickets`: provisions the peers for a network-accessible cell. A ticket contains
+//! everything that one host needs for `skein serve --join`: IDs, addresses and certificates.
 
 use crate::cert::{self, keep_pem, read_pem, replace_pem};
 use crate::certificates::names;
@@ -24,7 +23,7 @@ use std::{fs, io};
 const CELL_FILE: &str = "cell.json";
 /// Settings for the first administrator's shell.
 const ADMIN_FILE: &str = "admin.env";
-/// Longest name of a host, in bytes. It is also part of a file's name.
+/// The maximum hostname length, in bytes. The hostname is also used in a file name.
 const NAME_BYTES_MAX: usize = 200;
 const PEER_PORT: u16 = 6278;
 const HTTP_PORT: u16 = 7070;
@@ -40,7 +39,7 @@ struct CellPlan {
     first_admin: String,
 }
 
-/// What one host needs to join a cell.
+/// The settings and credentials that a host needs to join a cell.
 #[derive(Serialize, Deserialize)]
 pub struct Ticket {
     cell: String,
@@ -78,7 +77,8 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     for (name, port) in &hosts {
         let addr = format!("{}:{port}", bracketed(name));
         plan.peers.retain(|peer| !(args.new_id && peer.ends_with(&format!("={addr}"))));
-        // The ticket of a known host was removed, or never written. Other tickets name its ID.
+        // A known host's ticket was deleted or never written. Other tickets already refer to its
+        // host ID.
         let known = plan.peers.iter().filter_map(|peer| peer.split_once('='));
         let known = known.filter(|(_, at)| *at == addr).find_map(|(id, _)| id.parse().ok());
         let host = match known {
@@ -142,7 +142,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// The shell variables of the first administrator.
+/// Generates the shell environment for the initial administrator.
 fn admin_env(host: &str, ca: &Path, token: &AccessToken) -> String {
     format!(
         "# For the shell of the cell's first administrator. Keep it secret.\nexport SKEIN_URL=https://{host}:{HTTP_PORT}\n\
@@ -182,7 +182,7 @@ fn read_cell(what: &str, dir: &Path) -> Result<(CellPlan, Pem, Option<AccessToke
     Ok((plan, Pem { certificate: read(&certificate)?, key: read(&key)? }, None))
 }
 
-/// A host in the arguments: a name or an IP address, and the port for its peers.
+/// Parses a host argument into a hostname or IP address and a peer port.
 fn parse_host(text: &str) -> Result<(String, u16), String> {
     let (name, port) = match text.rsplit_once(':') {
         _ if text.parse::<Ipv6Addr>().is_ok() => (text, PEER_PORT),

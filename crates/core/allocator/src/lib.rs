@@ -12,8 +12,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Returns freed memory to the system at once. Otherwise, the allocator keeps it for a second or
 /// until the next allocation. Takes some milliseconds.
 ///
-/// No safe crate offers this. The exception is worth it: after an import of 5 million rows under
-/// `--memory 256MiB` the process held 298 MB, of which about 80 MB were free.
+/// No safe crate provides this. The saving justifies the unsafe code: after importing 5 million
+/// rows with `--memory 256MiB`, the process held 298 MB, of which about 80 MB was free.
 #[allow(unsafe_code)]
 pub fn give_back() {
     // SAFETY: the function takes no pointers, and any thread may call it at any time.

@@ -9,18 +9,18 @@ use skein_model::access::{AccessToken, SecretHash};
 pub struct UserBody {
     /// The user's name.
     pub user: String,
-    /// Its tokens.
+    /// The user's tokens.
     pub tokens: Vec<TokenBody>,
 }
 
 /// A token, without its secret. Times are in microseconds since 1970.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TokenBody {
-    /// Its ID.
+    /// The token ID.
     pub id: String,
-    /// When it was added.
+    /// The creation time.
     pub created: u64,
-    /// When it expires, if ever.
+    /// The expiry time, if any.
     pub ends: Option<u64>,
 }
 
@@ -29,19 +29,19 @@ pub struct TokenBody {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewTokenBody {
-    /// The name of its user.
+    /// The name of the user who owns the token.
     pub user: String,
     /// The user's permissions in the access list, if the user is new.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub may: Option<String>,
     /// The ID of the token.
     pub id: String,
-    /// The SHA-256 of its secret, in hexadecimal digits.
+    /// The hex-encoded SHA-256 hash of the secret.
     pub sha256: String,
-    /// When it expires, if ever, in microseconds since 1970.
+    /// The expiry time, if any, in microseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ends: Option<u64>,
-    /// The ID of the token that it replaces.
+    /// The ID of the token being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<String>,
     /// The latest expiry time of the replaced token, in microseconds since 1970.

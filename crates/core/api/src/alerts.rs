@@ -9,7 +9,7 @@ use std::time::Duration;
 pub enum AlertKind {
     /// This peer cannot reach any leader, or there is no atlas, so it cannot serve any row.
     NotServing,
-    /// A cohort, or the catalog, has no leader that a majority follows.
+    /// A cohort or the catalog has no leader with a quorum.
     NoMajority,
     /// A member of the cell cannot be reached.
     PeerDown,
@@ -19,7 +19,7 @@ pub enum AlertKind {
     HailUnanswered,
     /// This peer's own address, given to `--share-peer-addr`, cannot be looked up.
     AddressUnresolved,
-    /// A replica on this peer has stopped, or did not open.
+    /// A replica on this peer has stopped or failed to open.
     ReplicaFailed,
     /// The log of this peer has failed and accepts no more entries.
     LogFailed,
@@ -29,14 +29,14 @@ pub enum AlertKind {
     ClockOff,
     /// Some rows have timestamps in the future.
     TimesAhead,
-    /// Deleted data cannot be freed, because freeing it needs temporary room on the drive.
+    /// Deleted data cannot be reclaimed, because the drive lacks the temporary space required.
     NoRoomToReclaim,
     /// A write to the disk hangs, or takes several times as long as on the other peers.
     DiskSlow,
-    /// A replica on this peer has lost data and is rebuilt from the others, or it does not receive
-    /// the rows that it lacks.
+    /// A replica on this peer has lost data and is being rebuilt from the other replicas, or is not
+    /// receiving its missing rows.
     ReplicaRebuilding,
-    /// Backups to a target fail, or are more than a minute behind.
+    /// Backups to a target are failing, or are more than a minute behind.
     BackupLate,
     /// Backups are damaged, or cannot be checked or pruned.
     BackupUnverified,
@@ -44,14 +44,15 @@ pub enum AlertKind {
     DriveFailed,
     /// A replica cannot be moved from a drive, or its old copy cannot be deleted.
     DriveStuck,
-    /// Changes from another cell of a replication group are not arriving.
+    /// Changes from another cell in a replication group are not arriving.
     LinkStalled,
-    /// The clock of another cell of a group is more than a second ahead.
+    /// Another cell in a replication group has a clock that is more than a second ahead.
     CellClockAhead,
-    /// History is no longer retained for another cell of a replication group.
+    /// History is no longer retained for another cell in a replication group.
     #[serde(rename = "cell-lapsed")]
     CellBeyondRetention,
-    /// A check has found rows in which this cell differs from another cell of a group.
+    /// A check has found rows that differ between this cell and another cell in a replication
+    /// group.
     CellsDiffer,
     /// An app's events are long overdue or have failed permanently, or a trigger's table is
     /// missing.
@@ -62,9 +63,9 @@ pub enum AlertKind {
     RecoveryNeeded,
     /// A background job has crashed, or has been failing for five minutes.
     JobFailing,
-    /// A certificate of this peer expires soon, or has expired.
+    /// One of this peer's certificates is about to expire or has expired.
     CertificateExpiring,
-    /// A token without a successor expires soon.
+    /// A token is about to expire and has no replacement.
     TokenExpiring,
     /// This cell has lost writes that it had replicated, and is fetching them from the others.
     CellRolledBack,
@@ -75,7 +76,7 @@ pub enum AlertKind {
 }
 
 impl AlertKind {
-    /// Every kind. Metrics report 0 for those without an alert.
+    /// All alert kinds. The metrics report 0 for kinds with no active alert.
     pub const ALL: [AlertKind; 31] = [
         AlertKind::NotServing,
         AlertKind::NoMajority,
@@ -150,7 +151,7 @@ impl AlertKind {
     /// The interval at which an alert is logged again while it remains active.
     pub fn remind_after(self) -> Duration {
         match self {
-            // These may last for days.
+            // These alerts may stay active for days.
             AlertKind::TimesAhead
             | AlertKind::CertificateExpiring
             | AlertKind::TokenExpiring
@@ -175,7 +176,7 @@ pub fn expires_soon(lifetime: Duration, left: Duration) -> bool {
 /// A currently active fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alert {
-    /// What kind of fault it is.
+    /// The kind of fault.
     #[serde(rename = "name")]
     pub kind: AlertKind,
     /// What is affected: a peer, a cohort or a directory. There is one alert for each kind and

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AppStatus {
-    /// Its name.
+    /// The app name.
     pub app: String,
     /// The active version.
     pub version: u64,
     /// The number of the app's workers, busy or idle.
     pub workers: u64,
-    /// Its handlers by name.
+    /// The app's handlers, by name.
     pub handlers: BTreeMap<String, HandlerStatus>,
     /// The peers that did not respond, and are therefore not included in the figures.
     pub missing: Vec<String>,
@@ -37,15 +37,15 @@ pub struct HandlerStatus {
     pub done_per_second: f64,
     /// The rate of failed attempts.
     pub failed_per_second: f64,
-    /// The median duration of a call or event, with its commit.
+    /// The median duration of a call or event, including the commit.
     pub p50_millis: f64,
     /// The 99th percentile of that duration.
     pub p99_millis: f64,
-    /// The events that it emits each second, by `app@handler`.
+    /// Events emitted per second, keyed by `app@handler`.
     pub emits_per_second: BTreeMap<String, f64>,
 }
 
-/// A line that a handler has logged, or one of its failures.
+/// A log message or failure from a handler.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogLine {
     /// When the line was logged, in microseconds since 1970.
@@ -65,25 +65,25 @@ pub struct DeadEvent {
     pub id: String,
     /// The handler's name.
     pub handler: String,
-    /// Its key, with escapes for bytes that are not text.
+    /// The event key, with non-text bytes escaped.
     pub key: Option<String>,
     /// When the event became a dead letter, in microseconds since 1970.
     pub time: u64,
-    /// The error of the last attempt.
+    /// The error from the last attempt.
     pub error: String,
 }
 
-/// An app, as its administrator sees it.
+/// Administrative information about an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct AppInfo<Manifest = serde_json::Value> {
-    /// Its name.
+    /// The app name.
     pub name: String,
     /// The active version.
     pub version: u64,
     /// A one-line summary of the handlers.
     pub handlers: String,
-    /// Whether it has code that the peers run themselves.
+    /// Whether the app has code that runs directly on the peers.
     pub built_in: bool,
     /// The app's manifest.
     pub manifest: Manifest,
@@ -99,7 +99,7 @@ pub struct AppInfo<Manifest = serde_json::Value> {
 /// A version of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionInfo {
-    /// Its number.
+    /// The version number.
     pub version: u64,
     /// When the version was activated, in microseconds since 1970.
     pub time: u64,
@@ -115,8 +115,8 @@ pub struct Cleared {
 /// One step of a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayPage {
-    /// The number of rows that have become events.
+    /// The number of rows replayed as events.
     pub rows: usize,
-    /// The next value of the parameter `from`, with its escapes. `None` at the end.
+    /// The escaped `from` parameter for the next request. `None` when the replay is complete.
     pub next: Option<String>,
 }

@@ -2,13 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A change of the atlas, the schema, the users or the members.
+/// A change to the atlas, the schema, the users or the cell membership.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeBody {
-    /// When it was made, in microseconds since 1970.
+    /// The time of the change, in microseconds since 1970.
     pub time: u64,
-    /// The user that made it.
+    /// The user who made the change.
     pub user: String,
-    /// What has changed. Texts are shown by the fields that were removed and added.
+    /// A description of the change. Document changes are shown as a diff of removed and added
+    /// fields.
     pub change: String,
 }

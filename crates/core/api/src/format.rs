@@ -4,7 +4,7 @@ use skein_model::{HostId, TxClock};
 use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A number with its noun: `1 cohort`, `2 cohorts`.
+/// Formats a count with a singular or plural noun: `1 cohort`, `2 cohorts`.
 pub fn count(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use skein_model::HostId;
 
-/// The jobs of a cell.
+/// A cell's background jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobList {
     /// The jobs, by name and peer.
@@ -22,22 +22,22 @@ pub struct JobStatus {
     pub host: HostId,
     /// What the job is doing now.
     pub state: JobState,
-    /// The number of steps that it has finished since the peer started.
+    /// The number of steps completed since the peer started.
     pub steps: u64,
     /// When the last step finished.
     pub last_step: Option<u64>,
-    /// What the job reports about its work.
+    /// The job's progress message.
     pub progress: Option<String>,
-    /// The most recent error. It stays after later steps have succeeded.
+    /// The most recent error. Not cleared when later steps succeed.
     pub last_error: Option<JobFailure>,
 }
 
-/// An error of a job.
+/// An error reported by a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobFailure {
-    /// When it occurred.
+    /// When the error occurred.
     pub time: u64,
-    /// Its text.
+    /// The error message.
     pub error: String,
 }
 
@@ -47,18 +47,18 @@ pub struct JobFailure {
 pub enum JobState {
     /// A step is in progress.
     Running,
-    /// It waits for its next step.
+    /// The job is waiting for its next step.
     Idle,
-    /// Another peer runs it. This peer takes over if it becomes the leader.
+    /// The job runs on another peer. This peer takes over if it becomes the leader.
     Standby,
     /// The last step failed, and will be retried.
     Retrying,
-    /// It ended with an internal error, and runs again after a restart.
+    /// The job terminated with an internal error, and will run again after a restart.
     Crashed,
 }
 
 impl JobState {
-    /// The name in JSON.
+    /// The name used in JSON.
     pub fn name(self) -> &'static str {
         match self {
             JobState::Running => "running",

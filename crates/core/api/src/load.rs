@@ -1,4 +1,4 @@
-//! The estimated load of rows and cohorts, as peers report it.
+//! Per-row and per-cohort load estimates reported by peers.
 
 use serde::{Deserialize, Serialize};
 use skein_model::TableId;
@@ -55,7 +55,7 @@ impl RowRates {
     }
 }
 
-/// The load of one window.
+/// The load measured over one time window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
     /// The rates of each cohort, keyed by its position.

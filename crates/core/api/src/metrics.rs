@@ -1,5 +1,5 @@
-//! The list of Prometheus metrics, with their meaning. `/metrics` and `docs/METRICS.md` have the
-//! same texts.
+//! The Prometheus metrics and their descriptions. `/metrics` and `docs/METRICS.md` use the same
+//! descriptions.
 
 /// Upper bounds of the latency buckets, in seconds.
 pub const SECOND_BUCKETS: [f64; 17] = [
@@ -20,14 +20,14 @@ pub const BYTE_BUCKETS: [f64; 11] = [
     16_777_216.0,
     67_108_864.0,
 ];
-/// Upper bounds of all other buckets, which count things.
+/// Bucket upper bounds for the remaining histograms, which record counts.
 pub const COUNT_BUCKETS: [f64; 13] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 4096.0, 16384.0];
 
-/// How a metric behaves.
+/// The Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
-    /// A sum that only grows.
+    /// A monotonically increasing total.
     Counter,
     /// A value that goes up and down.
     Gauge,
@@ -36,7 +36,7 @@ pub enum MetricKind {
 }
 use MetricKind::{Counter, Gauge, Histogram};
 
-/// Every metric of the server, by name.
+/// All server metrics, by name.
 #[rustfmt::skip]
 pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Gauge, "skein_alerts", "Active alerts, by name. See docs/operations/monitoring.md."),
@@ -152,7 +152,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::path::Path;
 
-    /// The names of the metrics that the sources below a folder register.
+    /// Collects the metric names registered by the source files under `dir`.
     fn registered(dir: &Path, names: &mut BTreeSet<String>) {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();

@@ -1,7 +1,6 @@
-//! Health diagnosis and atlas planning: what a status means to an operator, and what another atlas
-//! would change. These are pure functions of a [`CellStatus`](crate::status::CellStatus). The HTTP
-//! interface and the commands of `skein` share them, so both give the same figures in the same
-//! words.
+//! Health diagnosis and atlas planning: interprets a status for operators, and previews atlas
+//! changes. These are pure functions of a [`CellStatus`](crate::status::CellStatus). The HTTP API
+//! and the CLI share them, so both use the same figures and wording.
 
 mod balance;
 mod cancel;

@@ -5,8 +5,8 @@ use skein_model::{HostId, RaftGroupId, TxClock};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// The distance between the greatest reported term and that of a forced membership. It covers the
-/// elections that only unreachable replicas know of.
+/// The gap between the highest reported term and the term of a forced membership. It allows for
+/// elections known only to unreachable replicas.
 pub const TERM_GAP: u64 = 1000;
 
 /// The condition of a replica. If two conditions apply, the greater one takes precedence.
@@ -15,18 +15,19 @@ pub const TERM_GAP: u64 = 1000;
 pub enum ReplicaCondition {
     /// The replica is running and has no known faults.
     Sound,
-    /// It lacks entries that it had acknowledged, because it is an older copy or its log is torn.
+    /// The replica is missing entries that it had acknowledged, because it is an older copy or its
+    /// log is torn.
     RolledBack,
-    /// Its data fails a check, or its disk has failed.
+    /// The replica's data failed a check, or its disk has failed.
     Damaged,
-    /// It has committed entries that its group's leader lacks. Only an operator may discard it.
+    /// The replica has committed entries that the leader lacks. Only an operator may discard it.
     Diverged,
     /// An operator has discarded the replica's data.
     Discarded,
 }
 
 impl ReplicaCondition {
-    /// The name in reports.
+    /// The name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             ReplicaCondition::Sound => "sound",
@@ -42,9 +43,10 @@ impl ReplicaCondition {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RecoveryPlan {
-    /// Identifies the decisions of this plan. Only a plan with the confirmed ID is carried out.
+    /// Identifies this plan's decisions. A plan is executed only if its ID matches the confirmed
+    /// ID.
     pub id: String,
-    /// The groups that need an operator. Empty if there is nothing to recover.
+    /// The Raft groups that need operator intervention. Empty if there is nothing to recover.
     pub groups: Vec<GroupRecovery>,
     /// The unreachable hosts whose directories can never rejoin the cell.
     pub excluded: BTreeSet<HostId>,
@@ -71,7 +73,8 @@ impl RecoveryPlan {
         }
     }
 
-    /// The text for the audit trail. Without `positions`, it has only the decisions.
+    /// Describes the plan for the audit trail. If `positions` is false, only the decisions are
+    /// included.
     pub fn describe(&self, positions: bool) -> String {
         let mut text = "forced recovery; acknowledged writes may be lost".to_owned();
         for group in &self.groups {
@@ -108,13 +111,13 @@ impl RecoveryPlan {
 pub struct GroupRecovery {
     /// The Raft group.
     pub group: RaftGroupId,
-    /// Its name, such as `cohort 3` or `catalog`.
+    /// The group name, such as `cohort 3` or `catalog`.
     pub name: String,
-    /// What happens to it.
+    /// The planned action.
     pub action: RecoveryAction,
-    /// Its reachable replicas.
+    /// The group's reachable replicas.
     pub replicas: Vec<PlannedReplica>,
-    /// Its hosts that cannot be reached. They may have writes that all others lack.
+    /// The group's unreachable hosts, which may hold writes that no other host has.
     pub unreachable: BTreeSet<HostId>,
 }
 
@@ -130,13 +133,13 @@ impl GroupRecovery {
     }
 }
 
-/// What a recovery does with a group.
+/// The recovery action for a Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum RecoveryAction {
-    /// One replica becomes the only member, and then refills the others.
+    /// One replica becomes the only member, and the others are rebuilt from it.
     Force {
-        /// The host of that replica.
+        /// The host of the source replica.
         source: HostId,
     },
     /// The group keeps its majority, and only diverged replicas are discarded.
@@ -155,18 +158,19 @@ pub enum RecoveryAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PlannedReplica {
-    /// Its host.
+    /// The replica's host.
     pub host: HostId,
-    /// Its condition.
+    /// The replica's condition.
     pub condition: ReplicaCondition,
     /// The replica's latest known term. This and the next two fields are `None` if the replica
     /// cannot be opened.
     pub term: Option<u64>,
-    /// The number of entries that its log has ever had.
+    /// The total number of entries ever appended to the replica's log.
     pub entries: Option<u64>,
     /// An upper bound on the timestamps of the writes that the replica has applied. `None` for the
     /// catalog.
     pub ceiling: Option<TxClock>,
-    /// Whether it is deleted although it may have acknowledged writes that the others lack.
+    /// Whether the replica will be deleted, even though it may hold acknowledged writes that the
+    /// others lack.
     pub discard: bool,
 }

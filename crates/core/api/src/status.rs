@@ -1,8 +1,8 @@
 //! The status of the cell as one peer sees it, for `skein status`, `GET /flock` and the health
 //! pages.
 //!
-//! The server writes these types as JSON, and the commands of `skein` read them back. Some of them
-//! also travel between peers, in a binary form.
+//! The server serialises these types as JSON, and the CLI parses them. Some are also sent between
+//! peers in a binary encoding.
 
 use crate::alerts::Alert;
 use serde::{Deserialize, Serialize};
@@ -22,15 +22,15 @@ pub struct CellStatus {
     pub alerts: Vec<ReportedAlert>,
     /// The version of the current atlas; 0 if there is none.
     pub atlas_version: u64,
-    /// All known peers, including this one, by ascending host.
+    /// All known peers, including this one, sorted by host ID.
     pub peers: Vec<PeerStatus>,
-    /// The cohorts in atlas order. During a resharding, its parts instead.
+    /// The cohorts in atlas order. During resharding, this lists the slices instead.
     pub cohorts: Vec<CohortStatus>,
     /// The resharding in progress, if any.
     pub resharding: Option<ReshardStatus>,
-    /// The number of cohorts in the target that follows the current change, if there is one.
+    /// The cohort count of the target queued behind the current change, if any.
     pub cohorts_next: Option<u32>,
-    /// The catalog's own group.
+    /// The status of the catalog's Raft group.
     pub catalog: CatalogStatus,
 }
 
@@ -51,13 +51,13 @@ pub struct ReportedAlert {
 pub enum Health {
     /// No peer reports a problem.
     Healthy,
-    /// The peer that created this status cannot reach it.
+    /// The peer is unreachable from the reporting peer.
     Down,
     /// Several peers could not reach the peer, and it has not refuted the suspicion yet.
     Suspected,
-    /// Other peers do not contact it for a while.
+    /// Other peers have temporarily stopped contacting the peer.
     Avoided,
-    /// It was avoided, and is now being tried again.
+    /// The peer was previously avoided, and is now being tried again.
     Tried,
     /// The peer is in the catalog, but has left or has not been heard from since this peer started.
     Missing,
@@ -77,34 +77,34 @@ impl Health {
     }
 }
 
-/// One peer.
+/// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerStatus {
     /// The peer.
     pub host: HostId,
-    /// The directory that the catalog knows; `None` before the peer has joined.
+    /// The data directory ID registered in the catalog; `None` until the peer joins.
     pub store: Option<StoreId>,
-    /// Whether it is the peer that created this status.
+    /// Whether this is the reporting peer.
     pub is_me: bool,
     /// The peer's health according to gossip.
     pub health: Health,
-    /// Whether there is a connection to it now; true for this peer itself.
+    /// Whether the peer is currently connected. Always true for the reporting peer.
     pub connected: bool,
-    /// The address on which it accepts peer connections.
+    /// The address for peer connections.
     pub peer_addr: Option<String>,
-    /// The address on which it serves HTTP.
+    /// The HTTP address.
     pub http_addr: Option<String>,
-    /// Its release.
+    /// The release that the peer is running.
     pub build: Option<String>,
     /// Whether the peer is draining: it transfers leadership away and does not accept it again.
     pub draining: bool,
-    /// Whether it leads only what no other peer can lead.
+    /// Whether the peer leads a cohort only when no other peer can.
     #[serde(default)]
     pub leads_last: bool,
-    /// The catalog version that it uses.
+    /// The catalog version that the peer is using.
     pub seen: Option<u64>,
-    /// Free bytes on its drive.
+    /// The free space on the peer's drive.
     pub disk_free_bytes: Option<u64>,
     /// The number of the atlas's cohorts that the peer hosts.
     pub cohorts: u32,
@@ -115,7 +115,7 @@ pub struct PeerStatus {
     pub facts: BTreeMap<String, FactValue>,
 }
 
-/// A change of the number of cohorts.
+/// The status of a resharding, which changes the number of cohorts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReshardStatus {
@@ -123,12 +123,12 @@ pub struct ReshardStatus {
     pub from: Vec<BTreeSet<HostId>>,
     /// The hosts of each new cohort.
     pub to: Vec<BTreeSet<HostId>>,
-    /// The number of slices in which the rows move.
+    /// The total number of slices to move.
     pub slices: u32,
     /// The number of slices that have moved. After the first one the resharding cannot be
     /// cancelled.
     pub moved: u32,
-    /// Whether it was cancelled.
+    /// Whether the resharding was cancelled.
     pub cancelled: bool,
 }
 
@@ -136,15 +136,15 @@ pub struct ReshardStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CohortState {
-    /// It has no hosts.
+    /// The cohort has no hosts.
     Empty,
-    /// Its hosts have the rows.
+    /// The rows are on the cohort's assigned hosts.
     Settled,
     /// The rows are about to move to other hosts.
     Issuing,
     /// The rows are moving to other hosts.
     Moving,
-    /// A move was cancelled, and its new hosts may still have votes.
+    /// A move was cancelled, and its new hosts may still be voters.
     Returning,
 }
 
@@ -177,36 +177,36 @@ impl From<&Cohort> for CohortState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CohortStatus {
-    /// Its position in the atlas.
+    /// The cohort's position in the atlas.
     pub index: usize,
-    /// Its group, whose ID is never used again.
+    /// The Raft group ID, which is never reused.
     pub group: RaftGroupId,
-    /// The state of its entry in the atlas.
+    /// The cohort's state in the atlas.
     pub state: CohortState,
     /// The hosts that have the rows.
     pub origin: BTreeSet<HostId>,
-    /// The hosts that will have the rows. The same as `origin` if it is settled.
+    /// The hosts that will hold the rows. Equal to `origin` for a settled cohort.
     pub target: BTreeSet<HostId>,
-    /// Its leader, if known.
+    /// The current leader, if known.
     pub leader: Option<HostId>,
-    /// The host that should lead it when all hosts are healthy.
+    /// The preferred leader when all hosts are healthy.
     pub preferred: Option<HostId>,
     /// The Raft term; 0 if not known.
     pub term: u64,
     /// The number of committed entries; 0 if not known.
     pub committed: u64,
-    /// Its replicas, by ascending host.
+    /// The replicas, sorted by host ID.
     pub replicas: Vec<ReplicaStatus>,
-    /// Whether its voters are changing. Until that is committed, the former voters are needed, too.
+    /// Whether a voter change is in progress. The old voters are still required until it commits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub voters_changing: bool,
     /// The size of the rows on the leader's disk, including history.
     pub bytes: Option<u64>,
-    /// The approximate number of rows in the tables of clients.
+    /// The approximate number of rows in user tables.
     pub rows: Option<u64>,
-    /// The progress of its move; `None` if it is settled.
+    /// The progress of the current move; `None` if the cohort is settled.
     pub moving: Option<MoveStatus>,
-    /// Why the replica on the peer that created this status has stopped, if it has.
+    /// The error that stopped the reporting peer's replica, if any.
     pub failure: Option<String>,
 }
 
@@ -216,25 +216,25 @@ pub struct CohortStatus {
 pub struct ReplicaStatus {
     /// The host.
     pub host: HostId,
-    /// The directory.
+    /// The data directory ID.
     pub store: StoreId,
-    /// Whether it votes. A replica that is catching up does not.
+    /// Whether the replica is a voter. False while it is catching up.
     pub votes: bool,
-    /// The number of entries that it lacks; `None` if the leader does not know.
+    /// The replica's lag in log entries; `None` if unknown to the leader.
     pub lag: Option<u64>,
-    /// The copy of the rows that it is receiving, if there is one.
+    /// The incoming snapshot transfer, if any.
     pub copy: Option<CopyStatus>,
 }
 
-/// A copy of a cohort's rows that a replica is receiving.
+/// The progress of a snapshot transfer to a replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CopyStatus {
-    /// Bytes that have arrived.
+    /// The number of bytes received.
     pub bytes: u64,
     /// The approximate total.
     pub bytes_total: u64,
-    /// Rows that have arrived.
+    /// The number of rows received.
     pub rows: u64,
     /// The approximate total.
     pub rows_total: u64,
@@ -242,15 +242,15 @@ pub struct CopyStatus {
     pub bytes_per_second: Option<u64>,
 }
 
-/// The progress of copying for a move, for all new replicas together.
+/// The copy progress of a move, summed over all new replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MoveStatus {
-    /// Bytes that have arrived.
+    /// The number of bytes received.
     pub bytes: u64,
     /// The approximate total; `None` if the leader did not report.
     pub bytes_total: Option<u64>,
-    /// Rows that have arrived.
+    /// The number of rows received.
     pub rows: u64,
     /// The approximate total; `None` if the leader did not report.
     pub rows_total: Option<u64>,
@@ -259,7 +259,7 @@ pub struct MoveStatus {
     pub bytes_per_second: Option<u64>,
     /// The estimated remaining time in seconds, if known.
     pub seconds_left: Option<u64>,
-    /// What the move waits for.
+    /// What the move is waiting for.
     pub waits_for: Option<String>,
 }
 
@@ -269,7 +269,7 @@ pub struct MoveStatus {
 pub struct CatalogStatus {
     /// The newest catalog version known here; 0 before the bootstrap.
     pub version: u64,
-    /// The version of the schema in it.
+    /// The schema version.
     pub schema_version: u64,
     /// The Raft term. 0 if this peer is not a member and could not query the leader.
     pub term: u64,
@@ -278,9 +278,9 @@ pub struct CatalogStatus {
     pub commit_index: Option<u64>,
     /// The leader, if known.
     pub leader: Option<HostId>,
-    /// Its members, by ascending host.
+    /// The members, sorted by host ID.
     pub members: Vec<CatalogMember>,
-    /// Whether its voters are changing. Until that is committed, the former voters are needed, too.
+    /// Whether a voter change is in progress. The old voters are still required until it commits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub voters_changing: bool,
 }
@@ -294,25 +294,26 @@ pub struct CatalogMember {
     /// Whether the member is a voter yet. `None` if this peer is not a member and could not query
     /// the leader.
     pub votes: Option<bool>,
-    /// The address on which it accepts peer connections.
+    /// The address for peer connections.
     pub peer_addr: Option<String>,
-    /// The address on which it serves HTTP.
+    /// The HTTP address.
     pub http_addr: Option<String>,
 }
 
-/// The deleted data of a table on one peer. Sizes are before compression, except for `freed_bytes`.
+/// Space reclamation status for a table on one peer. All sizes except `freed_bytes` are
+/// uncompressed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerReclaim {
     /// Whether a requested reclaim is still in progress.
     pub running: bool,
-    /// Bytes on disk that were freed since the request. They include deleted data of other tables
-    /// in the same stores.
+    /// Disk space freed since the request, including deleted data from other tables in the same
+    /// stores.
     pub freed_bytes: u64,
     /// Bytes that can be freed now.
     pub left_bytes: u64,
     /// Bytes that are deleted or replaced, but still readable.
     pub readable_bytes: u64,
-    /// When the last of these was deleted or replaced.
+    /// The timestamp of the latest deletion or overwrite counted in `readable_bytes`.
     pub superseded_until: TxClock,
     /// Why some data could not be freed.
     pub trouble: Option<String>,

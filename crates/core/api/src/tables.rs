@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub struct ReclaimBody {
     /// The table's ID.
     pub table: String,
-    /// Whether it is still running.
+    /// Whether the reclaim is still running.
     pub running: bool,
     /// Bytes freed on disk so far.
     pub freed_bytes: u64,
@@ -17,8 +17,8 @@ pub struct ReclaimBody {
     pub left_bytes: u64,
     /// Bytes of deleted and replaced values that can still be read, before compression.
     pub readable_bytes: u64,
-    /// The time when the last of these can be freed, in microseconds since 1970. Absent if that
-    /// never happens, or if there are none.
+    /// When all of `readable_bytes` becomes reclaimable, in microseconds since 1970. Absent if the
+    /// values are retained forever, or if there are none.
     pub readable_until: Option<u64>,
     /// The progress on each peer that has rows.
     pub peers: Vec<PeerReclaimBody>,
@@ -28,11 +28,11 @@ pub struct ReclaimBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerReclaimBody {
-    /// Its host ID.
+    /// The host ID.
     pub host: String,
-    /// Whether it is still running there.
+    /// Whether the reclaim is still running on the peer.
     pub running: bool,
-    /// Bytes freed on its disk so far.
+    /// Disk space freed on the peer so far.
     pub freed_bytes: u64,
     /// Why some space could not be freed.
     pub trouble: Option<String>,
@@ -44,11 +44,11 @@ pub struct PeerReclaimBody {
 pub struct TableEventBody {
     /// The table's ID.
     pub id: String,
-    /// Its name, if it has or had one.
+    /// The table's current or former name, if any.
     pub name: Option<String>,
-    /// When it happened, in microseconds since 1970.
+    /// The timestamp of the operation, in microseconds since 1970.
     pub time: u64,
-    /// Until when a dropped table can be restored, unless it is kept forever.
+    /// The deadline for restoring a dropped table, unless it is retained forever.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restorable_until: Option<u64>,
 }
@@ -58,13 +58,13 @@ pub struct TableEventBody {
 pub struct RewindBody {
     /// The number of rows that were created, changed or deleted, or that would be in a dry run.
     pub rows: u64,
-    /// How many of them had no value before.
+    /// The number of affected rows that previously had no value.
     pub created: u64,
-    /// How many of them were deleted.
+    /// The number of rows deleted.
     pub deleted: u64,
-    /// The triggers that fire for each of them, as `app@handler`.
+    /// The triggers that fire for each affected row, as `app@handler`.
     pub triggers: Vec<String>,
-    /// A timestamp earlier than all of these writes, in microseconds since 1970.
+    /// A timestamp that precedes all writes made by the rewind, in microseconds since 1970.
     pub before: u64,
     /// If the request ended early, the percent-encoded `key` parameter for the next request.
     pub next: Option<String>,
@@ -74,30 +74,30 @@ pub struct RewindBody {
     pub duplicates: Vec<String>,
 }
 
-/// A table in the list.
+/// An entry in the table listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TableLine {
-    /// Its ID.
+    /// The table ID.
     pub id: String,
-    /// Its name. `None` if the schema has none for it.
+    /// The table name. `None` if the table is not named in the schema.
     pub name: Option<String>,
     /// The oldest readable timestamp, in microseconds since 1970.
     pub oldest: u64,
     /// The estimated size of the table's rows and their history on this peer's disk, in bytes.
     pub disk_bytes: u64,
-    /// The replaced and deleted values on this peer that can still be read, in bytes before
-    /// compression, estimated.
+    /// The estimated uncompressed size of the overwritten and deleted values that are still
+    /// readable on this peer.
     pub history_bytes: u64,
-    /// When it was dropped, if it was.
+    /// When the table was dropped, if applicable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dropped: Option<u64>,
-    /// Until when a dropped table can be restored, unless it is kept forever.
+    /// The deadline for restoring a dropped table, unless it is retained forever.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restorable_until: Option<u64>,
-    /// Its settings in the schema.
+    /// The table's schema settings.
     pub settings: BTreeMap<String, String>,
-    /// Its indexes by name, each with `ready` or with the reason why it is not.
+    /// Maps each index name to `ready`, or to the reason that the index is not ready.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub indexes: BTreeMap<String, String>,
     /// The number of rows, if it was counted.

@@ -39,20 +39,21 @@ pub struct Restored {
     pub start: TxClock,
 }
 
-/// A target that is expected to get scheduled backups, until an operator forgets it.
+/// A target that is expected to receive scheduled backups until an operator deregisters it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpectedTarget {
-    /// Its absolute path or its URL.
+    /// The target's absolute path or URL.
     pub address: String,
     /// The host that has the directory. `None` for a URL, and for an inherited target.
     pub host: Option<HostId>,
     /// When the target was registered. Reports about an earlier registration are ignored.
     pub since: TxClock,
-    /// Whether it comes from a restored backup. The cell's first own target replaces it.
+    /// Whether the target was inherited from a restored backup. If so, it is replaced by the first
+    /// target that the cell registers itself.
     pub is_inherited: bool,
 }
 
-/// See the [module](self).
+/// The cell's backup metadata. See the [module documentation](self).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupState {
     /// The schedule.
@@ -65,7 +66,7 @@ pub struct BackupState {
     pub restored: Option<Restored>,
 }
 
-/// A change of the [`BackupState`].
+/// A change to the [`BackupState`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupChange {
     /// Replaces the schedule.
@@ -83,14 +84,14 @@ pub enum BackupChange {
     },
     /// Records the restore of a new cell, with its users.
     Restored(Restored, Arc<AccessState>),
-    /// Expects backups in a target. Changes nothing if it is expected already.
+    /// Registers an expected backup target. Has no effect if the target is already registered.
     Expect(ExpectedTarget),
-    /// No longer expects backups at this address, on any host.
+    /// Deregisters the target at this address, on all hosts.
     Forget(String),
 }
 
 impl BackupState {
-    /// The expectation that a server with this target has registered.
+    /// Returns the registration for a server's backup target.
     pub fn registered(&self, address: &str, host: Option<HostId>) -> Option<&ExpectedTarget> {
         self.expected.iter().find(|it| it.address == address && it.host == host && !it.is_inherited)
     }
@@ -113,8 +114,7 @@ impl BackupState {
         self.restored.as_ref().map_or(TxClock::ZERO, from)
     }
 
-    /// Versions of the users' keys start above this number, so that no version from the old cell is
-    /// reused.
+    /// User key versions start above this number, so that no version from the old cell is reused.
     pub(crate) fn key_versions_from(&self) -> u64 {
         self.restored.as_ref().map_or(0, |restored| restored.start.0)
     }

@@ -1,7 +1,7 @@
-//! The commands of the catalog, and their results.
+//! Catalog commands and their results.
 //!
-//! Commands are compare-and-set: each states what it expects, and changes nothing if that is not
-//! the case. Messages between peers and log entries have the same form:
+//! Commands use compare-and-set semantics: each has a precondition, and has no effect unless it
+//! holds. Peer messages and log entries use the same encoding:
 //!
 //! ```text
 //! | version u8 | Request, in postcard's encoding |
@@ -14,17 +14,19 @@ use skein_model::limits::{ATLAS_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, SCHEMA_BYTES_
 use skein_model::{Cohort, HostId, PeerKey, RaftGroupId, StoreId, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The version of entries that this build writes and reads.
+/// The log entry format version that this build reads and writes.
 pub const REQUEST_VERSION: u8 = 4;
-/// The maximum key length in the users' store, in bytes of UTF-8.
+/// The maximum key length in the user key-value store, in UTF-8 bytes.
 pub const KEY_BYTES_MAX: usize = 512;
-/// The maximum value size in the users' store, in bytes.
+/// The maximum value size in the user key-value store, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
-/// The maximum total size of all keys, values and media types in the users' store, in bytes.
+/// The maximum total size of all keys, values and media types in the user key-value store, in
+/// bytes.
 pub const KEYS_BYTES_MAX: usize = 16 << 20;
-/// The maximum number of keys in the users' store.
+/// The maximum number of keys in the user key-value store.
 pub const KEYS_MAX: usize = 1 << 16;
-/// The longest encoded request. An atlas of the largest allowed text is shorter in binary.
+/// The maximum size of an encoded request. The largest allowed atlas is smaller in binary than as
+/// text.
 pub const REQUEST_BYTES_MAX: usize = ATLAS_BYTES_MAX + SCHEMA_BYTES_MAX;
 
 /// A command with an ID. It takes effect once, however often it is sent.
@@ -32,9 +34,9 @@ pub const REQUEST_BYTES_MAX: usize = ATLAS_BYTES_MAX + SCHEMA_BYTES_MAX;
 pub struct Request {
     /// A random number that the sender chose.
     pub id: u128,
-    /// An index of the catalog's log that the sender knew to be committed before it sent this
-    /// request for the first time. If the catalog still remembers all requests after that index, it
-    /// can tell whether this one was carried out.
+    /// A catalog log index that the sender knew to be committed before its first attempt. The
+    /// catalog can determine whether this request was applied as long as it remembers all requests
+    /// after that index.
     pub after: u64,
     /// Whether the request may be a retry. The rejection of a retry is permanent, so a delayed
     /// earlier copy has no effect either.
@@ -45,16 +47,16 @@ pub struct Request {
     pub command: Command,
 }
 
-/// A user that changes the cell.
+/// The user who requested a change to the cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requester {
     /// The user's name.
     pub user: String,
-    /// When it asked for the change, by the cell's clock.
+    /// The time of the request, according to the cell's clock.
     pub time: TxClock,
 }
 
-/// A change of the catalog.
+/// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Bootstraps the cell. This is the first command of every catalog, and is rejected afterwards.
@@ -67,20 +69,20 @@ pub enum Command {
         /// The expected atlas version.
         if_version: Option<u64>,
     },
-    /// Replaces the schema. With `if_version`, only while the schema has that version.
+    /// Replaces the schema. If `if_version` is set, it must match the current schema version.
     PutSchema {
-        /// The whole text.
+        /// The full schema text.
         text: String,
         /// The expected schema version.
         if_version: Option<u64>,
         /// The cell's current timestamp, recorded when a name is reassigned to another table.
         now: TxClock,
     },
-    /// Registers a host's directory. Changes nothing if that is known.
+    /// Registers a host's data directory. Has no effect if it is already registered.
     Join {
         /// The host.
         host: HostId,
-        /// Its directory.
+        /// The data directory ID.
         store: StoreId,
     },
     /// An operator declares the host's directory permanently lost. In a cell with certificates, a
@@ -94,29 +96,29 @@ pub enum Command {
     Advance {
         /// The Raft groups that have been initialised.
         opened: Vec<RaftGroupId>,
-        /// Cohorts that reach their next state.
+        /// The cohort state transitions.
         steps: Vec<Step>,
     },
-    /// Writes a key of the users' store.
+    /// Writes a key to the user key-value store.
     PutKey {
         /// The key.
         key: String,
-        /// Its new value.
+        /// The new value.
         value: Value,
         /// The condition.
         expect: KeyExpect,
     },
-    /// Removes a key of the users' store. Changes nothing if the key is absent and `expect` allows
-    /// that.
+    /// Removes a key from the user key-value store. Has no effect if the key is absent and `expect`
+    /// permits this.
     DeleteKey {
         /// The key.
         key: String,
         /// The condition.
         expect: KeyExpect,
     },
-    /// Sets target cohorts, by the rules of [`skein_model::Atlas::next`], or of a
-    /// [resharding](crate::state::resharding) if their number changes. With `if_version`, only
-    /// while the atlas has that version.
+    /// Sets the target cohorts using [`skein_model::Atlas::next`], or by
+    /// [resharding](crate::state::resharding) if the cohort count changes. If `if_version` is set,
+    /// it must match the current atlas version.
     PutCohorts {
         /// The cohorts. Only their target hosts are used.
         targets: Vec<Cohort>,
@@ -132,7 +134,7 @@ pub enum Command {
         /// The cell's current timestamp.
         now: TxClock,
     },
-    /// A member reports the key in its certificate. Changes nothing if that is known.
+    /// Records a member's certificate key. Has no effect if the key is already recorded.
     Present {
         /// The host.
         host: HostId,
@@ -152,7 +154,8 @@ pub enum Command {
     Apps(skein_model::apps::AppChange),
     /// Records an operator's forced recovery, before it can lose any write.
     Recover(RecoveryRecord),
-    /// The leader of groups that a resharding has replaced reports their committed entries.
+    /// Records the committed entries of Raft groups replaced by resharding, as reported by their
+    /// leader.
     Ended(BTreeMap<RaftGroupId, skein_raft::Lineage>),
     /// Forgets a host and permanently rejects its ID, whichever certificate it presents.
     Revoke(HostId),
@@ -167,12 +170,12 @@ pub struct RecoveryRecord {
     pub description: String,
 }
 
-/// A change of users or tokens.
+/// A change to users or tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange {
-    /// Replaces the access list. With `if_version`, only while the list has that version.
+    /// Replaces the access list. If `if_version` is set, it must match the list's current version.
     PutList {
-        /// The whole text.
+        /// The full text of the access list.
         text: String,
         /// The expected version of the list.
         if_version: Option<u64>,
@@ -191,13 +194,13 @@ pub enum AccessChange {
     },
     /// Revokes one token.
     RevokeToken {
-        /// Its ID.
+        /// The token ID.
         id: TokenId,
     },
     /// Removes the tokens that have expired.
     Expire,
-    /// Puts the first administrator into an access list that has never been changed. Otherwise
-    /// changes nothing, so that an administrator who was removed does not come back.
+    /// Adds the first administrator. Has no effect if the access list has ever been changed, so a
+    /// removed administrator is not reinstated.
     AddFirstAdmin {
         /// The administrator's token.
         token: NewToken,
@@ -215,7 +218,7 @@ pub enum AccessChange {
 pub struct Bootstrap {
     /// The ID of the bootstrap.
     pub bootstrap_id: BootstrapId,
-    /// The first cohorts, in the state given here.
+    /// The initial cohorts, including their states.
     pub cohorts: Vec<Cohort>,
     /// The version of the first atlas.
     pub atlas_version: u64,
@@ -229,18 +232,18 @@ pub struct Bootstrap {
     pub opened: bool,
 }
 
-/// One cohort reaches its next state.
+/// A state transition for one cohort.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// The cohort's group.
     pub group: RaftGroupId,
-    /// When the cohort entered the state that it leaves: [`crate::CohortFacts::since`].
+    /// When the cohort entered the `from` state. See [`crate::CohortFacts::since`].
     pub since: u64,
-    /// The state that it leaves.
+    /// The state before the transition.
     pub from: StepFrom,
 }
 
-/// The states that a cohort leaves without an administrator.
+/// The states from which a cohort advances automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StepFrom {
     /// A majority of every cohort knows of the move, so it may begin.
@@ -249,7 +252,7 @@ pub enum StepFrom {
     Moving,
 }
 
-/// The condition of a change to a key.
+/// The precondition for changing a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyExpect {
     /// No condition.
@@ -265,12 +268,12 @@ pub enum KeyExpect {
 /// The result of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The new version of what was changed: the atlas, the schema, or the key (0 if it is absent).
-    /// For other commands, that of the catalog.
+    /// The new version of the atlas, schema or key that was changed (0 for an absent key). For
+    /// other commands, the catalog version.
     pub version: u64,
     /// Whether the command changed anything.
     pub changed: bool,
-    /// The index of the log entry that decided it.
+    /// The index of the log entry that determined the outcome.
     pub index: u64,
 }
 
@@ -281,9 +284,9 @@ pub enum Subject {
     Atlas,
     /// The schema.
     Schema,
-    /// A key of the users' store.
+    /// A key in the user key-value store.
     Key(String),
-    /// The document of a group.
+    /// A replication group's configuration document.
     Group(String),
     /// An app.
     App(String),
@@ -301,7 +304,7 @@ impl std::fmt::Display for Subject {
     }
 }
 
-/// Why a command changed nothing.
+/// The reason that a command was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -315,15 +318,15 @@ pub enum Refusal {
         /// The version that was expected.
         expected: u64,
     },
-    /// The key has a value, and the command requires that it has none.
+    /// The key exists, but the command requires it to be absent.
     #[error("key {key:?} exists already, at version {version}")]
     Exists {
         /// The key.
         key: String,
-        /// The version of its value.
+        /// The key's current version.
         version: u64,
     },
-    /// The key has no value, and the command requires one.
+    /// The key is absent, but the command requires it to exist.
     #[error("key {key:?} does not exist")]
     Missing {
         /// The key.
@@ -335,13 +338,13 @@ pub enum Refusal {
     /// The cell has already been bootstrapped.
     #[error("the cell exists already, with bootstrap ID {bootstrap_id}")]
     AlreadyBootstrapped {
-        /// The ID of that bootstrap.
+        /// The existing bootstrap ID.
         bootstrap_id: BootstrapId,
     },
-    /// The cohorts break a rule of the atlas.
+    /// The cohorts do not form a valid atlas.
     #[error("{detail}")]
     BadAtlas {
-        /// The rule.
+        /// The rule that was violated.
         detail: String,
     },
     /// The atlas names hosts that never joined the cell.
@@ -376,7 +379,7 @@ pub enum Refusal {
     OtherStore {
         /// The host.
         host: HostId,
-        /// The known directory.
+        /// The registered directory.
         known: StoreId,
         /// The directory that the host has now.
         joining: StoreId,
@@ -388,7 +391,7 @@ pub enum Refusal {
     StoreTaken {
         /// The directory.
         store: StoreId,
-        /// The host that has it.
+        /// The host that owns the directory.
         host: HostId,
     },
     /// Without the host, a cohort would have no majority and would lose its rows permanently.
@@ -407,7 +410,7 @@ pub enum Refusal {
     /// The key is empty or too long.
     #[error("a key has 1 to {KEY_BYTES_MAX} bytes of UTF-8; this one has {bytes}")]
     KeyLength {
-        /// Its length.
+        /// The key length.
         bytes: usize,
     },
     /// The value is too long.
@@ -415,16 +418,16 @@ pub enum Refusal {
         "a value of the catalog has at most {VALUE_BYTES_MAX} bytes; this one has {bytes}; larger ones belong in a table"
     )]
     ValueTooLong {
-        /// Its length.
+        /// The value size.
         bytes: usize,
     },
     /// The media type is too long.
     #[error("a media type has at most {CONTENT_TYPE_BYTES_MAX} bytes; this one has {bytes}")]
     ContentTypeTooLong {
-        /// Its length.
+        /// The length of the media type.
         bytes: usize,
     },
-    /// The users' store is full.
+    /// The user key-value store is full.
     #[error(
         "the catalog's keys and values would take {bytes} bytes, and at most {KEYS_BYTES_MAX} are allowed; delete some, or use a table"
     )]
@@ -432,11 +435,11 @@ pub enum Refusal {
         /// The size that the store would have.
         bytes: usize,
     },
-    /// The users' store has too many keys.
+    /// The user key-value store has too many keys.
     #[error("the catalog has {KEYS_MAX} keys, and that is the most it holds; delete some, or use a table")]
     TooManyKeys,
-    /// The request is too old: the catalog does not remember whether it was carried out. Nothing
-    /// was done *now*.
+    /// The request is too old for the catalog to determine whether it was already applied. *This*
+    /// attempt had no effect.
     #[error(
         "the request was first sent when entry {after} was the last known, and requests are remembered since entry {since}"
     )]
@@ -449,16 +452,16 @@ pub enum Refusal {
     /// The request was rejected earlier, and the rejection is permanent.
     #[error("this request was refused before")]
     Withdrawn,
-    /// Users or tokens cannot be changed in this way.
+    /// The change to users or tokens is invalid.
     #[error(transparent)]
     Access(#[from] AccessRefusal),
     /// The request is too long.
     #[error("the change takes {bytes} bytes, and at most {REQUEST_BYTES_MAX} are allowed")]
     TooLarge {
-        /// Its length.
+        /// The request size.
         bytes: usize,
     },
-    /// The host was forgotten, and its certificate with it.
+    /// The host was forgotten, and its certificate is barred.
     #[error("{}", barred(*host))]
     Barred {
         /// The host.
@@ -474,13 +477,13 @@ pub enum Refusal {
         /// The position of that cohort.
         cohort: usize,
     },
-    /// A group cannot be changed in this way.
+    /// The change to a replication group is invalid.
     #[error("{detail}")]
     BadGroup {
         /// The reason and the remedy.
         detail: String,
     },
-    /// An app cannot be changed in this way.
+    /// The change to an app is invalid.
     #[error("{detail}")]
     BadApp {
         /// The reason and the remedy.
@@ -493,7 +496,7 @@ pub enum Refusal {
     Excluded {
         /// The host.
         host: HostId,
-        /// Its directory.
+        /// The excluded directory.
         store: StoreId,
     },
 }
@@ -512,7 +515,7 @@ fn list(hosts: &BTreeSet<HostId>) -> String {
     words.join(", ")
 }
 
-/// Why bytes are not a valid request.
+/// An error decoding a request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestFault {
     /// The request was encoded by a different release.
@@ -559,8 +562,7 @@ impl Request {
         }
     }
 
-    /// Decodes what [`Request::encode`] wrote. Accepts any bytes, and returns an error for invalid
-    /// ones.
+    /// Decodes the output of [`Request::encode`]. Returns an error for malformed input.
     pub fn decode(bytes: &[u8]) -> Result<Request, RequestFault> {
         match bytes.split_first() {
             None => Err(RequestFault::Malformed("it is empty".into())),

@@ -32,11 +32,11 @@ use std::sync::Arc;
 pub struct Content {
     /// The state that every peer knows.
     pub state: Arc<CatalogState>,
-    /// The users' store, which only members of the catalog's group keep.
+    /// The user key-value store, which is held only by catalog members.
     pub keys: Keys,
     /// The latest requests.
     recent: Recent,
-    /// The latest changes by users, which only members of the catalog's group keep.
+    /// The audit trail of recent user changes, which is held only by catalog members.
     pub audit: AuditTrail,
 }
 
@@ -288,8 +288,8 @@ fn put_cohorts(state: &mut CatalogState, index: u64, atlas: Atlas) {
         facts.since = index;
         match (old, new) {
             (_, Cohort::Settled { .. }) => facts.lingering_voters.clear(),
-            // The members were moving. Wherever they are now is where the next move begins, so all
-            // of them may still vote.
+            // A membership change was in progress. The next move starts from whatever membership it
+            // reached, so any of its hosts may still be voters.
             (Cohort::Moving { .. } | Cohort::Returning { .. }, Cohort::Issuing { .. }) => {
                 facts.lingering_voters.extend(old.hosts());
             }
@@ -415,17 +415,17 @@ fn forget(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, R
         // The catalog's group follows cohort 0, but uses only some of its hosts.
         let kept = (position == 0).then(|| [kept_by(one), kept_by(other)]);
         if cohort.target().contains(&host) {
-            // The cohort names this host, so it cannot settle until the host has a directory again.
-            // So the host may be forgotten if the others are enough for a majority in every state
-            // of the move. The move itself may need this host, but a lost directory does not help
-            // it.
+            // The cohort includes this host, and cannot settle until the host has a directory
+            // again. The host can therefore be forgotten if the remaining hosts form a majority in
+            // every state of the move. The move itself may need this host, but a lost directory is
+            // of no use to it.
             let stay = |ends: [&BTreeSet<HostId>; 2]| ends.iter().all(|voters| decide(voters, &left));
             if !(stay([one, other]) && kept.is_none_or(|[one, other]| stay([&one, &other]))) {
                 return Err(Refusal::LastCopies { host, cohort: position });
             }
             continue;
         }
-        // A host that the target does not name no longer votes once the cohort is settled.
+        // A host that is not in the target stops being a voter once the cohort settles.
         let votes = cohort.hosts().any(|h| h == host)
             && !(survive([one, other], &left)
                 && kept.is_none_or(|[one, other]| survive([&one, &other], &left)));

@@ -7,7 +7,7 @@ use skein_cohort::RequestError;
 use skein_model::HostId;
 use skein_raft::GroupError;
 
-/// Why the catalog was not read or changed.
+/// An error reading or changing the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CatalogError {
@@ -20,8 +20,8 @@ pub enum CatalogError {
         /// The last error encountered.
         why: String,
     },
-    /// The time ran out after the command was sent. It may have taken effect, or may do so later.
-    /// Read the subject again to find out.
+    /// The command timed out after it was sent. It may have taken effect, or may do so later. Read
+    /// the affected item again to find out.
     #[error("it is unknown whether the catalog was changed: {why}")]
     Unknown {
         /// Why the wait ended.
@@ -43,7 +43,7 @@ pub enum CatalogError {
         /// The evidence.
         why: String,
     },
-    /// The leaders of cohorts still need the directory of this host. Nothing changed.
+    /// Cohort leaders still need this host's directory. Nothing changed.
     #[error("host {host} cannot be forgotten now: {why}")]
     StillNeeded {
         /// The host.
@@ -57,13 +57,13 @@ pub enum CatalogError {
         /// The host.
         host: HostId,
     },
-    /// This peer has met another cell with the same ID.
+    /// This peer has detected another cell with the same ID.
     #[error(transparent)]
     TwoBootstraps(#[from] TwoBootstraps),
-    /// This peer's disk could not save the catalog.
+    /// The catalog could not be saved to this peer's disk.
     #[error("cannot save the catalog: {detail}")]
     Disk {
-        /// The file, and the system's message.
+        /// The file name and the operating system's error message.
         detail: String,
     },
 }

@@ -17,8 +17,8 @@ pub use skein_storage::small_file::FileError;
 
 /// The format that this build writes and reads.
 pub const CATALOG_FORMAT: u32 = 15;
-/// The longest file that is read. The largest allowed atlas, schema, members and keys take less
-/// than half of it.
+/// The maximum file size accepted. The largest allowed atlas, schema, membership and keys together
+/// use less than half of this.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The state of this peer's replica, as of one log entry.
@@ -41,43 +41,43 @@ pub struct Saved {
     pub content: Content,
 }
 
-/// Reads a file of the catalog. `None` if there is none. Blocks.
+/// Reads a catalog file, or returns `None` if it does not exist. Performs blocking I/O.
 pub fn read(disk: &dyn Disk, name: &str) -> Result<Option<Saved>, FileError> {
     let body = small_file::read(disk, name, KIND)?;
     body.map(|body| decode(&body, &disk.describe(name))).transpose()
 }
 
-/// Decodes the bytes of a file. Accepts any bytes, and returns an error for invalid ones. `file`
-/// names the file in errors.
+/// Decodes a catalog file, returning an error for malformed input. `file` is the name used in error
+/// messages.
 pub fn parse(bytes: &[u8], file: &str) -> Result<Saved, FileError> {
     decode(KIND.body(bytes, file)?, file)
 }
 
-/// Replaces a file durably. After an error the old file is still there. Blocks.
+/// Replaces a file durably. On error, the old file is left in place. Performs blocking I/O.
 pub fn write(disk: &dyn Disk, name: &str, saved: &Saved) -> Result<(), FileError> {
     small_file::replace(disk, name, KIND, &encode(saved))
 }
 
-/// Whether there is any file of a catalog. A peer that holds rows has one, unless its files are
-/// lost. Blocks.
+/// Whether any catalog file exists. A peer that stores rows always has one, unless its files were
+/// lost. Performs blocking I/O.
 pub fn is_there(disk: &dyn Disk) -> Result<bool, FileError> {
     let list = |source| FileError::Io { verb: "look for", file: disk.describe(REPLICA), source };
     let names = disk.list().map_err(list)?;
     Ok([REPLICA, LEARNED, INTENT].iter().any(|name| names.iter().any(|found| found == name)))
 }
 
-/// Reads the record of a bootstrap in progress on this peer. `None` if there is none. Blocks.
+/// Reads the record of this peer's in-progress bootstrap, if any. Performs blocking I/O.
 pub(crate) fn read_intent(disk: &dyn Disk) -> Result<Option<Bootstrap>, FileError> {
     let body = small_file::read(disk, INTENT, KIND)?;
     body.map(|body| decode(&body, &disk.describe(INTENT))).transpose()
 }
 
-/// Saves the bootstrap that is about to begin, durably. Blocks.
+/// Durably records the intent to bootstrap. Performs blocking I/O.
 pub(crate) fn write_intent(disk: &dyn Disk, bootstrap: &Bootstrap) -> Result<(), FileError> {
     small_file::replace(disk, INTENT, KIND, &encode(bootstrap))
 }
 
-/// Removes the record of the bootstrap in progress. Blocks.
+/// Removes the record of the in-progress bootstrap. Performs blocking I/O.
 pub(crate) fn remove_intent(disk: &dyn Disk) -> Result<(), FileError> {
     match disk.remove(INTENT) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -101,7 +101,7 @@ fn decode<T: for<'a> Deserialize<'a>>(body: &[u8], file: &str) -> Result<T, File
     }
 }
 
-/// A whole file with this body, for tests of the decoder.
+/// Builds a complete file with the given body, for decoder tests.
 pub fn with_body(body: &[u8]) -> Vec<u8> {
     KIND.file(body)
 }

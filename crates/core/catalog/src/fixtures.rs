@@ -1,4 +1,4 @@
-//! Catalog states for the tests of this crate and of the crates above it.
+//! Catalog state fixtures for tests in this crate and its dependants.
 
 use crate::command::{Bootstrap, Command, Request};
 use crate::content::Content;

@@ -41,19 +41,19 @@ pub type RandomSource = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// The options for opening a peer's catalog.
 pub struct CatalogOptions {
-    /// The disk with its files.
+    /// The disk that holds the catalog files.
     pub files: Arc<dyn Disk>,
     /// The log of group [`skein_model::RaftGroupId::CATALOG`].
     pub log: GroupLog,
-    /// The options of its replica; `me` is this peer.
+    /// The replica options; `me` is this peer.
     pub group: GroupOptions,
     /// Connects to the catalogs of other peers.
     pub link: Arc<dyn CatalogLink>,
-    /// Random numbers for the IDs of requests and bootstraps, and for delays.
+    /// The source of randomness for request IDs, bootstrap IDs and delays.
     pub random: RandomSource,
 }
 
-/// The catalog of this peer. Clones share it.
+/// A handle to this peer's catalog. Clones refer to the same catalog.
 #[derive(Clone)]
 pub struct Catalog {
     pub(crate) inner: Arc<Inner>,
@@ -79,7 +79,7 @@ pub(crate) struct Inner {
     pub(crate) leader: Mutex<Option<HostId>>,
 }
 
-/// The background tasks. They end with the last handle.
+/// The background tasks, which stop when the last handle is dropped.
 struct Tasks(Mutex<Vec<JoinHandle<()>>>);
 
 impl Tasks {
@@ -94,18 +94,18 @@ impl Drop for Tasks {
     }
 }
 
-/// A summary of the catalog that a peer knows, of a few dozen bytes. Peers spread it by gossip.
+/// A compact summary (a few dozen bytes) of a peer's catalog state, distributed by gossip.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// The bootstrap of the cell.
+    /// The cell's bootstrap ID.
     pub bootstrap_id: Option<BootstrapId>,
     /// The version of the catalog; 0 for none.
     pub version: u64,
-    /// The version of the atlas in it.
+    /// The atlas version.
     pub atlas_version: u64,
-    /// The version of the schema in it.
+    /// The schema version.
     pub schema_version: u64,
-    /// The hosts that keep it.
+    /// The hosts that replicate the catalog.
     pub members: BTreeSet<HostId>,
 }
 
@@ -126,7 +126,7 @@ impl Summary {
         crate::link::encode(self)
     }
 
-    /// Decodes what [`Summary::encode`] wrote. `None` for anything else.
+    /// Decodes the output of [`Summary::encode`]. Returns `None` for malformed input.
     pub fn decode(bytes: &[u8]) -> Option<Summary> {
         crate::link::decode(bytes).ok()
     }
@@ -141,17 +141,17 @@ pub struct CatalogInfo {
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<HostId>,
-    /// Whether this peer leads.
+    /// Whether this peer is the leader.
     pub leading: bool,
     /// The number of log entries applied here.
     pub applied: u64,
     /// The number of log entries known here to be committed.
     pub committed: u64,
-    /// The hosts that should keep the catalog.
+    /// The hosts that should replicate the catalog.
     pub members: BTreeSet<HostId>,
     /// The voters that this peer's replica knows; empty if the peer is not a member.
     pub voters: BTreeSet<ReplicaAddr>,
-    /// Why this peer's replica stopped, if it did.
+    /// The error that stopped this peer's replica, if any.
     pub failure: Option<String>,
 }
 
@@ -181,7 +181,8 @@ impl Catalog {
             let (log, options_of_group) = (options.log, options.group);
             let opened = Group::open(log.clone(), machine.clone(), options_of_group.clone()).await;
             let group = match opened {
-                // Other hosts have the catalog, too. So this peer starts, and renews its replica.
+                // Other hosts also hold the catalog, so this peer can start and then rebuild its
+                // replica.
                 Err(GroupError::Stopped(failure @ Failure::Damaged(_)))
                     if known.state().catalog_hosts().iter().any(|host| *host != me.host) =>
                 {
@@ -214,8 +215,8 @@ impl Catalog {
         self.inner.known.watch()
     }
 
-    /// The other bootstrap, if this peer has met another cell with the same ID. The transport keeps
-    /// the two cells apart.
+    /// The conflicting bootstrap, if this peer has detected another cell with the same ID. The
+    /// transport keeps the two cells isolated.
     pub fn conflict(&self) -> watch::Receiver<Option<TwoBootstraps>> {
         self.inner.known.conflict()
     }
@@ -225,8 +226,8 @@ impl Catalog {
         Summary::of(&self.inner.known.state())
     }
 
-    /// Learns a state of another peer if it is newer than the known one, and returns whether it
-    /// was. The state is saved before anything uses it, unless the disk cannot save it.
+    /// Adopts another peer's state if it is newer than the known state, and returns whether it was
+    /// adopted. The state is persisted before use, unless the disk write fails.
     ///
     /// # Errors
     ///
@@ -255,8 +256,8 @@ impl Catalog {
     /// The error is for that peer's operator.
     ///
     /// A peer with a newer catalog is always accepted, because its directory may have been replaced
-    /// while this peer was off. If that holds for all other peers, this one can only learn it from
-    /// them.
+    /// while this peer was offline. If all other peers' directories were replaced, this peer would
+    /// have no other way to find out.
     pub fn admit(
         &self,
         host: HostId,
@@ -295,7 +296,7 @@ impl Catalog {
         Box::pin(async move { self.change_for(None, command, deadline).await })
     }
 
-    /// Like [`Catalog::change`], for a user. [`Catalog::audit`] shows the change.
+    /// Like [`Catalog::change`], but on behalf of a user. The change appears in [`Catalog::audit`].
     pub async fn change_for(
         &self,
         by: Option<Requester>,
@@ -334,8 +335,8 @@ impl Catalog {
         self.inner.spread(deadline).await;
     }
 
-    /// Records that a host uses this catalog version; the supervisor's decisions depend on it.
-    /// Cheap. To be called repeatedly for every host of the atlas, including this one.
+    /// Records the catalog version that a host is using, as input to the supervisor. This call is
+    /// cheap, and should be made regularly for every host in the atlas, including this one.
     pub fn saw(&self, host: HostId, version: u64) {
         let mut observed = self.inner.observed();
         if observed.seen(host) < version {
@@ -345,8 +346,8 @@ impl Catalog {
         }
     }
 
-    /// Reports the state of a cohort's group to the catalog's leader. To be repeated about once a
-    /// second until the catalog shows it.
+    /// Reports the state of a cohort's Raft group to the catalog leader. Call this about once a
+    /// second until the catalog reflects the report.
     pub fn report(&self, report: Report, deadline: Instant) -> BoxFuture<'_, Result<(), CatalogError>> {
         Box::pin(async move { self.inner.report(report, deadline).await })
     }
@@ -356,7 +357,7 @@ impl Catalog {
         Box::pin(async move { self.inner.answer(from, body, deadline).await })
     }
 
-    /// Handles a request of another replica of the catalog's group.
+    /// Handles a request from another catalog replica.
     pub async fn handle_request(&self, from: ReplicaAddr, body: Bytes) -> Result<Bytes, GroupError> {
         self.inner.group().handle_request(from, body).await
     }
@@ -407,7 +408,7 @@ impl Catalog {
         kept.then(|| machine.look(crate::file::encode))
     }
 
-    /// The state of this peer's own replica, whatever it has learned from others.
+    /// The state applied by the local replica, ignoring any state learned from other peers.
     pub fn applied_state(&self) -> Arc<CatalogState> {
         self.inner.machine.look(|content| content.state.clone())
     }
@@ -417,8 +418,8 @@ impl Catalog {
         matches!(&self.inner.group().status().members[..], [only] if only.replica == self.inner.me)
     }
 
-    /// What a new data directory needs: the whole replica if it is the only one, and otherwise the
-    /// newest known state.
+    /// Returns the catalog data for a new data directory: the whole replica if it is the only
+    /// replica, and otherwise the newest known state.
     pub fn copy(&self) -> file::Saved {
         match self.is_only_replica() {
             true => self.inner.machine.saved(),
@@ -426,8 +427,8 @@ impl Catalog {
         }
     }
 
-    /// The version and the log position of [`Catalog::copy`]. `None` while the only replica applies
-    /// its log again after a start, because an earlier copy is newer then.
+    /// The version and log position of [`Catalog::copy`]. `None` while the only replica is
+    /// replaying its log after startup, because an earlier copy would be more up to date.
     pub fn copy_position(&self) -> Option<(u64, u64)> {
         let (known, machine) = (self.inner.known.state().version, &self.inner.machine);
         if !self.is_only_replica() {
@@ -492,7 +493,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Puts a newly opened replica to use.
+    /// Activates a newly opened replica.
     fn resume(&self, replica: Group<CatalogMachine>) {
         *write_locked(&self.inner.replica) = replica;
         *locked(&self.tasks.0) = driver::start(&self.inner);
@@ -532,7 +533,7 @@ impl Inner {
 
     /// Creates a request that was never sent before.
     pub(crate) fn request(&self, command: Command) -> Request {
-        // The entries known here are committed.
+        // All locally known entries are committed.
         let after = self.known.state().version.max((*self.machine.position().borrow()).saturating_sub(1));
         Request { id: self.draw_id(), after, again: false, by: None, command }
     }

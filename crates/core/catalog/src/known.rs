@@ -32,7 +32,8 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    /// Reads the file. Without one, no state is known. Blocks.
+    /// Loads the saved state, or starts with no state if the file is missing. Performs blocking
+    /// I/O.
     pub(crate) fn open(disk: Arc<dyn Disk>) -> Result<Known, FileError> {
         let state = file::read(&*disk, LEARNED)?.map(|saved| saved.content.state).unwrap_or_default();
         Ok(Known {
@@ -55,7 +56,8 @@ impl Known {
         self.conflict.subscribe()
     }
 
-    /// Checks that a bootstrap is this peer's own, if both are known. Remembers a conflict.
+    /// Checks that `theirs` matches this peer's bootstrap ID, if both are known, and records any
+    /// conflict.
     pub(crate) fn check(&self, theirs: Option<BootstrapId>) -> Result<(), TwoBootstraps> {
         let ours = self.newest.borrow().bootstrap_id;
         match (ours, theirs) {
@@ -70,11 +72,11 @@ impl Known {
         }
     }
 
-    /// Learns a state if it is newer, and returns whether it was.
+    /// Adopts a state if it is newer, and returns whether it was adopted.
     ///
-    /// The state is saved before anything uses it, so that a peer with replicas of cohorts knows a
-    /// catalog at every start. If the disk cannot save it, it is used anyway: on a full disk a peer
-    /// must learn where its rows may go. [`Known::keep`] tries again to save it.
+    /// The state is persisted before use, so that a peer with cohort replicas always has a catalog
+    /// at startup. If the write fails, the state is used anyway, because a peer with a full disk
+    /// must still learn where its rows can move. [`Known::keep`] retries the write.
     pub(crate) async fn learn(&self, state: Arc<CatalogState>) -> Result<bool, TwoBootstraps> {
         self.check(state.bootstrap_id)?;
         if state.version <= self.state().version {

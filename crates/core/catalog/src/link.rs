@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The version that this build uses.
+/// The message format version that this build uses.
 const VERSION: u8 = 6;
-/// The longest message. It has room for the largest state, list or request.
+/// The maximum message size, which accommodates the largest state, listing or request.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of keys in one list.
 pub const LIST_MAX: usize = 1000;
-/// The largest size of the values in one list, in bytes. Its first value may be larger.
+/// The maximum total size of the values in one listing, in bytes. The first value may exceed this
+/// limit.
 pub const LIST_BYTES_MAX: usize = 1 << 20;
 /// The maximum time for which a host holds a watch. The client then reissues it.
 pub const WATCH_MAX: Duration = Duration::from_secs(60);
@@ -32,7 +33,7 @@ pub const WATCH_MAX: Duration = Duration::from_secs(60);
 /// Why a host did not respond.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
-    /// The request certainly did not reach the host.
+    /// The request definitely did not reach the host.
     #[error("cannot be reached: {0}")]
     NotSent(String),
     /// The host may have received the request, and may yet carry it out.
@@ -61,7 +62,7 @@ pub trait CatalogLink: Send + Sync + 'static {
         BTreeSet::new()
     }
 
-    /// Whether a hailed name stands for hosts whose IDs are not known yet.
+    /// Whether a `--hail` name refers to hosts whose IDs are not yet known.
     fn hails_unknown_hosts(&self) -> bool {
         false
     }
@@ -76,7 +77,7 @@ pub(crate) enum CatalogCall {
         /// The host that is about to bootstrap the cell.
         founder: HostId,
     },
-    /// The founder has given up, so the promise ends.
+    /// Releases the promise, because the founder has abandoned the bootstrap.
     Release {
         /// The founder.
         founder: HostId,
@@ -87,10 +88,10 @@ pub(crate) enum CatalogCall {
         targets: Vec<Cohort>,
         /// The expected atlas version; 0 for none.
         if_version: Option<u64>,
-        /// The user that asks for it.
+        /// The requesting user.
         by: Option<Requester>,
     },
-    /// A change, for the leader.
+    /// A change request, sent to the leader.
     Change(Request),
     /// Asks for the newest state, if it is newer than `have`.
     State {
@@ -101,7 +102,7 @@ pub(crate) enum CatalogCall {
     Get {
         /// The key.
         key: String,
-        /// Whether the result must include every change acknowledged before.
+        /// Whether the result must include all previously acknowledged changes.
         fresh: bool,
     },
     /// Lists keys.
@@ -112,7 +113,7 @@ pub(crate) enum CatalogCall {
         after: Option<String>,
         /// The maximum number of keys.
         max: usize,
-        /// Whether the result must include every change acknowledged before.
+        /// Whether the result must include all previously acknowledged changes.
         fresh: bool,
     },
     /// Waits until a key's version changes.
@@ -124,9 +125,10 @@ pub(crate) enum CatalogCall {
         /// How long to wait.
         wait: Duration,
     },
-    /// The report of a cohort's leader.
+    /// A report from a cohort leader.
     Report(Report),
-    /// Asks for a state that includes every change acknowledged before, if it is newer than `have`.
+    /// Requests a state that includes all previously acknowledged changes, if it is newer than
+    /// `have`.
     FreshState {
         /// The version that the sender has.
         have: u64,
@@ -136,7 +138,7 @@ pub(crate) enum CatalogCall {
         /// The version that the sender has.
         version: u64,
     },
-    /// Asks for the latest changes by users.
+    /// Requests the audit trail.
     Audit,
 }
 
@@ -145,11 +147,11 @@ pub(crate) enum CatalogCall {
 pub(crate) enum CatalogReply {
     /// The reply to [`CatalogCall::Promise`].
     Promised {
-        /// The directory of the host that replies.
+        /// The responding host's directory.
         store: StoreId,
-        /// The bootstrap that it knows.
+        /// The bootstrap ID known to the responding host.
         bootstrap_id: Option<BootstrapId>,
-        /// The host that has its promise.
+        /// The founder that holds the promise.
         to: HostId,
     },
     /// The reply to [`CatalogCall::Change`] and [`CatalogCall::Bootstrap`].
@@ -164,10 +166,10 @@ pub(crate) enum CatalogReply {
     Done,
     /// This host does not lead the catalog. Nothing was done.
     Elsewhere {
-        /// The leader that it knows.
+        /// The leader, if known.
         leader: Option<HostId>,
     },
-    /// Nothing was done, for this reason.
+    /// The request failed for the given reason, and had no effect.
     Failed(String),
     /// The change may have taken effect, or may do so later.
     Unknown(String),
@@ -186,7 +188,7 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
     postcard::to_extend(message, vec![VERSION]).unwrap_or_default().into()
 }
 
-/// Decodes what [`encode`] wrote. Accepts any bytes, and returns an error for invalid ones.
+/// Decodes the output of [`encode`]. Returns an error for malformed input.
 pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, Malformed> {
     if MESSAGE_BYTES_MAX < bytes.len() {
         return Err(Malformed(format!("it has {} bytes", bytes.len())));
@@ -202,8 +204,7 @@ pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, Malf
     }
 }
 
-/// Decodes any bytes as a message in either direction. A valid message is unchanged after encoding
-/// and decoding.
+/// Decodes arbitrary bytes as a request and as a reply, and checks that valid messages round-trip.
 pub fn fuzz(bytes: &[u8]) {
     match decode::<CatalogCall>(bytes) {
         Ok(ask) => assert_eq!(decode(&encode(&ask)), Ok(ask)),

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
-/// The number of kept results of applied entries. The proposer reads its result as soon as the
-/// entry is applied, so a few would be enough.
+/// The number of entry results to retain. The proposer reads its result as soon as the entry is
+/// applied, so only a few are needed.
 const RESULTS_MAX: usize = 256;
 
 /// The result of an entry.
@@ -29,7 +29,7 @@ pub struct CatalogMachine {
     /// Held while the file is written, so that older content never replaces newer content.
     writing: Arc<tokio::sync::Mutex<()>>,
     state: watch::Sender<Arc<CatalogState>>,
-    /// The number of applied entries. Watches of keys wait for it.
+    /// The number of applied entries. Key watches wait for this value to change.
     position: watch::Sender<u64>,
 }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use skein_raft::{MachineError, place_skipping_to};
 use std::sync::Arc;
 
-/// The number of log indexes that a forced catalog skips. Versions of the catalog and of its keys
-/// are log indexes, and those that only lost replicas have seen must not be used again.
+/// The number of log indexes skipped by a forced recovery. Catalog and key versions are log
+/// indexes, and versions seen only by lost replicas must not be reused.
 const INDEX_GAP: u64 = 1_000_000;
 
 /// An instruction to make one replica the only member of the catalog's group.
@@ -24,13 +24,13 @@ pub struct ForcedCatalog {
     pub continues: bool,
     /// The user who ordered the recovery.
     pub by: Requester,
-    /// What the audit trail and the catalog record of it.
+    /// The recovery record for the audit trail and the catalog.
     pub record: RecoveryRecord,
 }
 
 impl ForcedCatalog {
-    /// The replica's content after the recovery. `saved` includes its whole log. The new version
-    /// is above all that any peer knows, so every peer adopts it.
+    /// Returns the replica's content after recovery. `saved` reflects the replica's entire log. The
+    /// new version is higher than any version known to a peer, so every peer adopts it.
     pub(crate) fn apply(self, mut saved: Saved, request_id: u128) -> Result<Saved, MachineError> {
         let ForcedCatalog { newest, continues, by, record, .. } = self;
         let own = &saved.content.state;

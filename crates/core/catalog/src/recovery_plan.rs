@@ -1,5 +1,5 @@
-//! The plan of `skein recover`: forced reconfiguration of the Raft groups that cannot recover
-//! without a risk to acknowledged writes. Compare "loss of quorum recovery" in CockroachDB.
+//! Planning for `skein recover`: forced reconfiguration of Raft groups that cannot recover without
+//! risking acknowledged writes. Compare "loss of quorum recovery" in CockroachDB.
 //!
 //! [`plan`] is a pure function of what the reachable peers report. `docs/internals/recovery.md`
 //! describes how a plan is carried out.
@@ -11,10 +11,10 @@ use skein_raft::ReplicaSummary;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A peer's report of one of its replicas.
+/// A peer's report on one of its replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
-    /// Whether its data can be trusted.
+    /// Whether the replica's data can be trusted.
     pub condition: ReplicaCondition,
     /// `None` if the replica cannot be opened.
     pub summary: Option<ReplicaSummary>,
@@ -29,7 +29,7 @@ pub type ReplicaReports = BTreeMap<HostId, BTreeMap<RaftGroupId, ReplicaReport>>
 pub struct ExpectedGroup {
     /// The Raft group.
     pub group: RaftGroupId,
-    /// Its name for the operator.
+    /// The name shown to the operator.
     pub name: String,
     /// Empty if the catalog no longer has the group, but a peer still has a replica.
     pub hosts: BTreeSet<HostId>,
@@ -119,7 +119,7 @@ fn readable_replicas(group: RaftGroupId, reports: &ReplicaReports) -> Vec<Readab
     readable.collect()
 }
 
-/// `None` if the group needs no operator.
+/// Plans one group's recovery. Returns `None` if no operator intervention is needed.
 fn plan_group(expected: &ExpectedGroup, reports: &ReplicaReports, keep: &[HostId]) -> Option<GroupRecovery> {
     let (action, discarded) = decide(expected.group, &readable_replicas(expected.group, reports), keep)?;
     Some(planned(expected, reports, action, &discarded))
@@ -229,8 +229,8 @@ fn decide(
     let Some(source) = kept.iter().max_by_key(rank) else {
         return Some((RecoveryAction::NoCopy, BTreeSet::new()));
     };
-    // After a conflict the other replicas could still form a majority without the source. Without
-    // one they cannot, and the source rebuilds them or brings them up to date.
+    // After a conflict, the other replicas could still form a majority without the source. If there
+    // was no conflict they cannot, and the source rebuilds them or brings them up to date.
     let stays = |it: &ReadableReplica<'_>| {
         it.host == source.host || !is_conflict && it.summary.last <= source.summary.last
     };

@@ -25,8 +25,8 @@ use std::sync::Arc;
 /// safer.
 pub const CATALOG_HOSTS_MAX: usize = 5;
 
-/// The ID of a bootstrap, a random number. Peers with different bootstraps belong to different
-/// databases, even if their cell IDs are the same.
+/// A random number that identifies a bootstrap. Peers with different bootstrap IDs belong to
+/// different databases, even if their cell IDs match.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BootstrapId(pub u64);
 
@@ -42,31 +42,31 @@ impl fmt::Debug for BootstrapId {
     }
 }
 
-/// What the catalog records of a cohort besides its entry in the atlas.
+/// Cohort metadata that the catalog stores in addition to the atlas entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CohortFacts {
-    /// Its Raft group.
+    /// The cohort's Raft group.
     pub group: RaftGroupId,
-    /// The catalog version at which the cohort entered its current state. Reports of peers with an
-    /// older catalog do not count for that state.
+    /// The catalog version at which the cohort entered its current state. Reports from peers with
+    /// an older catalog do not apply to this state.
     pub since: u64,
     /// The replicas that initialise the group and form its first membership.
     pub founders: BTreeMap<HostId, StoreId>,
     /// Whether the group has been initialised. It must never be initialised again, even if a disk
     /// has lost it.
     pub opened: bool,
-    /// Hosts that may still vote in the group although the atlas no longer names them: those of all
-    /// moves that were cancelled since the cohort was last settled. None of them may be forgotten
-    /// until the cohort is settled again.
+    /// Hosts that may still be voters even though they are no longer in the atlas, left over from
+    /// moves cancelled since the cohort last settled. They cannot be forgotten until the cohort
+    /// settles again.
     pub lingering_voters: BTreeSet<HostId>,
 }
 
 /// A Raft group that exists or is about to be initialised.
 #[derive(Debug, Clone)]
 pub struct KnownGroup<'a> {
-    /// Its number.
+    /// The Raft group ID.
     pub group: RaftGroupId,
-    /// The hosts that keep its replicas.
+    /// The hosts that hold the group's replicas.
     pub hosts: BTreeSet<HostId>,
     /// The group's initial members.
     pub founders: &'a BTreeMap<HostId, StoreId>,
@@ -74,12 +74,12 @@ pub struct KnownGroup<'a> {
     pub begun: bool,
 }
 
-/// The catalog without the users' keys, as of one version. The default is the state of a peer that
-/// has learned nothing yet.
+/// One version of the catalog, excluding user keys. The default value represents a peer that has
+/// not received a catalog yet.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Body", into = "Body")]
 pub struct CatalogState {
-    /// The bootstrap of the cell. `None` before there is one.
+    /// The cell's bootstrap ID. `None` until the cell is bootstrapped.
     pub bootstrap_id: Option<BootstrapId>,
     /// The log index of the last change; 0 before the bootstrap.
     pub version: u64,
@@ -91,35 +91,36 @@ pub struct CatalogState {
     pub cohorts_wanted: u32,
     /// The next unused group ID.
     pub next_group: RaftGroupId,
-    /// The number of changes of the schema.
+    /// The number of schema changes so far.
     pub schema_version: u64,
     /// The current schema.
     pub schema: Arc<Schema>,
     /// The users, their permissions and their tokens.
     pub access: Arc<AccessState>,
-    /// The IDs of the schema's tables, and of all tables that it ever had.
+    /// The IDs of all current and former tables in the schema.
     pub table_ids: TableIds,
-    /// When names passed from one table to another.
+    /// The history of table name reassignments.
     pub table_names: Arc<TableNames>,
-    /// The peers that joined, and the known directory of each.
+    /// The peers that have joined, with their registered directories.
     pub members: BTreeMap<HostId, StoreId>,
-    /// The keys in the certificates of members, and those of forgotten hosts.
+    /// The certificate keys of members and forgotten hosts.
     pub peer_keys: PeerKeys,
     /// The directories that a forced recovery has excluded, and their hosts. They can never rejoin.
     pub excluded: BTreeMap<StoreId, HostId>,
-    /// The version at which the catalog's own group was last forced; 0 if never.
+    /// The version at which the catalog's Raft group last underwent forced recovery; 0 if never.
     pub forced_at: u64,
-    /// The groups that the latest reshardings have replaced, with the lineage of their committed
-    /// entries once their leader has reported it. A replica is compared with it before its removal.
+    /// The Raft groups replaced by recent reshardings, each with the lineage of its committed
+    /// entries once its leader has reported it. Replicas are checked against this lineage before
+    /// removal.
     pub ended: BTreeMap<RaftGroupId, Option<Lineage>>,
     /// The resharding in progress.
     pub resharding: Option<Resharding>,
     /// The target cohorts that follow once the current change is complete.
     pub then: Option<Vec<Cohort>>,
-    /// The log index of the last change of which rows belong to which cohort; 0 before the first
-    /// one. See [`Begin::division`](skein_cohort::two_phase::Begin::division).
+    /// The log index at which the mapping of rows to cohorts last changed; 0 if it has never
+    /// changed. See [`Begin::division`](skein_cohort::two_phase::Begin::division).
     pub division: u64,
-    /// The schedule of backups, and the history that they need.
+    /// The backup schedule, and the history retained for backups.
     pub backups: BackupState,
     /// The replication groups that this cell belongs to.
     pub geo: GeoState,
@@ -218,7 +219,8 @@ impl CatalogState {
         self.excluded.contains_key(&store) || is_unknown && (1..self.forced_at).contains(&version)
     }
 
-    /// Whether the group of a cohort has existed, and no longer does. Group IDs are never reused.
+    /// Whether a cohort's Raft group once existed but has since been retired. Group IDs are never
+    /// reused.
     pub fn has_ended(&self, group: RaftGroupId) -> bool {
         (RaftGroupId::FIRST..self.next_group).contains(&group)
             && self.known_groups().all(|it| it.group != group)
@@ -229,14 +231,13 @@ impl CatalogState {
         hosts.into_iter().filter_map(|host| self.replica(*host)).collect()
     }
 
-    /// The replicas that the group of the cohort at this position should have now: those on the
-    /// target hosts while it is moving, those on the origin hosts while it is issuing. Empty if
-    /// there is no such position.
+    /// The desired replicas for the cohort at `position`: on the target hosts in the moving state,
+    /// and on the origin hosts in the issuing state. Empty if the position is out of range.
     pub fn wanted_replicas(&self, position: usize) -> BTreeSet<ReplicaAddr> {
         self.atlas.cohorts.get(position).map_or_else(BTreeSet::new, |cohort| self.replicas(wanted(cohort)))
     }
 
-    /// All groups of cohorts, including those that a resharding creates.
+    /// All cohort Raft groups, including those created by a resharding.
     pub fn known_groups(&self) -> impl Iterator<Item = KnownGroup<'_>> {
         let old = self.atlas.cohorts.iter().zip(&self.cohorts).map(|(cohort, facts)| KnownGroup {
             group: facts.group,
@@ -283,13 +284,13 @@ impl CatalogState {
         self.cohorts.iter().position(|cohort| cohort.group == group)
     }
 
-    /// The hosts that should keep the catalog: an odd number of the first hosts of cohort 0, at
-    /// most [`CATALOG_HOSTS_MAX`]. Empty before the bootstrap.
+    /// The hosts that should replicate the catalog: the first N hosts in cohort 0, where N is odd
+    /// and at most [`CATALOG_HOSTS_MAX`]. Empty before the bootstrap.
     pub fn catalog_hosts(&self) -> BTreeSet<HostId> {
         catalog_hosts(&self.atlas)
     }
 
-    /// The replicas that should keep the catalog.
+    /// The desired catalog replicas.
     pub fn catalog_replicas(&self) -> BTreeSet<ReplicaAddr> {
         self.replicas(&self.catalog_hosts())
     }
@@ -342,18 +343,18 @@ impl CatalogState {
     }
 }
 
-/// The hosts that should keep the catalog of a cell with this atlas; see
+/// The hosts that should replicate the catalog for the given atlas; see
 /// [`CatalogState::catalog_hosts`].
 pub fn catalog_hosts(atlas: &Atlas) -> BTreeSet<HostId> {
     atlas.cohorts.first().map_or_else(BTreeSet::new, |cohort| kept_by(wanted(cohort)))
 }
 
-/// The hosts of cohort 0 that keep the catalog.
+/// The subset of cohort 0's hosts that replicate the catalog.
 pub(crate) fn kept_by(hosts: &BTreeSet<HostId>) -> BTreeSet<HostId> {
     hosts.iter().copied().take(CATALOG_HOSTS_MAX).collect()
 }
 
-/// Whether the hosts `left` are a majority of `voters`.
+/// Whether the hosts in `left` form a majority of `voters`.
 pub fn decide(voters: &BTreeSet<HostId>, left: &BTreeSet<HostId>) -> bool {
     voters.len() < 2 * voters.intersection(left).count()
 }

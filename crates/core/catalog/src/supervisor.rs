@@ -1,5 +1,5 @@
-//! Decides when a moving cohort reaches its next state, from the reports of peers. Runs on the
-//! catalog's leader.
+//! Uses peer reports to decide when a moving cohort advances to its next state. Runs on the catalog
+//! leader.
 //!
 //! The rules are pure. [`Observed`] collects the reports, and a newer one is never replaced by an
 //! older one. [`next_command`] compares them with the catalog. The resulting command names the
@@ -16,25 +16,25 @@ use skein_model::{Cohort, HostId, RaftGroupId, StoreId};
 use skein_raft::{Reconcile, ReplicaAddr};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The report of a cohort's leader about its group.
+/// A cohort leader's report on its Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The group.
     pub group: RaftGroupId,
-    /// The term in which the sender leads it.
+    /// The term in which the sender is the leader.
     pub term: u64,
-    /// The catalog version that the sender used *before* it looked at the members.
+    /// The catalog version that the sender was using *before* it read the membership.
     pub catalog: u64,
     /// The voters, if the membership is committed, not joint, and has no learners.
     pub settled_at: Option<BTreeMap<HostId, StoreId>>,
-    /// For a cohort that a resharding creates: the parts that it has taken over.
+    /// For a cohort created by resharding, the slices that it has taken over.
     pub opened: Vec<u32>,
-    /// For such a cohort, the version of the cancellation after which it stopped importing.
+    /// For a cohort created by resharding, the version of the cancellation that stopped its import.
     pub dropped: Option<u64>,
 }
 
 impl Report {
-    /// A report of a group with exactly these voters.
+    /// Creates a report for a group with exactly these voters.
     pub fn of(group: RaftGroupId, term: u64, catalog: u64, voters: Option<&BTreeSet<ReplicaAddr>>) -> Report {
         let settled_at = voters.map(|voters| voters.iter().map(|r| (r.host, r.store)).collect());
         Report { group, term, catalog, settled_at, opened: Vec::new(), dropped: None }
@@ -67,7 +67,7 @@ impl Observed {
         seen.chain(state.excluded_hosts()).collect()
     }
 
-    /// Records a report, unless a newer one of the same group is known.
+    /// Records a report, unless there is already a newer report for the same group.
     pub fn report(&mut self, report: Report) {
         let known = self.reports.get(&report.group).map(|known| (known.term, known.catalog));
         if known.is_none_or(|known| known <= (report.term, report.catalog)) {
@@ -75,7 +75,7 @@ impl Observed {
         }
     }
 
-    /// Forgets hosts and groups that the catalog does not know, so that the memory stays bounded.
+    /// Discards hosts and groups that are not in the catalog, to bound memory use.
     pub fn keep_only_known(&mut self, state: &CatalogState) {
         let hosts: BTreeSet<HostId> = state.known_groups().flat_map(|known| known.hosts).collect();
         self.seen.retain(|host, _| hosts.contains(host) || state.members.contains_key(host));
@@ -88,10 +88,10 @@ impl Observed {
 /// The next command for the catalog. `None` if there is no progress.
 ///
 /// A move begins (issuing → moving) when a majority of *every* cohort uses a catalog that includes
-/// it, so that any peer knows where else to look for a row. It ends (moving → settled) when the
-/// group's leader, with such a catalog, has seen exactly the target's replicas as members. Cohort 0
-/// also takes the catalog's group along, whose leader reports as well. So in a settled cohort only
-/// its own hosts have a vote.
+/// the move, so that any peer knows where else to look for a row. It ends (moving → settled) when
+/// the group's leader also uses such a catalog and has seen the membership match the target
+/// exactly. The catalog's Raft group moves with cohort 0, and its leader reports as well. As a
+/// result, a settled cohort has no voters other than its own hosts.
 pub fn next_command(state: &CatalogState, observed: &Observed) -> Option<Command> {
     if state.atlas.is_empty() {
         return None;
@@ -153,8 +153,8 @@ fn reshard(state: &CatalogState, change: &Resharding, observed: &Observed) -> Op
             && reports().count() == change.cohorts.len()
             && is_known_everywhere(state, observed, change.since)
             && change.cohorts.iter().all(|it| decide(&it.hosts, &known)),
-        // A lost cohort has also lost the parts that it had taken over. The old cohorts have those
-        // rows in their earlier state.
+        // A lost cohort has also lost the slices that it had taken over. The old cohorts still hold
+        // an earlier state of those rows.
         opened: reports()
             .filter(|(it, _)| !it.is_lost())
             .flat_map(|(_, report)| report.opened.iter().copied())
@@ -182,7 +182,7 @@ fn has_arrived(state: &CatalogState, target: &BTreeSet<HostId>, since: u64, repo
     since <= report.catalog && wanted.is_some() && report.settled_at == wanted
 }
 
-/// What a step of a membership change waits for. `None` if it waits for nothing.
+/// Describes what a membership change step is waiting for, or returns `None` if it is not waiting.
 pub fn describe_wait(step: &Reconcile) -> Option<String> {
     let names = |hosts: Vec<HostId>| hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ");
     match step {

@@ -49,19 +49,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A write waits for its cell to become the writer until this long before its deadline.
+/// A write stops waiting for its cell to become the writer this long before its deadline.
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
-/// How long a read waits for the extension of a TTL. It covers a failover.
+/// How long a read waits for a TTL extension. This is long enough to cover a failover.
 const EXTEND_WITHIN: Duration = Duration::from_secs(3);
 
-/// The deadline of one step of background work.
+/// The deadline for one step of background work.
 pub fn step_deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
 
 impl Cell {
-    /// A handle for a user. The catalog records the changes of the cell that are made with it; see
-    /// [`Catalog::audit`].
+    /// Returns a handle that acts on behalf of a user. Changes to the cell made through this handle
+    /// are recorded in the catalog; see [`Catalog::audit`].
     pub fn on_behalf_of(&self, user: &str) -> Cell {
         Cell { peer: self.peer.clone(), user: Some(user.into()) }
     }
@@ -71,7 +71,7 @@ impl Cell {
         self.user.as_deref()
     }
 
-    /// The user of this handle, for the catalog.
+    /// This handle's user, in the form used in catalog requests.
     fn requester(&self) -> Option<Requester> {
         self.user.as_ref().map(|user| Requester { user: user.to_string(), time: self.now() })
     }
@@ -120,7 +120,7 @@ impl Cell {
         Box::pin(self.peer.await_timestamp(time, deadline))
     }
 
-    /// The outcome of a transaction for its client.
+    /// Converts a transaction outcome into the result returned to the client.
     fn finish_write(&self, outcome: TxOutcome) -> Result<TxOutcome, RequestError> {
         match outcome {
             TxOutcome::Committed(time) | TxOutcome::Refused(Refusal::Stale { latest: time, .. }) => {
@@ -139,8 +139,8 @@ impl Cell {
         Ok(outcome)
     }
 
-    /// Returns a new transaction ID, for a client that gave none. The ID makes the cohort of the
-    /// first row the anchor, so a transaction within one cohort needs no other.
+    /// Generates a transaction ID when the client did not supply one. The ID makes the first row's
+    /// cohort the anchor, so a single-cohort transaction involves no other cohort.
     pub fn draw_tx_id(&self, ops: &[RowOp]) -> TxId {
         let anchor = ops.first().map_or(0, |op| row_hash(op.table, &op.key));
         TxId::draw_at(self.peer.wall(), self.peer.random.random_bytes(), anchor)
@@ -184,8 +184,7 @@ impl Cell {
         self.peer.catalog_state().shown_atlas()
     }
 
-    /// Makes sure that this peer knows every change of the catalog that was acknowledged before
-    /// this call, through any peer.
+    /// Ensures that this peer has every catalog change that any peer acknowledged before this call.
     ///
     /// Costs at most one request to the catalog's leader, which concurrent calls share.
     ///
@@ -208,12 +207,12 @@ impl Cell {
         }
     }
 
-    /// The pause of [`Cell::throttle`], for callers that do something else meanwhile.
+    /// The delay that [`Cell::throttle`] would apply, for callers that do other work while waiting.
     pub fn pause_for_writers(&self, bytes: usize, written: usize) -> Duration {
         self.peer.copy_throttle.charge(Load { bytes, logged: written as u64, worked: Duration::ZERO })
     }
 
-    /// Reads one row as of `at`. `None` stands for the present, which includes every write
+    /// Reads one row as of `at`. `None` reads the current state, which includes every write
     /// acknowledged before the call.
     pub async fn read(
         &self,
@@ -257,7 +256,8 @@ impl Cell {
         } else {
             RowRequest::Read { table, key, at }
         };
-        // Boxed, because few reads come here and every request reserves room for this future.
+        // Boxed, because few reads take this path, and every request would otherwise reserve space
+        // for this future.
         match Box::pin(router.ask(&place, request, None, deadline, None)).await? {
             RowResponse::Read { read_time, time, value, info } => {
                 Ok(ReadReply { read_time: self.peer.issued.note(read_time), time, value, info })
@@ -428,7 +428,7 @@ impl Cell {
         Ok(tx)
     }
 
-    /// Runs operations of the server itself as one transaction, which has no author and a new ID.
+    /// Runs internal server operations as one transaction, with a new ID and no author.
     pub fn write_ops(
         &self,
         ops: Vec<RowOp>,
@@ -439,7 +439,8 @@ impl Cell {
         Box::pin(self.write(tx, deadline))
     }
 
-    /// Like [`Cell::read`], for callers off the hot path. They share one copy of its large code.
+    /// Like [`Cell::read`], but boxed so that callers off the hot path share one copy of the
+    /// generated code.
     pub fn read_boxed(
         &self,
         table: TableId,

@@ -1,5 +1,4 @@
-//! Functions for fuzz targets that decode messages between peers, and the file with gossip state.
-//! Not part of the interface.
+//! Fuzzing entry points for peer messages and the gossip state file. Not part of the public API.
 
 use crate::peer::gossip;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep};
@@ -12,8 +11,7 @@ use skein_catalog::Summary;
 use skein_cohort::RequestError;
 use std::fmt::Debug;
 
-/// Decodes any bytes as each kind of message between peers. A valid message is unchanged after
-/// encoding and decoding.
+/// Decodes arbitrary bytes as each kind of peer message, and checks that valid messages round-trip.
 pub fn peer_messages(bytes: &[u8]) {
     again::<RowCall>(bytes);
     again::<Result<RowResponse, RequestError>>(bytes);
@@ -41,7 +39,7 @@ fn again<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
     }
 }
 
-/// Decodes any bytes as messages between catalogs, and as the summary that gossip spreads.
+/// Decodes arbitrary bytes as catalog messages and as a gossiped catalog summary.
 pub fn catalog_messages(bytes: &[u8]) {
     skein_catalog::fuzz_messages(bytes);
     if let Some(summary) = Summary::decode(bytes) {
@@ -49,8 +47,8 @@ pub fn catalog_messages(bytes: &[u8]) {
     }
 }
 
-/// Reads any bytes as the file with gossip state, and as the body of a file with a valid first
-/// line. None of them prevents a start.
+/// Loads arbitrary bytes as the gossip state file, and as the body of a file with a valid header
+/// line. Neither may prevent startup.
 pub fn memory(bytes: &[u8]) {
     gossip::fuzz_memory(bytes);
 }

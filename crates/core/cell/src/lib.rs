@@ -8,9 +8,9 @@
 //! the top:
 //!
 //! * `cell`: the handle: reads, writes, scans, watches, administration, startup and shutdown;
-//! * `tasks`: what a peer does in the background, and transactions over several cohorts;
-//! * `peer`: the state that these share, gossip, connections to other peers, and routing;
-//! * `rules`: decisions, errors and messages, without IO.
+//! * `tasks`: background jobs and multi-cohort transactions;
+//! * `peer`: shared state, gossip, peer connections and routing;
+//! * `rules`: decision logic, errors and messages, with no I/O.
 //!
 //! A request for a row begins in `cell.rs`, finds its cohort in `peer/routing`, and reaches another
 //! peer through `peer/client.rs` and `peer/server.rs`.
@@ -22,7 +22,7 @@ mod peer;
 mod rules;
 mod tasks;
 
-/// The binary encoding of messages between peers, and of the rows of system tables.
+/// The binary encoding for peer messages and system table rows.
 pub mod codec {
     pub use crate::rules::wire::{WireError, decode, encode, from_value, to_value};
 }

@@ -1,7 +1,7 @@
-//! The state of one peer of a cell, and its communication with the other peers.
+//! A peer's state, and its communication with the other peers in the cell.
 //!
-//! [`state::PeerState`] holds all of it. Modules of the same name in `tasks` do the periodic work:
-//! `peer/clocks.rs` compares clocks, for example, and `tasks/clocks.rs` reports wrong ones.
+//! [`state::PeerState`] holds all of the state. Modules of the same name in `tasks` do the periodic
+//! work: for example, `peer/clocks.rs` compares clocks, and `tasks/clocks.rs` reports clock skew.
 
 pub(crate) mod alerts;
 pub(crate) mod catalog_refresh;

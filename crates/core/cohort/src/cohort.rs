@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// A handle on one replica of a cohort. Clones share the same state.
+/// A handle to one replica of a cohort. Clones share the same state.
 #[derive(Clone)]
 pub struct Cohort {
     pub(crate) inner: Arc<Inner>,
@@ -72,7 +72,7 @@ pub struct Read {
     pub read_time: TxClock,
     /// The timestamp of the version found; zero for a row that was never written.
     pub time: TxClock,
-    /// Its value; `None` for a tombstone or a row that was never written.
+    /// The value; `None` for a tombstone or a row that was never written.
     pub value: Option<Value>,
     /// The version's metadata.
     pub info: VersionInfo,
@@ -140,7 +140,7 @@ impl Cohort {
         self.inner.group.distrust(why);
     }
 
-    /// The rows of this replica, for statistics.
+    /// This replica's row store, for gathering statistics.
     pub fn rows(&self) -> Rows {
         self.inner.shared.rows()
     }

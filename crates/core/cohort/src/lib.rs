@@ -1,4 +1,4 @@
-//! One cohort (a shard): the replicas that store a share of the rows, as one Raft group.
+//! A cohort (shard): a Raft group whose replicas store a subset of the rows.
 //!
 //! A write passes through these modules in this order:
 //!
@@ -8,7 +8,7 @@
 //!    from [`clock`], and adds the outcome to an [`entry`].
 //! 4. The `skein_raft` crate appends the entry to the durable log, commits it and applies it to the
 //!    rows.
-//! 5. `shared`: informs the readers that the entry is applied, and then the waiting writer.
+//! 5. `shared`: notifies readers, and then the waiting writer, that the entry has been applied.
 //!
 //! `shared` also states what a replica may read and return when the leadership changes. Entry,
 //! clock and sequencer are pure: they read no clock, use no random numbers and do no I/O.

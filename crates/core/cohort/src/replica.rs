@@ -1,4 +1,4 @@
-//! The state of every replica, leader or not.
+//! Replica state common to leaders and followers.
 
 pub(crate) mod applied;
 pub(crate) mod arrivals;

@@ -18,7 +18,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Begins an empty file. Only one process may replace the file at a time.
+    /// Creates an empty draft. Only one process may replace the file at a time.
     pub fn begin(path: &Path) -> io::Result<Draft> {
         let mut beside = path.as_os_str().to_owned();
         beside.push(".new");
@@ -60,7 +60,7 @@ impl Write for Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         if !self.is_in_place {
-            // Best effort: a leftover is never read.
+            // Best effort: a leftover draft is never read.
             let _ = fs::remove_file(&self.beside);
         }
     }
@@ -97,7 +97,7 @@ fn sync_folder_of(path: &Path) -> io::Result<()> {
     }
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     match File::open(folder.unwrap_or(Path::new(".")))?.sync_all() {
-        // Some shared folders of virtual machines cannot sync a directory.
+        // Some virtual machine shared folders do not support syncing a directory.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
         done => done,
     }
@@ -119,7 +119,7 @@ mod tests {
             drop(draft);
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "a draft given up is removed");
         }
-        // A killed process removes nothing.
+        // Simulate a killed process, which does not clean up.
         let mut draft = Draft::begin(&path).unwrap();
         draft.write_all(b"half of a longer one").unwrap();
         std::mem::forget(draft);

@@ -6,8 +6,7 @@
 //! body
 //! ```
 //!
-//! The checksum, in hexadecimal, is that of `KIND FORMAT` and the body; BYTES is the length of the
-//! body.
+//! The checksum is in hexadecimal and covers `KIND FORMAT` and the body. BYTES is the body length.
 //!
 //! This is a separate crate because the client library also keeps such a file, and an application
 //! should not have to build a storage engine for it. `skein_storage::small_file` reads and replaces
@@ -22,7 +21,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Far longer than any first line.
+/// A generous upper bound on the length of the header line.
 const HEADER_BYTES_MAX: u64 = 128;
 
 /// Why a small file could not be read or written.
@@ -51,7 +50,7 @@ pub enum FileError {
     Newer {
         /// The affected file.
         file: String,
-        /// Its format.
+        /// The file's format version.
         found: u32,
         /// The newest format that this release can read.
         known: u32,
@@ -75,9 +74,9 @@ impl FileError {
 pub struct Kind {
     /// The first word of the file.
     pub name: &'static str,
-    /// The layout that this release writes, and the only one that it reads.
+    /// The format version that this release writes, and the only version that it reads.
     pub format: u32,
-    /// The maximum size of the body.
+    /// The maximum body size, in bytes.
     pub bytes_max: u64,
 }
 
@@ -93,12 +92,12 @@ impl Kind {
         [self.first_line(self.format, body).as_bytes(), body].concat()
     }
 
-    /// The size of the longest file, in bytes.
+    /// The maximum file size, in bytes.
     pub fn file_bytes_max(self) -> u64 {
         HEADER_BYTES_MAX + self.bytes_max
     }
 
-    /// The format that the first line names, if there is such a line. It may be damaged.
+    /// Parses the format version from the header line, if present. The value may be corrupt.
     fn named_format(self, line: &[u8]) -> Option<u32> {
         let mut words = std::str::from_utf8(line).ok()?.split(' ');
         if words.next()? != self.name {
@@ -133,7 +132,8 @@ impl Kind {
     }
 }
 
-/// The checked body of a file; `None` if there is none. Blocks.
+/// Reads and validates a file, and returns its body, or `None` if the file does not exist. Performs
+/// blocking I/O.
 pub fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, FileError> {
     let name = path.display().to_string();
     let mut bytes = Vec::new();
@@ -148,8 +148,8 @@ pub fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, FileError> {
     }
 }
 
-/// Durably replaces the file at `path`. Blocks. After an error the old file is still in place,
-/// unless the failure was in making the new name durable, in which case either file may be present.
+/// Durably replaces the file at `path`, using blocking I/O. On error the old file remains in place,
+/// unless the directory sync failed, in which case either file may be present.
 pub fn replace(path: &Path, kind: Kind, body: &[u8]) -> Result<(), FileError> {
     put(path, &kind.file(body)).map_err(|source| FileError::Io {
         verb: "write",

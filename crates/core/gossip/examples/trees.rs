@@ -1,4 +1,4 @@
-//! Compares the ways to maintain broadcast trees, on a random regular graph without membership:
+//! Compares broadcast tree strategies on a random regular graph, without the membership protocol:
 //! `cargo run -p skein-gossip --example trees -- [peers] [seed] [variant]`.
 
 #[path = "../tests/gossip/overlay/mod.rs"]
@@ -93,7 +93,7 @@ fn measure(name: &str, config: BroadcastConfig, latency: Latency, peers: usize, 
     );
 }
 
-/// Measures how many broadcasts it takes until no path leads through a slow peer.
+/// Measures how many broadcasts it takes for all paths to route around slow peers.
 fn slow(config: BroadcastConfig, extra: Duration, peers: usize, seed: u64) {
     let mut world = World::new(config, peers, Latency::Constant(MS * 50), seed).regular(5);
     for _ in 0..3 {

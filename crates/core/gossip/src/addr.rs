@@ -1,4 +1,4 @@
-//! The address and the identity of a peer.
+//! Peer addresses and identities.
 
 use skein_model::HostId;
 use std::fmt;
@@ -80,11 +80,10 @@ impl fmt::Debug for Addr {
     }
 }
 
-/// A peer as the transport knows it from the handshake: its ID and the address on which it claims
-/// to listen.
+/// A peer's identity from the transport handshake: its ID and advertised listen address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer {
-    /// The host's ID; it survives a change of address.
+    /// The host ID, which is stable across address changes.
     pub id: HostId,
     /// The address on which the peer accepts gossip.
     pub addr: Addr,

@@ -13,9 +13,9 @@
 //! see [`Start::Scout`]. Trees are directed and never shared, so a slow leaf of one tree is not an
 //! inner node of all others.
 //!
-//! Sources: Leitão, Pereira, Rodrigues, "Epidemic Broadcast Trees" (SRDS 2007), sections 3.3 to
-//! 3.8, for push, lazy push, graft and prune. Additions of this implementation: a tree per origin,
-//! scouts, parents chosen by latency instead of hops, windows, spans.
+//! Push, lazy push, graft and prune follow Leitão, Pereira and Rodrigues, "Epidemic Broadcast
+//! Trees" (SRDS 2007), sections 3.3 to 3.8. This implementation adds per-origin trees, scouts,
+//! parent selection by latency instead of hop count, windows and spans.
 
 mod cache;
 mod config;
@@ -54,14 +54,14 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// below this value until the year 2112.
 const NEXT_RUN: u64 = 1 << 52;
 
-/// When this many announcements are queued, they are sent before
+/// Once this many announcements are queued, they are flushed without waiting for
 /// [`BroadcastConfig::announce_after`].
 const ANNOUNCE_COUNT_MAX: usize = 256;
 
-/// The component that a broadcast is for.
+/// The destination component of a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Channel {
-    /// The owner of the node.
+    /// The application that embeds the node.
     App = 0,
     /// [`crate::facts`].
     Facts = 1,
@@ -93,19 +93,19 @@ pub struct MessageId {
     pub origin: HostId,
     /// The origin's incarnation, which increases with each restart.
     pub incarnation: u64,
-    /// The sequence number within the run, from 1.
+    /// The sequence number within the incarnation, starting at 1.
     pub seq: u32,
     /// The hash of the content.
     pub mark: Mark,
 }
 
 impl MessageId {
-    /// A hash of origin and incarnation that stands for both in announcements.
+    /// A hash of the origin and incarnation, used in their place in announcements.
     pub fn tag(self) -> u32 {
         Self::tag_of(self.origin, self.incarnation)
     }
 
-    /// The [tag](Self::tag) of all broadcasts of one run of an origin.
+    /// The [tag](Self::tag) shared by all broadcasts from one incarnation of an origin.
     pub fn tag_of(origin: HostId, incarnation: u64) -> u32 {
         let mixed = mix(origin.0 ^ mix(incarnation));
         (mixed >> 32) as u32
@@ -122,22 +122,22 @@ impl MessageId {
 pub enum BroadcastEvent {
     /// A broadcast arrived, or this peer sent one. Reported once per broadcast.
     Delivered {
-        /// Its ID.
+        /// The broadcast ID.
         id: MessageId,
-        /// The component it is for.
+        /// The destination component.
         channel: Channel,
-        /// Its content.
+        /// The broadcast payload.
         payload: Bytes,
         /// The hop count; 0 for a local broadcast.
         hops: u8,
         /// The link on which the broadcast arrived; `None` for a local broadcast.
         from: Option<Link>,
-        /// The links along which it was forwarded.
+        /// The links on which the broadcast was forwarded.
         forwarded: LinkSet,
     },
-    /// A neighbour that the broadcast was forwarded to had it already.
+    /// The broadcast was forwarded to a neighbour that already had it.
     Declined {
-        /// The broadcast.
+        /// The broadcast ID.
         id: MessageId,
         /// The neighbour's link.
         link: Link,
@@ -145,22 +145,22 @@ pub enum BroadcastEvent {
     /// A duplicate arrived, but its sender was not pruned, because the sender had been asked for
     /// the payload or is the parent.
     Again {
-        /// The broadcast.
+        /// The broadcast ID.
         id: MessageId,
         /// The sender's link.
         link: Link,
     },
     /// A neighbour that the broadcast was not forwarded to has now requested it from this peer.
     Grafted {
-        /// The broadcast.
+        /// The broadcast ID.
         id: MessageId,
         /// The neighbour's link.
         link: Link,
     },
 }
 
-/// Broadcast counters since startup. They wrap around after 2³² - 1, because four bytes each keep
-/// the few dozen counters of a peer small.
+/// Broadcast counters since startup. A peer has a few dozen counters, so they are 32-bit to save
+/// memory and wrap around after 2³² - 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BroadcastCounters {
     /// Messages sent, by [`BroadcastMessage::kind`].
@@ -175,17 +175,17 @@ pub struct BroadcastCounters {
     pub given_up: u32,
     /// Requests for payloads that are no longer retained.
     pub unavailable: u32,
-    /// Rejected: the message does not decode.
+    /// Messages rejected because they could not be decoded.
     pub malformed: u32,
-    /// Rejected: the message contradicts itself or what is known.
+    /// Messages rejected as inconsistent, either internally or with known state.
     pub implausible: u32,
-    /// Rejected: the message is a duplicate, or arrived too late to be useful.
+    /// Messages rejected because they were duplicates or arrived too late to be useful.
     pub stale: u32,
-    /// Rejected: the sender exceeds its rate limit.
+    /// Messages rejected because the sender exceeded its rate limit.
     pub flood: u32,
 }
 
-/// An announcement that waits to be batched with others.
+/// An announcement waiting to be batched.
 #[derive(Clone, Copy, Debug)]
 struct Announcement {
     short: Short,
@@ -193,8 +193,8 @@ struct Announcement {
     links: LinkSet,
 }
 
-/// The broadcast state of one peer. The order of the fields keeps what most messages read in
-/// adjacent cache lines.
+/// A peer's broadcast state. Fields are ordered so that frequently read data is in adjacent cache
+/// lines.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Broadcast {
@@ -207,11 +207,12 @@ pub struct Broadcast {
     counters: BroadcastCounters,
     me: HostId,
     incarnation: u64,
-    /// The number of this peer's latest broadcast.
+    /// The sequence number of this peer's latest broadcast.
     seq: u32,
-    /// The tree of [`Start::Shared`].
+    /// The shared tree used by [`Start::Shared`].
     shared: LinkSet,
-    /// Whether another peer forged broadcasts with numbers that this peer has not reached.
+    /// Whether another peer has forged broadcasts with sequence numbers that this peer has not yet
+    /// reached.
     is_forged: bool,
 }
 
@@ -222,7 +223,7 @@ pub fn next_event(out: &mut Outbox) -> Option<BroadcastEvent> {
 
 impl Broadcast {
     /// Creates the state of a peer that has not received anything yet.
-    /// * `incarnation`: greater than in every earlier run of this peer.
+    /// * `incarnation`: must be greater than in any earlier run of this peer.
     pub fn new(config: Arc<BroadcastConfig>, me: HostId, incarnation: u64) -> Self {
         Self {
             config,
@@ -245,8 +246,9 @@ impl Broadcast {
     ///
     /// # Errors
     ///
-    /// Returns [`Refused::TooLarge`] beyond [`PAYLOAD_BYTES_MAX`], [`Refused::Flood`] when a run
-    /// has used up all its 2³² numbers; nothing was sent.
+    /// Returns [`Refused::TooLarge`] if the payload exceeds [`PAYLOAD_BYTES_MAX`], or
+    /// [`Refused::Flood`] if this incarnation has exhausted its 2³² sequence numbers. Nothing is
+    /// sent in either case.
     pub fn publish(
         &mut self,
         channel: Channel,
@@ -310,7 +312,7 @@ impl Broadcast {
         self.announcements.iter_mut().for_each(|announcement| announcement.links.remove(link));
     }
 
-    /// When to call [`Broadcast::deadline`]; may change with every call of another method.
+    /// When to call [`Broadcast::deadline`]. Calling any other method may change the result.
     pub fn next_deadline(&self) -> Option<Time> {
         let announce = self.announcements.first().map(|first| first.at + self.config.announce_after);
         let expire = self.cache.due(self.config.keep_for);
@@ -330,26 +332,25 @@ impl Broadcast {
         }
     }
 
-    /// The links along which this peer forwards the origin's broadcasts, in the latest run that it
-    /// knows of.
+    /// The links on which this peer forwards broadcasts from the origin's latest known incarnation.
     pub fn eager(&self, origin: HostId) -> LinkSet {
         let incarnation = if origin == self.me { Some(self.incarnation) } else { self.seen.latest(origin) };
         let key = incarnation.map(|incarnation| MessageId::tag_of(origin, incarnation));
         key.and_then(|key| self.trees.get(key)).map_or(LinkSet::default(), |tree| tree.children)
     }
 
-    /// The counters.
+    /// Returns the broadcast counters.
     pub fn counters(&self) -> &BroadcastCounters {
         &self.counters
     }
 
-    /// The number of origins that have a tree here.
+    /// The number of origins for which this peer has a tree.
     pub fn trees(&self) -> usize {
         self.trees.len()
     }
 
-    /// Memory in use, inline and on the heap, in bytes, without the retained payloads, which
-    /// [`Broadcast::kept_bytes`] counts.
+    /// Inline and heap memory usage in bytes, excluding retained payloads; see
+    /// [`Broadcast::kept_bytes`].
     pub fn state_bytes(&self) -> usize {
         size_of::<Self>()
             + self.seen.heap_bytes()
@@ -361,14 +362,14 @@ impl Broadcast {
     /// See [`GossipNode::touch`](crate::GossipNode::touch).
     #[inline]
     pub(crate) fn touch(&self) -> u64 {
-        // One word of each cache line.
+        // Read one word from each cache line.
         let counters = &self.counters;
         let counts = counters.sent[0] ^ counters.received[KINDS - 1] ^ counters.flood ^ self.seq;
         let lengths = self.seen.len() ^ self.trees.len() ^ self.announcements.len();
         u64::from(counts) ^ lengths as u64 ^ u64::from(self.cache.is_empty())
     }
 
-    /// Prefetches heap data. The only tree that is read is that of the origin with this tag.
+    /// Prefetches heap data. Reads only the tree for the origin with this tag.
     #[inline]
     pub(crate) fn touch_behind(&self, tag: Option<u32>) -> u64 {
         let announced = self.announcements.first().map_or(0, |first| first.at.0);
@@ -382,7 +383,7 @@ impl Broadcast {
         self.cache.touch_newest()
     }
 
-    /// Memory of the payloads retained for grafts and of their index, in bytes.
+    /// The memory used by payloads retained for grafts, including their index, in bytes.
     pub fn kept_bytes(&self) -> usize {
         self.cache.heap_bytes()
     }
@@ -432,8 +433,8 @@ impl Broadcast {
                 return false;
             };
             want.due = cx.now + want.patience(config.graft_again);
-            // A payload that another link can deliver is pulled, without a change of the tree, as
-            // long as the tree has a parent for the next broadcasts.
+            // If the tree still has a parent for future broadcasts, pull the payload from another
+            // link without changing the tree.
             let parent = trees.get(want.short.tag).and_then(|tree| tree.parent);
             asks.push((link, want.pull && parent.is_some_and(|parent| parent != link), want.short));
             true
@@ -441,7 +442,7 @@ impl Broadcast {
         self.ask(asks, cx);
     }
 
-    /// Sends requests: pulls if the flag is set, else grafts.
+    /// Sends each request as a pull if its flag is set, or otherwise as a graft.
     fn ask(&mut self, mut asks: Vec<(Link, bool, Short)>, cx: &mut Cx<'_>) {
         asks.sort_unstable();
         for group in asks.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {

@@ -1,10 +1,11 @@
 //! Small versioned node attributes (*facts*) and settings, replicated to all peers by broadcast and
 //! anti-entropy.
 //!
-//! A peer publishes facts about itself under keys. All its facts together are one [`Record`] with
-//! one [`Version`], which grows with each change. A change is broadcast at once, as the difference
-//! from the previously broadcast version. A record at a certain version is identical at all peers:
-//! a change whose base version is missing is not applied, and the full record is requested instead.
+//! A peer publishes facts about itself as key-value pairs. Together they form one [`Record`] with a
+//! single [`Version`], which increases with each change. Changes are broadcast immediately, as a
+//! delta from the previously broadcast version. A given version of a record is identical on all
+//! peers: if a delta's base version is missing, the delta is not applied and the full record is
+//! requested instead.
 //!
 //! Anti-entropy repairs what broadcasts miss. From time to time a peer sends a neighbour the sum of
 //! the fingerprints of all its records. If the sums differ, the two compare sums of ever narrower
@@ -63,7 +64,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An event about node attributes or settings, reported to the owner of the node.
+/// A node attribute or setting event, reported to the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FactsEvent {
@@ -71,12 +72,12 @@ pub enum FactsEvent {
     Changed {
         /// The peer.
         host: HostId,
-        /// The fact.
+        /// The fact's key.
         key: String,
     },
     /// Another peer added, changed or deleted a setting.
     SettingChanged {
-        /// The setting.
+        /// The setting's key.
         key: String,
     },
     /// A peer left or cannot be reached; its facts are dropped.
@@ -84,11 +85,11 @@ pub enum FactsEvent {
         /// The peer.
         host: HostId,
     },
-    /// Other peers have facts of this peer with a version that it never issued. If this happens
-    /// once or twice, they may be from the previous run. If it repeats, another process uses the
-    /// same ID.
+    /// Other peers hold facts about this peer at a version that it never issued. One or two
+    /// occurrences may be left over from the previous run. Repeated occurrences mean that another
+    /// process is using the same ID.
     Quoted {
-        /// Those facts, as far as they were received.
+        /// The conflicting facts that were received.
         facts: BTreeMap<String, Bytes>,
     },
 }
@@ -101,7 +102,7 @@ pub struct Facts {
     /// The latest version that this peer issued.
     own: Version,
     records: Forest<Record>,
-    /// The size of all bodies, in bytes.
+    /// The total size of all record bodies, in bytes.
     record_bytes: usize,
     settings: Settings,
     departed: Departed,
@@ -115,8 +116,8 @@ pub struct Facts {
 }
 
 impl Facts {
-    /// Starts empty. `incarnation`: greater than in every earlier run of this peer, at most
-    /// [`INCARNATION_MAX`].
+    /// Creates an empty set of facts. `incarnation` must be greater than in any earlier run of this
+    /// peer, and at most [`INCARNATION_MAX`].
     pub fn new(config: Arc<FactsConfig>, me: HostId, incarnation: u64) -> Self {
         Self {
             config,
@@ -134,12 +135,14 @@ impl Facts {
         }
     }
 
-    /// Sets a setting, or deletes it with `None`. The cell's catalog assigns the version.
+    /// Updates a setting, or deletes it if the value is `None`. The cell's catalog assigns the
+    /// version.
     ///
     /// # Errors
     ///
-    /// Returns [`Refused::Stale`] when this or a higher version is known, [`Refused::TooLarge`] and
-    /// [`Refused::TooMany`] when it does not fit; in that case nothing is changed.
+    /// Returns [`Refused::Stale`] if the same or a higher version is already known, and
+    /// [`Refused::TooLarge`] or [`Refused::TooMany`] if the setting does not fit. Nothing is
+    /// changed on error.
     pub fn set(
         &mut self,
         key: &str,
@@ -163,12 +166,12 @@ impl Facts {
         self.record(host)?.get(key)
     }
 
-    /// All facts of a peer.
+    /// All facts published by a peer.
     pub fn record(&self, host: HostId) -> Option<&Record> {
         self.records.get(place_of(host))
     }
 
-    /// Every peer with facts, including this one, in an order that is the same at all peers.
+    /// Every peer that has published facts, including this one. The order is the same on all peers.
     pub fn hosts(&self) -> impl Iterator<Item = HostId> {
         self.records.iter().map(|(_, record)| record.host)
     }
@@ -188,7 +191,7 @@ impl Facts {
         &self.counters
     }
 
-    /// Sums of the fingerprints of all records and of all settings; equal sums mean equal content.
+    /// The fingerprint sums for records and for settings. Equal sums indicate equal content.
     pub fn sums(&self) -> (u64, u64) {
         (self.records.sum(), self.settings.forest.sum())
     }
@@ -217,7 +220,7 @@ impl Facts {
 
     // Inputs.
 
-    /// A link to a neighbour came up.
+    /// Handles a new link to a neighbour.
     pub fn link_up(&mut self, link: Link, cx: &mut Cx<'_>) {
         if self.pace.heard.is_some_and(|heard| cx.now.since(heard) > self.config.horizon) {
             self.forget_others();
@@ -226,7 +229,7 @@ impl Facts {
         self.departed.take_turn(cx.now, &self.config, cx.rng);
     }
 
-    /// A link to a neighbour went down; `links` no longer contains it.
+    /// Handles the loss of a link, which has already been removed from `links`.
     pub fn link_down(&mut self, link: Link, neighbour: &Neighbour, cx: &mut Cx<'_>) {
         self.pace.end(link, neighbour.peer.id, cx.links.is_empty(), cx.now, &self.config);
         if cx.links.is_empty() {
@@ -239,13 +242,13 @@ impl Facts {
         }
     }
 
-    /// An address could not be reached, or its connection was lost.
+    /// Handles an unreachable address or a lost connection.
     pub fn unreachable(&mut self, addr: Addr, _: Unreachable, cx: &mut Cx<'_>) {
         self.departed.unreachable(addr, cx.now);
     }
 
-    /// Handles the payload of a broadcast by `origin` that came over `from` (`None` for this peer's
-    /// own).
+    /// Handles a broadcast payload from `origin` that arrived on link `from` (`None` for a local
+    /// broadcast).
     ///
     /// # Errors
     ///
@@ -307,8 +310,8 @@ impl Facts {
         }
     }
 
-    /// Drops the facts of all other peers. After a long isolation they may include peers that left
-    /// and that the others no longer remember as departed.
+    /// Drops all other peers' facts. After a long partition, these may include departed peers whose
+    /// tombstones have expired elsewhere.
     fn forget_others(&mut self) {
         let others: Vec<HostId> = self.hosts().filter(|host| *host != self.me).collect();
         for host in others {
@@ -375,7 +378,7 @@ impl Facts {
             }
         }
         loop {
-            // The membership already monitors neighbours.
+            // The membership protocol already monitors neighbours.
             let records = &self.records;
             let worth_asking = |host: HostId| {
                 let neighbour = cx.links.iter().any(|(_, neighbour)| neighbour.peer.id == host);
@@ -387,7 +390,7 @@ impl Facts {
                     self.counters.probes += 1;
                     self.send(addr, &FactsMessage::Probe, cx);
                 }
-                // A peer without links has more likely lost the network itself.
+                // If this peer has no links, the more likely cause is that its own network is down.
                 Some(Due::Gone(..)) if cx.links.is_empty() => {}
                 Some(Due::Gone(host, version)) => {
                     let place = place_of(host);

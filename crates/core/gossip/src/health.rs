@@ -1,16 +1,17 @@
 //! Quorum-based failure detection, with suspicion and refutation as in SWIM.
 //!
-//! The owner reports which peers it could not reach, and which it reached again
-//! ([`Health::report`]). A peer broadcasts which others it cannot reach; this is an *accusation*.
-//! When [`HealthConfig::quorum`] different peers accuse the same one within
-//! [`HealthConfig::window`], all peers *suspect* it. A little later it is *avoided* for a while,
-//! and then *tried* again. If it is accused again, it is avoided for twice as long. As a result,
-//! neither one slow link nor one malicious peer suffices, however often it accuses.
+//! The application reports which peers it failed to reach and which are reachable again
+//! ([`Health::report`]). Each peer broadcasts an *accusation* against any peer that it cannot
+//! reach. When [`HealthConfig::quorum`] distinct peers accuse the same peer within
+//! [`HealthConfig::window`], all peers *suspect* it. Shortly afterwards it is *avoided* for a
+//! period, and then *tried* again. If it is accused again, it is avoided for twice as long. A
+//! single slow link or malicious peer therefore cannot cause a suspicion, however many accusations
+//! it produces.
 //!
-//! A peer that is accused by a quorum refutes with a number greater than in any earlier refutation,
-//! which voids all accusations under lower numbers. These are the incarnation numbers of SWIM (Das,
-//! Gupta, Motivala, DSN 2002, section 4.2). A peer that can send but cannot be reached would refute
-//! forever, which [`HealthConfig::refutations_max`] prevents.
+//! A peer that is accused by a quorum sends a refutation with a higher number than any before,
+//! which invalidates all accusations with lower numbers. These correspond to SWIM's incarnation
+//! numbers (Das, Gupta, Motivala, DSN 2002, section 4.2). [`HealthConfig::refutations_max`]
+//! prevents a peer that can send but is unreachable from refuting accusations indefinitely.
 //!
 //! When a well-known peer dies, thousands of others could accuse it at once. Each waits for a
 //! random time, mostly long and rarely short, and stays silent if a quorum has accused the peer by
@@ -42,40 +43,40 @@ use skein_model::HostId;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The result of the owner's attempt to reach a peer.
+/// The result of the application's attempt to reach a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Reach {
-    /// It responded.
+    /// The peer responded.
     Reached,
-    /// It could not be reached, or did not respond in time.
+    /// The peer was unreachable or did not respond in time.
     Failed,
 }
 
 /// The health of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
 pub enum State {
-    /// No quorum of accusations.
+    /// The peer has not been accused by a quorum.
     #[default]
     Healthy,
     /// A quorum of peers cannot reach the peer, which has [`HealthConfig::suspected_for`] to refute
     /// the suspicion.
     Suspected,
-    /// The peer should get no requests for a while.
+    /// Requests should temporarily not be sent to the peer.
     Avoided {
         /// The end of the avoidance period.
         until: Time,
     },
-    /// The avoidance period has ended. The owner should send the peer a trial request and report
-    /// the result.
+    /// The avoidance period has ended. The application should send the peer a trial request and
+    /// report the result.
     Trying,
 }
 
-/// A change of a peer's health, reported to the owner.
+/// A change in a peer's health, reported to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed {
     /// The peer.
     pub host: HostId,
-    /// Its new state.
+    /// The peer's new state.
     pub state: State,
 }
 
@@ -84,7 +85,7 @@ pub struct Changed {
 pub struct Health {
     config: Arc<HealthConfig>,
     me: HostId,
-    /// In ascending order of hosts.
+    /// The accused hosts, sorted by host ID.
     cases: Vec<Case>,
     pending: Vec<Pending>,
     /// The accusations against this peer.
@@ -101,8 +102,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Starts with all peers healthy.
-    /// * `incarnation`: greater than in every earlier run of this peer.
+    /// Creates a failure detector that initially considers all peers healthy.
+    /// * `incarnation`: must be greater than in any earlier run of this peer.
     pub fn new(config: Arc<HealthConfig>, me: HostId, incarnation: u64) -> Self {
         Self {
             config,
@@ -125,7 +126,7 @@ impl Health {
         self.find(host).map_or(State::Healthy, |at| self.cases[at].state)
     }
 
-    /// All hosts that are not healthy, in ascending order of IDs.
+    /// All unhealthy hosts, in ascending ID order.
     pub fn unwell(&self) -> impl Iterator<Item = (HostId, State)> {
         let unwell = self.cases.iter().filter(|case| case.state != State::Healthy);
         unwell.map(|case| (case.host, case.state))
@@ -146,7 +147,7 @@ impl Health {
         self.payload.take()
     }
 
-    /// Memory in use in bytes, heap included; the heap part is zero while all peers are healthy.
+    /// Inline and heap memory usage, in bytes. No heap memory is used while all peers are healthy.
     pub fn state_bytes(&self) -> usize {
         let words: usize = self.cases.iter().map(|case| case.accusations.capacity()).sum();
         size_of::<Self>()
@@ -155,9 +156,9 @@ impl Health {
             + self.pending.capacity() * size_of::<Pending>()
     }
 
-    /// Records whether the owner could reach a host.
-    /// * `peers`: the approximate number of peers. With more peers, each waits longer for
-    ///   accusations of others.
+    /// Records whether the application could reach a host.
+    /// * `peers`: the approximate number of peers. In a larger cell, each peer waits longer for
+    ///   others to accuse first.
     ///
     /// # Errors
     ///
@@ -212,7 +213,7 @@ impl Health {
         let case = &mut self.cases[at];
         case.touched = now;
         if case.is_out_of_use() || case.state == State::Trying {
-            // This peer can reach the host, so the accusations of others are irrelevant here.
+            // This peer can reach the host, so it disregards other peers' accusations.
             case.accusations.clear();
         } else {
             case.accusations.retain(|accusation| accusation.by != self.me);
@@ -233,9 +234,9 @@ impl Health {
     ///
     /// # Errors
     ///
-    /// Returns [`Refused::Malformed`]; [`Refused::Implausible`] when the sender refutes on behalf
-    /// of another peer; [`Refused::Flood`] or [`Refused::Stale`] when an item did not count. The
-    /// other items take effect.
+    /// Returns [`Refused::Malformed`] for an undecodable payload, [`Refused::Implausible`] for a
+    /// refutation on behalf of another peer, and [`Refused::Flood`] or [`Refused::Stale`] if an
+    /// item was ignored. The other items still take effect.
     pub fn delivered(&mut self, origin: HostId, payload: &Bytes, now: Time) -> Result<(), Refused> {
         if origin == self.me {
             return Ok(());
@@ -299,7 +300,7 @@ impl Health {
         said: Time,
         now: Time,
     ) -> Result<(), Refused> {
-        // Before the first refutation, the other peers do not know the number of this run.
+        // Until the first refutation, other peers do not know this incarnation's refutation number.
         if self.number.counter > 0 && number < self.number {
             return Err(Refused::Stale);
         }
@@ -341,8 +342,8 @@ impl Health {
         if item.number <= case.number {
             return Err(Refused::Stale);
         }
-        // The number is adopted in any case. Otherwise peers would disagree about which accusations
-        // are void.
+        // Always adopt the number. Otherwise peers would disagree about which accusations are still
+        // valid.
         case.number = item.number;
         case.touched = now;
         if case.state != State::Healthy {
@@ -379,7 +380,7 @@ impl Health {
         }
     }
 
-    /// Updates the state of a host from its accusations and the time.
+    /// Updates a host's state based on its accusations and the current time.
     fn judge(&mut self, at: usize, now: Time) {
         let config = self.config.clone();
         let case = &mut self.cases[at];
@@ -427,8 +428,8 @@ impl Health {
         self.cases.binary_search_by_key(&host, |case| case.host).ok()
     }
 
-    /// The case of a host, created if necessary. When there is no room, the least recently touched
-    /// minor case is removed: a healthy host with at most one accuser.
+    /// Finds or creates the record for a host. If the table is full, evicts the least recently
+    /// updated healthy host with at most one accuser.
     fn open(&mut self, host: HostId, now: Time) -> Result<usize, Refused> {
         if let Some(at) = self.find(host) {
             return Ok(at);

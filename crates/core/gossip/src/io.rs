@@ -1,10 +1,9 @@
 //! The inputs and the effects of a [`GossipNode`](crate::GossipNode).
 //!
-//! The node relies on the transport for the following. Messages between two peers arrive whole, in
-//! order and at most once while their connection lasts. A connection is opened when there is
-//! something to send. The handshake supplies the ID and the address of the other end and the
-//! version of the wire format, but proves none of them. A loss is reported as
-//! [`Input::Unreachable`], or not at all.
+//! The node requires the following from the transport. Messages between two peers arrive intact, in
+//! order and at most once for the lifetime of their connection. Connections are opened on demand.
+//! The handshake supplies the remote peer's ID, address and wire format version, but does not
+//! authenticate them. Message loss is either reported as [`Input::Unreachable`] or not reported.
 
 use crate::addr::{Addr, Peer};
 use crate::links::Links;
@@ -18,15 +17,16 @@ use std::collections::VecDeque;
 /// The reason why a peer could not be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Unreachable {
-    /// The connection was refused because no process listens at the address.
+    /// The connection was refused because no process is listening at the address.
     Refused,
-    /// It did not reply in time.
+    /// The peer did not reply in time.
     TimedOut,
     /// The existing connection broke, or the other side closed it.
     Lost,
 }
 
-/// One message to send. `bytes` begins with the tag; see [`crate::wire`].
+/// An action for the caller to perform. A message's `bytes` begin with its tag; see
+/// [`crate::wire`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Send over the connection to `to`, and open one if there is none. A failure is reported as
@@ -37,28 +37,28 @@ pub enum Effect {
         /// The message.
         bytes: Frame,
     },
-    /// Send what is queued for the address, then close the connection; no [`Input::Unreachable`]
-    /// follows.
+    /// Flush queued messages to the address, and then close the connection. This does not produce
+    /// an [`Input::Unreachable`].
     Close {
         /// The other end of the connection.
         to: Addr,
     },
-    /// A broadcast arrived. Each is delivered once.
+    /// A broadcast arrived. Each broadcast is delivered once.
     Deliver {
         /// The peer that sent the broadcast.
         origin: HostId,
-        /// Its content.
+        /// The broadcast payload.
         payload: Bytes,
         /// The hop count.
         hops: u8,
     },
     /// The address book or the passive view changed enough to be saved; see `GossipNode::remember`.
     Remember,
-    /// An event that the owner may want to act on.
+    /// An event that the application may want to act on.
     Event(GossipEvent),
 }
 
-/// An event for the owner of the node.
+/// An event for the application that embeds the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum GossipEvent {
@@ -75,18 +75,18 @@ pub enum GossipEvent {
     Answered(Box<crate::query::Answer>),
     /// The health of a peer changed.
     Health(crate::health::Changed),
-    /// The facts of a peer or a setting changed, or a peer left.
+    /// A setting or a peer's facts changed, or a peer left.
     Facts(crate::facts::FactsEvent),
 }
 
 /// The reason why a link went down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Down {
-    /// No message came from the neighbour for too long.
+    /// The neighbour was silent for too long.
     Silent,
     /// The transport reported that the connection broke.
     Lost,
-    /// One of the two ends closed the link, in favour of another or because it leaves.
+    /// One end closed the link, either to replace it or because that peer is leaving.
     Dropped,
 }
 
@@ -112,18 +112,18 @@ pub enum Input {
         /// The reason.
         why: Unreachable,
     },
-    /// The time that `GossipNode::next_deadline` returned has come.
+    /// The deadline returned by `GossipNode::next_deadline` has been reached.
     Deadline,
     /// Send the payload to all peers. At most `broadcast::PAYLOAD_BYTES_MAX` bytes.
     Broadcast {
-        /// The content.
+        /// The payload to broadcast.
         payload: Bytes,
     },
     /// Publish a fact about this peer; see [`Facts::publish`](crate::facts::Facts::publish).
     Publish {
         /// The name of the fact.
         key: String,
-        /// Its value.
+        /// The value of the fact.
         value: Bytes,
     },
     /// Withdraw a fact; see [`Facts::retract`](crate::facts::Facts::retract).
@@ -135,7 +135,7 @@ pub enum Input {
     Set {
         /// The name of the setting.
         key: String,
-        /// The higher version wins.
+        /// The setting version. The higher version wins.
         version: u64,
         /// The value; `None` deletes the setting.
         value: Option<Bytes>,
@@ -148,14 +148,14 @@ pub enum Input {
         /// The query.
         question: crate::query::Question,
     },
-    /// The owner failed to reach a host, or reached it (again); see [`crate::health`].
+    /// Reports whether the application could reach a host; see [`crate::health`].
     Report {
         /// The host.
         host: HostId,
-        /// Whether it was reached.
+        /// Whether the host was reached.
         reach: crate::health::Reach,
     },
-    /// Look for peers at these addresses as well, from now on.
+    /// Add seed addresses at which to look for peers.
     Hail {
         /// The addresses.
         addrs: Vec<Addr>,
@@ -164,32 +164,33 @@ pub enum Input {
     Leave,
 }
 
-/// The reason why an input was rejected. The state is then unchanged, except for the counter of the
-/// reason.
+/// The reason that an input was rejected. A rejection changes no state except the corresponding
+/// counter.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// The bytes are not a message of this version.
+    /// The bytes are not a valid message in this protocol version.
     #[error("not a message: {0}")]
     Malformed(#[from] DecodeError),
     /// Only neighbours may send this message.
     #[error("{0} is not a neighbour")]
     Stranger(Peer),
-    /// The message contradicts itself or what is known; the text names the field.
+    /// The message is inconsistent, either internally or with known state. The string names the
+    /// field.
     #[error("{0}")]
     Implausible(&'static str),
-    /// A duplicate, or too late to matter.
+    /// The message is a duplicate, or arrived too late to be useful.
     #[error("said before")]
     Stale,
-    /// The sender exceeds its rate limit.
+    /// The sender exceeded its rate limit.
     #[error("more than its share")]
     Flood,
-    /// The owner's payload is too large; nothing was sent.
+    /// The caller's payload is too large. Nothing was sent.
     #[error("{what} has {bytes} bytes, and at most {max} fit")]
     TooLarge {
-        /// What was too large.
+        /// A description of the oversized item.
         what: &'static str,
-        /// Its size in bytes.
+        /// The actual size, in bytes.
         bytes: usize,
         /// The limit in bytes.
         max: usize,
@@ -207,10 +208,10 @@ pub enum Refused {
 /// The effects of one step, in order.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// The effects that the owner must carry out, in this order.
+    /// The effects that the caller must perform, in order.
     pub effects: Vec<Effect>,
-    /// Events that the broadcast passes to the other components within a step. The queue is stored
-    /// here and is lent to each node, so that the peers of one process share its memory.
+    /// Events passed from the broadcast layer to the other components within a step. Each node
+    /// borrows this queue, so that all peers in a process share one allocation.
     pub(crate) broadcast: VecDeque<crate::broadcast::BroadcastEvent>,
 }
 
@@ -221,9 +222,9 @@ impl Outbox {
     }
 }
 
-/// The context that each component of the node is lent for one step.
+/// The context passed to each component for one step.
 pub struct Cx<'a> {
-    /// The time of the step.
+    /// The current time.
     pub now: Time,
     /// The only source of random numbers.
     pub rng: &'a mut dyn Rng,

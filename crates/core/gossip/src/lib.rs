@@ -1,9 +1,10 @@
 //! The gossip layer (HyParView, Plumtree and anti-entropy) as a sans-I/O state machine: how the
 //! peers of a cell find each other and share small pieces of state.
 //!
-//! Every peer runs one [`GossipNode`]: a state machine that takes [`Input`]s and returns
-//! [`Effect`]s. It owns no clock, no socket and no random number generator: the same inputs, times
-//! and random numbers give the same bytes. Its components are small state machines of their own:
+//! Every peer runs one [`GossipNode`], a state machine that takes [`Input`]s and returns
+//! [`Effect`]s. It has no clock, socket or random number generator of its own, so its output is
+//! fully determined by the inputs, times and random numbers passed in. Each component is itself a
+//! small state machine:
 //!
 //! * [`membership`]: HyParView. A few symmetric active [`links`], a larger passive view, an address
 //!   book.
@@ -13,8 +14,8 @@
 //! * [`health`]: which peers are suspected, by which others, and for how long.
 //! * [`query`]: queries whose results are aggregated up the asking peer's tree.
 //!
-//! The transport below keeps connections, frames messages and identifies the peer at the other end;
-//! see [`io`].
+//! The underlying transport manages connections, frames messages and identifies remote peers; see
+//! [`io`].
 #![forbid(unsafe_code)]
 
 pub mod addr;

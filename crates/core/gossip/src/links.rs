@@ -1,11 +1,11 @@
-//! HyParView's active view: the links of a peer, identified by small numbers so that sets of them
-//! are cheap.
+//! HyParView's active view. A peer's links are identified by small integers, so that link sets are
+//! compact.
 
 use crate::addr::{Addr, Peer};
 use crate::time::Time;
 use skein_model::HostId;
 
-/// The maximum number of links of a peer; each takes one bit of a [`LinkSet`].
+/// The maximum number of links per peer. Each takes one bit in a [`LinkSet`].
 pub const LINKS_MAX: usize = 16;
 
 /// An index into [`Links`]. It identifies the same neighbour until that link goes down. After that
@@ -25,7 +25,7 @@ impl Link {
     }
 }
 
-/// A set of links, in two bytes.
+/// A set of links, stored as a 16-bit mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
 pub struct LinkSet(pub u16);
 
@@ -76,7 +76,7 @@ impl LinkSet {
     }
 }
 
-/// The neighbour at a link.
+/// The neighbour at the other end of a link.
 #[derive(Clone, Copy, Debug)]
 pub struct Neighbour {
     /// The neighbour's ID and address.
@@ -85,8 +85,9 @@ pub struct Neighbour {
     pub since: Time,
 }
 
-/// When a message last came from a neighbour and when one last went to it. The times are in
-/// milliseconds and wrap around every 49 days, which suffices for intervals of a few seconds.
+/// When a message was last received from and last sent to a neighbour. The times are in
+/// milliseconds and wrap around every 49 days, which is sufficient for measuring intervals of a few
+/// seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
     heard: u32,
@@ -121,16 +122,15 @@ impl Clock {
     }
 }
 
-/// The number of neighbours stored in [`Links`] itself. A peer rarely has more.
+/// The number of neighbours stored inline in [`Links`]. A peer rarely has more.
 const INLINE: usize = 6;
 
-/// The active view: written by the membership, read by all components. Lower indexes are taken
-/// first, so that the heap-allocated part is rarely needed.
+/// The active view, updated by the membership protocol and read by all components. Lower indexes
+/// are allocated first, so the heap-allocated part is rarely needed.
 #[derive(Clone, Debug)]
 #[repr(C)]
 pub struct Links {
-    /// A hash of the address at each index, so that a neighbour is found without reading the
-    /// others.
+    /// A hash of the address in each slot, so that a lookup need not read every neighbour.
     tags: [u8; LINKS_MAX],
     up: LinkSet,
     /// Entries whose link is not up are stale.
@@ -183,13 +183,13 @@ impl Links {
         if at < INLINE { Some(&self.first[at]) } else { self.more.get(at - INLINE).map(|one| &one.0) }
     }
 
-    /// The neighbour at a link.
+    /// Returns the neighbour on a link.
     #[inline]
     pub fn get(&self, link: Link) -> Option<&Neighbour> {
         self.place(link).filter(|_| self.up.has(link))
     }
 
-    /// The times of the last messages from and to the neighbour; the link must be up.
+    /// The last receive and send times for a link, which must be up.
     #[inline]
     pub(crate) fn clock(&mut self, link: Link) -> &mut Clock {
         let at = link.index();
@@ -230,7 +230,7 @@ impl Links {
         self.up.is_empty()
     }
 
-    /// The neighbours, in ascending order of links.
+    /// The neighbours, in link order.
     pub fn iter(&self) -> impl Iterator<Item = (Link, &Neighbour)> {
         self.up.iter().filter_map(|link| self.place(link).map(|place| (link, place)))
     }
@@ -263,13 +263,13 @@ impl Links {
     /// See [`GossipNode::touch`](crate::GossipNode::touch).
     #[inline]
     pub(crate) fn touch(&self) -> u64 {
-        // One word of each cache line that it occupies.
+        // Read one word from each cache line.
         let [one, _, two, three, _, four] = &self.first;
         let neighbours = one.since.0 ^ two.since.0 ^ three.since.0 ^ four.since.0;
         neighbours ^ u64::from(self.clocks[INLINE - 1].sent)
     }
 
-    /// Bytes held, inline and on the heap.
+    /// Inline and heap memory usage, in bytes.
     pub fn state_bytes(&self) -> usize {
         size_of::<Self>() + self.more.capacity() * size_of::<(Neighbour, Clock)>()
     }

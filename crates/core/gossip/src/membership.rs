@@ -1,8 +1,8 @@
 //! Overlay membership with HyParView (Leitão, Pereira, Rodrigues, DSN 2007), with newcomers
 //! inserted into existing links.
 //!
-//! As in the paper, a peer keeps a small symmetric active view, here [`Links`], and a larger
-//! passive view that shuffles mix. The differences are:
+//! As in the paper, each peer keeps a small symmetric active view ([`Links`]) and a larger passive
+//! view that is refreshed by shuffles. This implementation differs as follows:
 //!
 //! * **A newcomer gets two links by splitting an existing link** (Law and Siu, "Distributed
 //!   construction of random expander networks", INFOCOM 2003). A random walk that looks for two
@@ -10,10 +10,10 @@
 //!   becomes a neighbour of the newcomer itself. All other peers keep their number of links, so
 //!   none needs to find a substitute. The result is a random regular graph, independent of the
 //!   newcomer's contact.
-//! * **A single link** is found by a walk that stops at the first peer with too few links, or with
-//!   one too many, which hands one over. If the walk meets neither, the peer where it ends accepts
-//!   one link too many. As a result, the number of peers with a surplus link settles where about
-//!   half of such walks succeed, and no peer stays below its target.
+//! * **A single link** is found by a walk that stops at the first peer that either has too few
+//!   links or has a surplus link to hand over. If the walk finds neither, its final peer accepts a
+//!   surplus link. The number of peers with a surplus link therefore stabilises at the point where
+//!   about half of these walks succeed, and no peer stays below its target.
 //! * **A surplus of two links** is removed by introducing two neighbours to each other. A peer that
 //!   inserts itself into a link elsewhere and then sheds the surplus has moved within the overlay.
 //!   Such moves merge the halves of a healed partition, and mix peers that started at the same
@@ -58,7 +58,7 @@ pub struct MembershipCounters {
     pub silent: u32,
     /// Neighbours whose connection broke.
     pub lost: u32,
-    /// Contacts asked for a link.
+    /// Link requests sent to contacts.
     pub dials: u32,
     /// Links dropped so that another peer could be inserted between their ends.
     pub entered: u32,
@@ -68,13 +68,13 @@ pub struct MembershipCounters {
     pub floods: u32,
     /// Neighbour-only messages from peers that are not neighbours.
     pub strangers: u32,
-    /// Messages that came too late or without a request.
+    /// Messages that were late or unsolicited.
     pub stale: u32,
-    /// Messages that contradict themselves.
+    /// Messages that were internally inconsistent.
     pub implausible: u32,
-    /// Messages that do not decode.
+    /// Messages that could not be decoded.
     pub malformed: u32,
-    /// Peers named by others that received an offer of a link instead of a link.
+    /// Referred peers that were offered a link instead of being linked immediately.
     pub offered: u32,
     /// Contacts ignored because their sender had used up its quota of new contacts.
     pub names: u32,
@@ -97,8 +97,8 @@ pub(crate) enum Change {
 
 /// The active and passive views of one peer.
 ///
-/// The order of the fields keeps what every message reads in adjacent cache lines: memory latency
-/// dominates the cost of simulating thousands of peers.
+/// Fields are ordered so that the data read for every message is in adjacent cache lines, because
+/// memory latency dominates the cost of simulating thousands of peers.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Membership {
@@ -106,10 +106,10 @@ pub struct Membership {
     phase: Phase,
     /// Neighbours that were probed and have not responded yet.
     probed: LinkSet,
-    /// Neighbours that other peers named and that have not sent a message yet.
+    /// Neighbours that were referred by other peers and have not yet sent a message.
     unproven: LinkSet,
     links: Links,
-    /// No heartbeat, probe or timeout of a link is due before this.
+    /// A lower bound on the next heartbeat, probe or link timeout.
     beat_due: Time,
     /// This peer.
     pub(crate) me: Peer,
@@ -118,32 +118,32 @@ pub struct Membership {
     changes: Vec<Change>,
     word: word::Word,
     book: Book,
-    /// The number of links asked for that have not come up yet, and how long to wait for them.
+    /// The number of requested links that are not yet up, and how long to wait for them.
     expected: u8,
     expected_until: Time,
     /// Recent former neighbours. They may send neighbour-only messages until they learn that the
     /// link is down. Each entry holds the low bits of the ID and its expiry in milliseconds.
     past: [(u32, u32); PAST],
-    /// Start of the current rate-limit window of one second, in milliseconds, and the messages
-    /// served in it.
+    /// The start of the current one-second rate-limit window, in milliseconds, and the number of
+    /// messages served in that window.
     served_since: u32,
     served: u32,
-    /// The counter of the majority vote for `busiest`; see `serve`.
+    /// The majority vote counter for `busiest`; see `serve`.
     surplus: u32,
-    /// The link that sent the majority of those messages, if one did; [`LINKS_MAX`] stands for all
-    /// peers that are not neighbours.
+    /// The link that sent the majority of messages in this window, if any. [`LINKS_MAX`] represents
+    /// all non-neighbours.
     busiest: u8,
-    /// Contacts learnt since the owner was last asked to save them.
+    /// The number of contacts learnt since the application was last asked to save them.
     news: u16,
     counters: MembershipCounters,
 }
 
-/// Whether messages with this tag belong to the membership.
+/// Whether this tag belongs to a membership message.
 pub(crate) fn is_tag(tag: u8) -> bool {
     tag < 0x20
 }
 
-/// The entry of `Membership::past` for a peer and an expiry time.
+/// Builds a `Membership::past` entry from a peer and an expiry time.
 fn past(peer: Peer, at: Time) -> (u32, u32) {
     (peer.id.0 as u32, (at.0 / 1000) as u32)
 }
@@ -160,8 +160,8 @@ enum Phase {
 }
 
 impl Membership {
-    /// A peer that has not started. `remembered`: addresses from the configuration and the last
-    /// run.
+    /// Creates the state for a peer that has not started yet. `remembered` holds addresses from the
+    /// configuration and the previous run.
     pub fn new(config: Arc<MembershipConfig>, me: Peer, remembered: &[Addr]) -> Self {
         let config = config.within_bounds();
         let mut book = Book::new(me.addr.port());
@@ -207,8 +207,8 @@ impl Membership {
         self.book.iter()
     }
 
-    /// Addresses to start the next run with: neighbours, then contacts in the order of
-    /// [`Self::contacts`].
+    /// The addresses to save for the next startup: neighbours first, then contacts in
+    /// [`Self::contacts`] order.
     pub fn remember(&self) -> Vec<Addr> {
         let neighbours = self.links.iter().map(|(_, neighbour)| neighbour.peer.addr);
         let others = self.book.iter().filter(|addr| self.links.find_addr(*addr).is_none());
@@ -220,7 +220,7 @@ impl Membership {
         &self.counters
     }
 
-    /// Memory in use, inline and on the heap, in bytes, without the shared configuration.
+    /// Inline and heap memory usage in bytes, excluding the shared configuration.
     pub fn state_bytes(&self) -> usize {
         let inline = size_of::<Self>() - size_of::<Links>() - size_of::<Book>();
         inline
@@ -235,7 +235,7 @@ impl Membership {
         self.tend(step);
     }
 
-    /// Adds contacts from the owner.
+    /// Adds contacts supplied by the application.
     pub(crate) fn hail(&mut self, addrs: &[Addr], step: &mut Step<'_>) {
         for addr in addrs {
             self.hear_of(*addr, step);
@@ -282,8 +282,8 @@ impl Membership {
         }
     }
 
-    /// Processes expired timers. The first messages it sends are already recorded in the links'
-    /// clocks; returns their number, so that the caller skips [`Self::sent`] for them.
+    /// Processes expired timers. Returns the number of leading messages whose send times are
+    /// already recorded, so that the caller can skip [`Self::sent`] for them.
     pub(crate) fn deadline(&mut self, step: &mut Step<'_>) -> usize {
         let emitted = if self.beat_due <= step.now { self.look_at_links(step) } else { 0 };
         if self.shuffle.due() <= step.now {
@@ -330,7 +330,7 @@ impl Membership {
         result
     }
 
-    /// Counts a rejected message by its reason.
+    /// Increments the counter for a rejection reason.
     pub(crate) fn note(&mut self, refused: &Refused) {
         let counters = &mut self.counters;
         match refused {
@@ -343,7 +343,7 @@ impl Membership {
         }
     }
 
-    /// The transport could not reach a peer, or lost its connection.
+    /// Handles an unreachable peer or a lost connection.
     pub(crate) fn unreachable(&mut self, addr: Addr, why: Unreachable, step: &mut Step<'_>) {
         match self.links.find_addr(addr) {
             Some(link) => {
@@ -358,8 +358,8 @@ impl Membership {
         self.tend(step);
     }
 
-    /// Handles a neighbour-only message from a peer that is not a neighbour. The reply that there
-    /// is no link keeps the sender from holding on to its end forever.
+    /// Handles a neighbour-only message from a non-neighbour. Replies that there is no link, so
+    /// that the sender does not keep a half-open link forever.
     pub(crate) fn disown(&mut self, from: Peer, step: &mut Step<'_>) -> Refused {
         if self.is_past(from, step.now) {
             return Refused::Stale;
@@ -375,7 +375,7 @@ impl Membership {
         std::mem::take(&mut self.changes)
     }
 
-    /// Whether [`Self::take_changes`] would return any.
+    /// Whether [`Self::take_changes`] would return any changes.
     pub(crate) fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
@@ -390,13 +390,14 @@ impl Membership {
         settled && MembershipMessage::is_beat(bytes) && self.heard(from, now).is_some()
     }
 
-    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads what a heartbeat needs.
+    /// Prefetches the state needed for a heartbeat; see
+    /// [`GossipNode::touch`](crate::GossipNode::touch).
     #[inline]
     pub(crate) fn touch(&self) -> u64 {
         self.phase as u64 ^ self.links.touch()
     }
 
-    /// Reads what other messages and deadlines need in addition.
+    /// Prefetches the additional state needed for other messages and for timers.
     #[inline]
     pub(crate) fn touch_rest(&self) -> u64 {
         self.beat_due.0 ^ self.me.id.0 ^ self.changes.len() as u64
@@ -412,7 +413,7 @@ impl Membership {
         step.out.send(to, message.encode());
     }
 
-    /// Adds a contact unless it is known or this peer itself.
+    /// Adds a contact, unless it is already known or is this peer's own address.
     fn hear_of(&mut self, addr: Addr, step: &mut Step<'_>) {
         if addr != step.me.addr && !self.book.has(addr) {
             self.take_in(addr, step);
@@ -444,7 +445,7 @@ impl Membership {
         self.book.not_passive(peer.addr);
         self.expected = self.expected.saturating_sub(1);
         if self.phase == Phase::Outside {
-            // A contact let this peer in, even if it did not reply itself.
+            // Some contact admitted this peer, even if that contact did not reply directly.
             self.book.trust_all();
             self.phase = Phase::Inside;
         }
@@ -473,8 +474,7 @@ impl Membership {
     /// Whether the peer was a neighbour until recently and may not know that the link is down.
     fn is_past(&self, peer: Peer, now: Time) -> bool {
         let (peer, now) = past(peer, now);
-        // Times wrap around every 49 days, so the comparison is on the remaining wait, which is
-        // small.
+        // Times wrap around every 49 days, so compare the remaining duration, which is small.
         let most = self.config.walk_wait.as_millis() as u32;
         self.past.iter().any(|(id, until)| *id == peer && (1..=most).contains(&until.wrapping_sub(now)))
     }
@@ -500,12 +500,12 @@ impl Membership {
     /// Applies the rate limit to a request from the neighbour at `from`, or from a peer that is not
     /// a neighbour (`None`).
     ///
-    /// A sender of more than half of this second's requests is rejected at the limit. All others
-    /// are served up to twice the limit.
+    /// A sender that accounts for more than half of the requests in the current second is rejected
+    /// at the limit. Other senders are served up to twice the limit.
     fn serve(&mut self, from: Option<Link>, now: Time) -> Result<(), Refused> {
         self.count_by_the_second(now);
-        // A majority vote with a single counter (Boyer and Moore, 1981) finds a sender of more than
-        // half.
+        // The Boyer–Moore majority vote algorithm (1981) finds the majority sender with a single
+        // counter.
         let from = from.map_or(LINKS_MAX, Link::index) as u8;
         match self.surplus.checked_sub(1) {
             _ if from == self.busiest => self.surplus = self.surplus.saturating_add(1),

@@ -14,21 +14,22 @@ use rand::{Rng, RngExt};
 use skein_model::HostId;
 use std::sync::Arc;
 
-/// How many addresses from facts the membership gets at a time when it has run out of contacts.
+/// The number of addresses from facts passed to the membership protocol each time that it runs out
+/// of contacts.
 const ADDRESSES_OFFERED: usize = 64;
 
-/// All configuration of the node; each component documents its own.
+/// The complete node configuration. See each component for details.
 #[derive(Clone, Debug, Default)]
 pub struct GossipConfig {
-    /// Views, heartbeats, the address book.
+    /// Settings for views, heartbeats and the address book.
     pub membership: Arc<membership::MembershipConfig>,
-    /// Trees, announcements, retained payloads.
+    /// Settings for trees, announcements and payload retention.
     pub broadcast: Arc<broadcast::BroadcastConfig>,
-    /// Size limits of facts and settings, and anti-entropy.
+    /// Size limits and anti-entropy parameters for facts and settings.
     pub facts: Arc<facts::FactsConfig>,
-    /// Limits and timeouts of distributed queries.
+    /// Limits and timeouts for distributed queries.
     pub query: Arc<query::QueryConfig>,
-    /// When peers are suspected, and for how long.
+    /// Failure detector thresholds and timeouts.
     pub health: Arc<health::HealthConfig>,
 }
 
@@ -37,8 +38,8 @@ pub struct GossipConfig {
 pub struct Remembered {
     /// Addresses to try: from the configuration, and from the previous run.
     pub addrs: Vec<Addr>,
-    /// Greater than in every earlier run of this peer; it orders the peer's facts and broadcasts
-    /// across restarts.
+    /// Orders this peer's facts and broadcasts across restarts. Must be greater than in any earlier
+    /// run.
     pub incarnation: u64,
 }
 
@@ -46,11 +47,11 @@ pub struct Remembered {
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub struct GossipNode {
-    /// The earliest deadline of all components.
+    /// The earliest deadline across all components.
     due: Option<Time>,
-    /// The next deadline of the broadcast, and the earliest of facts, queries and health; [`NEVER`]
-    /// if there is none. They are cached here so that a heartbeat, the most frequent message,
-    /// touches only the membership, and a broadcast only the membership and the trees.
+    /// The next broadcast deadline, and the earliest facts, query or health deadline; [`NEVER`] if
+    /// there is none. These are cached so that a heartbeat, the most frequent message, touches only
+    /// membership state, and a broadcast touches only membership state and the trees.
     broadcast_due: Time,
     others_due: Time,
     membership: Membership,
@@ -61,15 +62,15 @@ pub struct GossipNode {
     incarnation: u64,
 }
 
-/// A time that never comes.
+/// A sentinel meaning that there is no deadline.
 const NEVER: Time = Time(u64::MAX);
 
 /// Which components an input can affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reach {
-    /// Only the membership.
+    /// Only the membership component.
     Membership,
-    /// The membership and the broadcast.
+    /// The membership and broadcast components.
     Broadcast,
     /// All components.
     All,
@@ -95,7 +96,7 @@ impl GossipNode {
     }
 
     /// Handles one input and appends its effects to `out`, to be carried out in order.
-    /// * `now`: never earlier than in a previous call.
+    /// * `now`: must not be earlier than in any previous call.
     ///
     /// # Errors
     ///
@@ -160,8 +161,8 @@ impl GossipNode {
             Input::Leave => {
                 if let Some(payload) = self.facts.leave() {
                     let mut cx = lend(&mut step, self.membership.links());
-                    // If the broadcast rejects the payload, the others learn of the departure
-                    // through anti-entropy.
+                    // If the broadcast layer rejects the payload, other peers learn of the
+                    // departure through anti-entropy.
                     let _ = self.broadcast.publish(Channel::Facts, payload, &mut cx);
                 }
                 self.membership.leave(&mut step);
@@ -210,8 +211,8 @@ impl GossipNode {
         result
     }
 
-    /// When to call [`GossipNode::handle`] with [`Input::Deadline`]; may change with each call of
-    /// `handle`.
+    /// When to call [`GossipNode::handle`] with [`Input::Deadline`]. Each call to `handle` may
+    /// change the result.
     #[inline]
     pub fn next_deadline(&self) -> Option<Time> {
         self.due
@@ -241,18 +242,18 @@ impl GossipNode {
         parts.into_iter().flatten().min().unwrap_or(NEVER)
     }
 
-    /// Prefetches state into the CPU caches by reading parts of it; the result is meaningless. This
-    /// serves a simulator of many peers, which knows the next peer to act. It takes four steps,
-    /// each of which needs what the previous one has read: the state itself, then what its pointers
-    /// refer to, and so on.
+    /// Prefetches state into the CPU caches by reading parts of it. The return value is
+    /// meaningless. Intended for large simulations, which know which peer will run next.
+    /// Prefetching takes four steps, each following the pointers read by the previous step,
+    /// starting with the node itself.
     /// * `message`: the message about to arrive; `None` for a deadline.
     /// * `step`: 0 to 3.
     #[inline(always)]
     pub fn touch(&self, message: Option<&Frame>, step: u8) -> u64 {
         let tag = message.and_then(|bytes| bytes.head().first().copied());
         let of_broadcast = tag.is_some_and(|tag| tag >> 4 == 2);
-        // A deadline belongs to the broadcast if the broadcast's is the earliest. `due` is in the
-        // cache only after the first step.
+        // Attribute the deadline to the broadcast layer if its timer is the earliest. `due` is not
+        // in the CPU cache until after the first step.
         let broadcast_due = || tag.is_none() && self.due == Some(self.broadcast_due);
         match step {
             0 => self.membership.touch(),
@@ -302,14 +303,14 @@ impl GossipNode {
         self.membership.me
     }
 
-    /// The state to start the next run with: first the neighbours, then the address book. The
-    /// incarnation is one more than that of this run.
+    /// The state to save for the next startup: the neighbours' addresses followed by the address
+    /// book, and the current incarnation plus one.
     pub fn remember(&self) -> Remembered {
         Remembered { addrs: self.membership.remember(), incarnation: self.incarnation + 1 }
     }
 
-    /// Memory in use, inline and on the heap, in bytes. Not included are data that all peers of a
-    /// process share, payloads kept for grafts ([`Broadcast::kept_bytes`]), and
+    /// Inline and heap memory usage, in bytes. Excludes data shared by all peers in a process and
+    /// payloads retained for grafts ([`Broadcast::kept_bytes`]). Also excludes
     /// [`Facts::state_bytes`], [`Queries::state_bytes`] and [`Health::state_bytes`], which are
     /// small while there are no queries and all peers are healthy.
     pub fn state_bytes(&self) -> usize {
@@ -353,8 +354,8 @@ impl GossipNode {
         }
     }
 
-    /// The membership has tried all its contacts. This gives it addresses from the facts, whose
-    /// peers may still be reachable.
+    /// Once the membership protocol has exhausted its contacts, supplies it with addresses from the
+    /// facts, since those peers may still be reachable.
     fn offer_known_addresses(&mut self, step: &mut Step<'_>) {
         let known = self.facts.hosts_len();
         let every = known.div_ceil(ADDRESSES_OFFERED).max(1);
@@ -387,8 +388,8 @@ impl GossipNode {
         }
     }
 
-    /// Passes delivered broadcasts to the components they are for, and publishes what those
-    /// components want to broadcast. Returns how far the events reached.
+    /// Dispatches delivered broadcasts to their destination components, and publishes those
+    /// components' outgoing payloads. Returns which components were affected.
     fn route(&mut self, mut reach: Reach, step: &mut Step<'_>) -> Reach {
         loop {
             while let Some(event) = broadcast::next_event(step.out) {
@@ -407,8 +408,8 @@ impl GossipNode {
                 break;
             };
             let mut cx = lend(step, self.membership.links());
-            // If the broadcast rejects the payload, neighbours find differing facts at their next
-            // comparison, and the next failure report repeats the health update.
+            // If the broadcast layer rejects the payload, the next anti-entropy exchange repairs
+            // the facts, and the next failure report repeats the health update.
             let _ = self.broadcast.publish(channel, payload, &mut cx);
         }
         while let Some(event) = self.facts.take_event() {
@@ -418,8 +419,8 @@ impl GossipNode {
             step.out.effects.push(Effect::Event(GossipEvent::Answered(answer)));
         }
         for changed in self.health.take_changes() {
-            // A peer that so many others cannot reach is dialled last and not recommended to
-            // others. A working link to it stays up.
+            // An avoided peer is dialled last and is not recommended to other peers. An existing
+            // working link to it stays up.
             if let health::State::Avoided { .. } = changed.state
                 && let Some(record) = self.facts.record(changed.host)
             {
@@ -433,8 +434,8 @@ impl GossipNode {
     fn routed(&mut self, event: BroadcastEvent, step: &mut Step<'_>) {
         let mut cx = lend(step, self.membership.links());
         let local = View { facts: &self.facts, me: self.membership.me.id, links: self.membership.links() };
-        // A component counts the payloads that it rejects. The broadcast that carried them was
-        // valid.
+        // Each component counts its own rejected payloads. The broadcast that carried them was
+        // still valid.
         match event {
             BroadcastEvent::Delivered { id, channel: Channel::App, payload, hops, .. } => {
                 if id.origin != self.membership.me.id {
@@ -470,7 +471,7 @@ impl GossipNode {
     }
 }
 
-/// A query has the ID of the broadcast that carried it.
+/// A query's ID is the ID of the broadcast that carried it.
 fn query_id(id: broadcast::MessageId) -> QueryId {
     QueryId { origin: id.origin, incarnation: id.incarnation, seq: id.seq, mark: id.mark }
 }

@@ -20,12 +20,12 @@
 //! hop. Another benefit is that a result can name the missing peers.
 //!
 //! **No peer is omitted silently.** A partial result also lists the peers that were queried but did
-//! not respond. The initiator reports as missing all of these, and all peers that it knows from
-//! node attributes, unless they are counted in the end; see [`Coverage`].
+//! not respond. The initiator reports those peers, and every peer that it knows from node
+//! attributes, as missing unless they are eventually counted; see [`Coverage`].
 //!
-//! Limits: a peer can lie about its node attributes and about the peers for which it claims to
-//! respond, as long as the numbers are plausible. Peers that it claims falsely are not counted when
-//! they respond themselves.
+//! Limitations: a peer can lie about its node attributes and about which peers its result covers,
+//! as long as the numbers are plausible. If it falsely claims to cover a peer, that peer's own
+//! response is not counted.
 
 pub mod aggregate;
 pub mod answer;
@@ -70,8 +70,8 @@ pub trait Local {
     /// The value that this peer publishes under a key.
     fn value(&self, key: &str) -> Option<Value>;
 
-    /// Calls `each` for every peer that has node attributes here, in any order; this peer may or
-    /// may not be included.
+    /// Calls `each`, in any order, for every peer whose node attributes are stored locally. The
+    /// local peer may or may not be included.
     fn known(&self, each: &mut dyn FnMut(HostId));
 }
 
@@ -82,7 +82,7 @@ pub enum Event {
     Answered(Box<Answer>),
 }
 
-/// All queries at one peer: those that it started and those in which it takes part.
+/// The queries that a peer has started or is participating in.
 #[derive(Debug)]
 pub struct Queries {
     config: Arc<QueryConfig>,
@@ -93,23 +93,23 @@ pub struct Queries {
 }
 
 impl Queries {
-    /// Starts without queries.
+    /// Creates an instance with no running queries.
     pub fn new(config: Arc<QueryConfig>) -> Self {
         let counters = Rare::default();
         Self { config, running: Vec::new(), asking: Vec::new(), events: Vec::new(), counters }
     }
 
-    /// The counters.
+    /// Returns the query counters.
     pub fn counters(&self) -> &QueryCounters {
         &self.counters
     }
 
-    /// Takes the events since the last call, in order.
+    /// Drains the pending events, in order.
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// Memory in use in bytes, heap included. The heap part is zero while no query runs.
+    /// Memory usage in bytes, including the heap. No heap memory is used when no query is running.
     pub fn state_bytes(&self) -> usize {
         let running: usize = self
             .running
@@ -132,12 +132,12 @@ impl Queries {
         self.running.iter().map(Running::next).min()
     }
 
-    /// The payload to broadcast for a query; the caller then calls [`Queries::begin`].
+    /// Returns the broadcast payload for a query. The caller must then call [`Queries::begin`].
     ///
     /// # Errors
     ///
-    /// Returns [`Refused::Implausible`] for a query beyond the limits, [`Refused::Flood`] when this
-    /// peer has too many queries open.
+    /// Returns [`Refused::Implausible`] if the query exceeds the limits, or [`Refused::Flood`] if
+    /// this peer has too many open queries.
     pub fn ask(&mut self, question: &Question, me: Peer) -> Result<Bytes, Refused> {
         let fault = question.filter.fault().or_else(|| question.aggregate.fault());
         let within = self.config.within_min..=self.config.within_max;
@@ -154,8 +154,8 @@ impl Queries {
         Ok(Asked { asker: me, depth: self.config.depth, question: question.clone() }.encode())
     }
 
-    /// Starts a query of this peer that was published as broadcast `id`. The delivery of that
-    /// broadcast to this peer must follow, by [`Queries::delivered`].
+    /// Starts a locally initiated query that was published as broadcast `id`. The caller must then
+    /// deliver the broadcast locally with [`Queries::delivered`].
     pub fn begin(&mut self, id: QueryId, ticket: u64, question: Question, local: &dyn Local, cx: &Cx) {
         let deadline = cx.now + question.within;
         let asked = Arc::new(Asked { asker: cx.me, depth: self.config.depth, question });
@@ -172,8 +172,8 @@ impl Queries {
         });
     }
 
-    /// Handles a query that arrived by broadcast: over the link `from` (`None` for this peer's
-    /// own), and `forwarded` over others.
+    /// Handles a query received by broadcast. `from` is the incoming link (`None` for a locally
+    /// initiated query), and `forwarded` lists the links on which the query was forwarded.
     ///
     /// # Errors
     ///
@@ -226,7 +226,7 @@ impl Queries {
             asked: Arc::new(asked),
         };
         let of_origin = self.running.iter().filter(|other| other.id.origin == id.origin).count();
-        // A neighbour that forges querys leaves room for those that come by other links.
+        // Limit queries per neighbour, so that forged queries cannot starve the other links.
         let by_parent = self.running.iter().filter(|other| other.up == up).count();
         if self.running.len() >= self.config.running_max
             || of_origin >= self.config.asking_max
@@ -265,15 +265,14 @@ impl Queries {
         }
     }
 
-    /// Adds a neighbour as a child, because it requested the query although it was not forwarded
-    /// there.
+    /// Adds a neighbour as a child after it requests a query that was not forwarded to it.
     pub fn grafted(&mut self, id: QueryId, link: Link, cx: &Cx) {
         let (Some(at), Some(neighbour)) = (self.find(id), cx.links.get(link)) else { return };
         let (host, children) = (neighbour.peer.id, &mut self.running[at].children);
         match children.iter().position(|child| child.host == host) {
             Some(at) if children[at].standing == ChildState::Answered => {}
             Some(at) => children[at] = Child { host, link, standing: ChildState::Waiting },
-            // Links can change while a query runs, but so many changes indicate an attack.
+            // Links can change during a query, but this many changes indicate an attack.
             None if children.len() >= 4 * LINKS_MAX => {}
             None => children.push(Child { host, link, standing: ChildState::Waiting }),
         }
@@ -412,7 +411,7 @@ impl Queries {
         Ok(())
     }
 
-    /// Processes the timers that are due at the time that [`Queries::next_deadline`] returned.
+    /// Processes expired timers. Call this at the time returned by [`Queries::next_deadline`].
     pub fn deadline(&mut self, local: &dyn Local, cx: &mut Cx) {
         for at in (0..self.running.len()).rev() {
             let run = &mut self.running[at];
@@ -456,7 +455,7 @@ impl Queries {
         run.send_up(&mut self.counters, cx);
     }
 
-    /// Ends a query of this peer and reports the result.
+    /// Completes a locally initiated query and reports the result.
     fn finish(&mut self, at: usize, local: &dyn Local, now: Time) {
         let run = self.running.swap_remove(at);
         let Some(place) = self.asking.iter().position(|asking| asking.id == run.id) else { return };
@@ -472,7 +471,7 @@ impl Queries {
     }
 }
 
-/// The partial result of this peer alone.
+/// Computes the partial result for the local peer only.
 fn own(question: &Question, me: HostId, local: &dyn Local) -> Partial {
     let matches = question.filter.holds(&|key| local.value(key));
     let tally = if matches {

@@ -1,5 +1,5 @@
-//! Lazily allocated state: components that most peers never use take only a pointer until they are
-//! changed.
+//! Lazily allocated state. Rarely used components occupy only a pointer until they are first
+//! modified.
 
 use std::ops::{Deref, DerefMut};
 

@@ -1,4 +1,4 @@
-//! The time of the protocol, which the caller supplies.
+//! Protocol time, supplied by the caller.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;

@@ -17,23 +17,23 @@ use skein_model::HostId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-/// Version of the wire format; the handshake rejects peers of another version.
+/// The wire format version. The handshake rejects peers that use a different version.
 pub const VERSION: u8 = 2;
 
 /// The maximum length of a message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
-/// An error in decoding a message.
+/// A message decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The bytes end before the message does.
+    /// The message is truncated.
     #[error("the message ends in the middle of {0}")]
     Short(&'static str),
-    /// A value that no sender of this version writes.
+    /// A value is out of range for this protocol version.
     #[error("{0} is out of range")]
     Range(&'static str),
-    /// No message of this version has the tag.
+    /// The tag is unknown in this protocol version.
     #[error("tag {0:#04x} is unknown")]
     Tag(u8),
     /// Bytes are left over after the message.
@@ -44,10 +44,10 @@ pub enum DecodeError {
     TooLong(usize),
 }
 
-/// Encodes the fields of a message one after the other.
+/// Encodes message fields sequentially.
 #[derive(Debug)]
 pub struct Writer {
-    /// Everything written so far, as long as it fits.
+    /// The output, while it is small enough to be stored inline.
     head: Frame,
     /// Everything written so far, once it no longer fits in `head`.
     long: Vec<u8>,
@@ -67,7 +67,7 @@ impl Writer {
         Self { head: Frame::default(), long }
     }
 
-    /// One byte.
+    /// Writes one byte.
     #[inline]
     pub fn u8(&mut self, value: u8) {
         self.raw(&[value]);
@@ -116,7 +116,7 @@ impl Writer {
         self.addr(peer.addr);
     }
 
-    /// Raw bytes without a length; the reader must know it.
+    /// Writes raw bytes with no length prefix. The reader must know the length.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         if self.long.is_empty() && self.head.push(bytes) {
@@ -143,7 +143,7 @@ impl Writer {
         if self.long.is_empty() { self.head.head_len() } else { self.long.len() }
     }
 
-    /// Whether nothing is written. A message is never empty, because it has a tag.
+    /// Whether nothing has been written. A message is never empty, because it has a tag.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -164,8 +164,7 @@ impl Writer {
     }
 }
 
-/// Decodes the fields of a message one after the other; returned bytes share the message's memory
-/// where possible.
+/// Decodes message fields sequentially. Returned bytes share the message buffer where possible.
 #[derive(Debug)]
 pub struct Reader {
     frame: Frame,
@@ -174,7 +173,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Splits a message into its tag and a reader of the rest.
+    /// Splits a message into its tag and a reader for the remaining bytes.
     pub fn new(message: impl Into<Frame>) -> Result<(u8, Self), DecodeError> {
         let frame = message.into();
         if frame.len() > MESSAGE_BYTES_MAX {
@@ -190,7 +189,7 @@ impl Reader {
         Self { frame: bytes.into(), at: 0 }
     }
 
-    /// One byte.
+    /// Reads one byte.
     #[inline]
     pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
         let byte = self.frame.get(self.at).ok_or(DecodeError::Short(what))?;
@@ -215,8 +214,8 @@ impl Reader {
         Err(DecodeError::Range(what))
     }
 
-    /// A varint that counts items of at least `each` bytes in the rest of the message. The check
-    /// against the remaining length keeps a forged count from causing a large allocation.
+    /// Reads a varint item count, where each item takes at least `each` bytes. The count is checked
+    /// against the remaining length, so a forged count cannot cause a large allocation.
     pub fn count(&mut self, each: usize, what: &'static str) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.varint(what)?).map_err(|_| DecodeError::Range(what))?;
         match count.checked_mul(each.max(1)) {
@@ -240,8 +239,8 @@ impl Reader {
         self.u64(what).map(HostId)
     }
 
-    /// An address as [`Writer::addr`] writes it. Port 0 and the unspecified address are out of
-    /// range, because no peer can be reached there.
+    /// Reads an address written by [`Writer::addr`]. Port 0 and the unspecified address are
+    /// rejected as out of range, because they are unreachable.
     pub fn addr(&mut self, what: &'static str) -> Result<Addr, DecodeError> {
         let ip = match self.u8(what)? {
             4 => IpAddr::V4(Ipv4Addr::from(self.array::<4>(what)?)),
@@ -255,7 +254,7 @@ impl Reader {
         Ok(SocketAddr::new(ip, port).into())
     }
 
-    /// A peer as [`Writer::peer`] writes it.
+    /// Reads a peer written by [`Writer::peer`].
     pub fn peer(&mut self, what: &'static str) -> Result<Peer, DecodeError> {
         Ok(Peer { id: self.host(what)?, addr: self.addr(what)? })
     }
@@ -300,8 +299,8 @@ impl Reader {
         self.frame.part(self.at..self.frame.len())
     }
 
-    /// All remaining bytes, without consuming them. Shares the sender's buffer where the sender
-    /// shares it.
+    /// Returns the remaining bytes without consuming them. Avoids a copy if the sender used a
+    /// shared buffer.
     pub fn tail(&self) -> Arc<Bytes> {
         self.frame.tail(self.at)
     }
@@ -369,7 +368,7 @@ mod tests {
                     5 => prop_assert_eq!(one.tail(), two.tail()),
                     _ => prop_assert_eq!(one.varint("it"), two.varint("it")),
                 }
-                // A rejected read may have consumed some bytes, but the same number in both.
+                // A failed read may consume bytes, but both readers must consume the same number.
                 prop_assert_eq!(one.remaining(), two.remaining());
             }
             prop_assert_eq!(one.rest(), two.rest());

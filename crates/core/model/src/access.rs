@@ -1,5 +1,5 @@
-//! Role-based access control (RBAC): the access list of users and their permissions, who a token
-//! belongs to, and what a request may do.
+//! Role-based access control (RBAC): the access list of users and permissions, token authentication
+//! and request authorisation.
 //!
 //! ```text
 //! role clerk { read patients; write visits; };
@@ -12,9 +12,10 @@
 //! };
 //! ```
 //!
-//! The list is a single text, with the same white space and comment syntax as the schema. A user
-//! has its own permissions and those of its roles. A prefix is a byte string; the escapes `\"`,
-//! `\\` and `\xFF` denote bytes that a quoted string cannot contain.
+//! The access list is a text document with the same whitespace and comment syntax as the schema. A
+//! user has directly granted permissions and inherits permissions from roles. A prefix is a byte
+//! string; the escapes `\"`, `\\` and `\xFF` denote bytes that cannot appear literally in a quoted
+//! string.
 //!
 //! | right | allows |
 //! | --- | --- |
@@ -26,9 +27,9 @@
 //! | `observe`, `operate`, `schema`, `backup` | [`Action`] describes these |
 //! | `access`, `all` | everything, because a user who can change the list can take any right |
 //!
-//! A user can also be identified by a client certificate, which `cert` names. An `issuer` signs
-//! tokens of its own (JWT). Their `roles` claim lists roles of this list. The public keys of an
-//! issuer are in a file on each peer.
+//! A user can also authenticate with the client certificate specified by `cert`. An `issuer` signs
+//! its own tokens (JWTs), whose `roles` claim refers to roles in the access list. Each peer reads
+//! the issuer's public keys from a local file.
 //!
 //! `T` is a table, a table and a prefix, or `*` for all tables. The keys under `/catalog` are a
 //! table named `catalog`.
@@ -60,9 +61,9 @@ pub use right::{CellRight, Right, RowRight, RowScope};
 pub use state::{AccessState, AccessStateFault, Caller, NewToken, Replaced, TokenRecord};
 pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdError};
 
-/// The content of an access list. It names tables, and does not know which of them exist.
+/// A parsed access list. It refers to tables by name, without checking that they exist.
 ///
-/// Prints in one canonical form, which parses to the same list.
+/// `Display` produces a canonical form that parses back to the same list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AccessList {
     /// The permissions of each role.
@@ -78,7 +79,7 @@ pub struct AccessList {
 pub struct UserRules {
     /// The roles, all of which are in [`AccessList::roles`].
     pub roles: BTreeSet<String>,
-    /// The permissions granted in addition to those of the roles.
+    /// Permissions granted directly, in addition to role permissions.
     pub rights: BTreeSet<Right>,
     /// The rate limit, in requests per second on each peer.
     pub limit: Option<NonZeroU32>,
@@ -86,7 +87,7 @@ pub struct UserRules {
     pub certificates: BTreeSet<String>,
 }
 
-/// A service that signs tokens of its own, such as a company's login page.
+/// An external service that signs its own tokens, such as a corporate login service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct IssuerRules {
     /// The `iss` claim of the issuer's tokens.
@@ -95,12 +96,13 @@ pub struct IssuerRules {
     pub audience: String,
     /// The name of the claim that lists the user's roles.
     pub roles: String,
-    /// The path of the file with its public keys, on each peer (a JWK set).
+    /// The path on each peer to the issuer's public keys (a JWK set).
     pub keys: String,
 }
 
 impl AccessList {
-    /// Parses an access list; an empty text is the empty list. The error lists all problems.
+    /// Parses an access list. Empty input yields an empty list. The error reports every problem
+    /// found.
     ///
     /// Time and memory are linear in the length of the text, for any input.
     pub fn parse(text: &str) -> Result<AccessList, AccessError> {
@@ -151,7 +153,7 @@ impl fmt::Display for AccessList {
 /// resulting list is invalid.
 pub fn with_user(text: &str, name: &str, rules: &str) -> Result<String, AccessError> {
     let mut cursor = Cursor::new(name)?;
-    // A name of more than one word could inject additional users.
+    // A multi-word name could inject additional users.
     if cursor.word() != name {
         cursor.fault_here(AccessFault::Name);
     }

@@ -1,13 +1,14 @@
-//! The age of timestamps, measured on a monotonic clock, and how far back history must be readable.
+//! Tracks the age of timestamps on a monotonic clock, to determine how much history must remain
+//! readable.
 //!
 //! A wrong clock must not erase history, so retention uses two kinds of evidence:
-//! * *Age*: a write that was made while this process ran is as old as the time that the process has
-//!   run since. No wall clock can be wrong about that.
+//! * *Age*, for writes made since this process started: the process uptime that has elapsed since
+//!   the write. This does not depend on the wall clock.
 //! * *The clock*, for older writes: a time on which the clocks have agreed for an hour
-//!   (`cell/src/peer/clocks.rs`). It may indicate that even the last write before this process
-//!   began has passed the table's retention. Then either the server was down for a long time, or
-//!   the clock is ahead. The two cases cannot be distinguished, so the time between the last write
-//!   and the start does not count.
+//!   (`cell/src/peer/clocks.rs`). By this clock, even the last write before startup may be outside
+//!   the table's retention period, either because the server was down for a long time or because
+//!   the clock is ahead. The two cases are indistinguishable, so the interval between the last
+//!   write and startup is then not counted.
 //!
 //! If a cohort's clock was ahead, its timestamps stay ahead for a long time. Its history is still
 //! removed by age.
@@ -18,13 +19,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Ages are accurate to one part in this number, and to one second.
+/// Ages have a relative precision of `1 / PRECISION` and a resolution of one second.
 const PRECISION: u32 = 16;
 
-/// Records when a cohort passed certain timestamps. Every write at or before such a timestamp is at
-/// least as old as the record.
+/// Samples when a cohort's clock passed particular timestamps. A write at or before a sampled
+/// timestamp is at least as old as the sample.
 ///
-/// Each `now` is the reading of one monotonic clock, from any origin.
+/// All `now` arguments must come from the same monotonic clock, whose origin is arbitrary.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Ages {
     passed: VecDeque<(Duration, TxClock)>,

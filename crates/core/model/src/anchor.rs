@@ -90,8 +90,8 @@ impl TxId {
         finish(mix(before, last), bytes)
     }
 
-    /// Like [`TxId::draw`], but the ID's [`TxId::anchor`] is `anchor`. This determines the last
-    /// four random bytes.
+    /// Like [`TxId::draw`], but overrides the last four random bytes so that [`TxId::anchor`]
+    /// returns `anchor`.
     pub fn draw_at(wall: u64, random: [u8; Self::RANDOM_BYTES], anchor: u32) -> TxId {
         TxId::draw(wall, random).with_anchor(anchor)
     }

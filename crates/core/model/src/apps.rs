@@ -1,4 +1,4 @@
-//! The metadata of apps in the catalog. `docs/internals/apps.md` describes how they run.
+//! App metadata in the catalog. See `docs/internals/apps.md` for the execution model.
 
 mod event;
 
@@ -10,49 +10,50 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// All tables of apps, in ascending order.
+/// The system tables used by apps, in ascending order.
 pub const APP_TABLES: [TableId; 5] = [APP_EVENTS, APP_RUNS, APP_RUN_EXPIRY, DEAD_LETTERS, APP_CODE];
-/// The key in [`APP_CODE`] of the copy of the [`AppState`].
+/// The key under which [`APP_CODE`] stores a copy of the [`AppState`].
 pub const STATE_KEY: &[u8] = b"apps";
 
 /// The maximum number of apps in a cell.
 const APPS_MAX: usize = 256;
 /// The maximum number of distinct handler names over the lifetime of one app.
 const QUEUES_MAX: usize = 1024;
-/// How many versions of an app are kept for rollbacks. Workflows keep their own.
+/// The number of app versions retained for rollback. Workflows retain the versions that they use
+/// separately.
 const VERSIONS_KEPT: usize = 10;
 
 /// Identifies the event queue of one handler. IDs are never reused.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct QueueId(pub u32);
 
-/// The declarations that an app makes about itself.
+/// An app's declared handlers and settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The table to which the keys of calls refer.
+    /// The table that call keys refer to.
     pub table: Option<String>,
     /// The handlers by name.
     pub handlers: BTreeMap<String, Handler>,
-    /// The hosts that its workflows may fetch from.
+    /// The hosts that the app's workflows may fetch from.
     pub fetch: Vec<String>,
-    /// Whether callers may run its handlers at a past timestamp.
+    /// Whether callers may run the app's handlers at a past timestamp.
     pub history: bool,
-    /// Its limits.
+    /// The app's resource limits.
     pub limits: AppLimits,
 }
 
-/// One function of an app, and what triggers it apart from direct calls.
+/// An app function and its triggers, other than direct calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handler {
     /// Whether the handler is a workflow rather than a single transaction.
     pub is_workflow: bool,
-    /// The events that it listens to, as `app@name`.
+    /// The events that the handler subscribes to, as `app@name`.
     pub events: BTreeSet<String>,
-    /// The tables whose writes trigger it.
+    /// The tables whose writes trigger the handler.
     pub tables: BTreeSet<String>,
     /// If set, the handler receives batches of up to this many changes.
     pub batch: Option<u16>,
-    /// The text of its schedule.
+    /// The schedule expression.
     pub schedule: Option<String>,
 }
 
@@ -64,7 +65,7 @@ pub struct AppLimits {
     pub cpu_millis: u32,
     /// The memory limit of a built-in worker.
     pub memory_bytes: u64,
-    /// How long an external worker may be silent during an event.
+    /// The inactivity timeout for an external worker that is processing an event.
     pub worker_seconds: u32,
     /// The maximum number of events in one run.
     pub run_events: u32,
@@ -97,7 +98,7 @@ pub struct Code {
 /// One deployment of an app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppVersion {
-    /// Counts the deployments and rollbacks of the app, from 1.
+    /// The version number. Starts at 1 and increases with each deployment or rollback.
     pub number: u64,
     /// `None` if external workers run the handlers.
     pub code: Option<Code>,
@@ -110,11 +111,11 @@ pub struct AppVersion {
 /// An app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct App {
-    /// Its name, which is also that of its user.
+    /// The app name, which is also the name of the user that the app runs as.
     pub name: String,
     /// The active version.
     pub version: Arc<AppVersion>,
-    /// Some earlier versions, the oldest first.
+    /// The retained earlier versions, oldest first.
     pub earlier: Vec<Arc<AppVersion>>,
     /// The queues of all current and former handlers.
     pub queues: BTreeMap<String, QueueId>,
@@ -125,13 +126,13 @@ pub struct App {
 }
 
 impl App {
-    /// All versions that are kept, the oldest first.
+    /// All retained versions, oldest first.
     pub fn versions(&self) -> impl DoubleEndedIterator<Item = &Arc<AppVersion>> {
         self.earlier.iter().chain([&self.version])
     }
 }
 
-/// Whether the writes of a table become events of a queue.
+/// A trigger, which enqueues an event for each write to a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trigger {
     /// The table.
@@ -144,10 +145,10 @@ pub struct Trigger {
     pub since: u32,
 }
 
-/// The apps of a cell.
+/// The apps deployed in a cell.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppState {
-    /// Increases with each change. Zero if the cell never had an app.
+    /// Incremented on every change. Zero if the cell has never had an app.
     pub version: u32,
     /// The version whose triggers and schedules the cohorts have installed.
     pub settled: u32,
@@ -158,7 +159,7 @@ pub struct AppState {
     queues: u32,
 }
 
-/// A change of the [`AppState`].
+/// A change to the [`AppState`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppChange {
     /// Activates a version, if its number follows that of the active version.
@@ -167,20 +168,19 @@ pub enum AppChange {
     Remove(String),
     /// Records that the cohorts have installed the triggers and schedules of this version.
     Settled(u32),
-    /// Gives a restored cell its apps, all paused.
+    /// Installs the apps in a restored cell, all paused.
     Restored(AppState),
-    /// Pauses an app, or with `false` resumes it.
+    /// Pauses (`true`) or resumes (`false`) an app.
     Pause(String, bool),
 }
 
 impl AppState {
-    /// The app and the name of the handler that own a queue.
+    /// The app and handler name that a queue belongs to.
     pub fn owner(&self, queue: QueueId) -> Option<(&Arc<App>, &str)> {
         self.apps.values().find_map(|app| Some((app, &app.queues.iter().find(|it| *it.1 == queue)?.0[..])))
     }
 
-    /// The operations that notify the cohorts of these slices about the triggers that are not yet
-    /// settled.
+    /// The operations that propagate unsettled triggers to the cohorts that own `slices`.
     pub fn markers(&self, slices: &[Slice]) -> Vec<RowOp> {
         let triggers = self.triggers.iter().filter(|it| self.settled < it.since);
         let markers = triggers.flat_map(|it| slices.iter().map(move |slice| Marker::of_trigger(it, *slice)));

@@ -1,5 +1,4 @@
-//! The atlas (shard map): which peers replicate which slice of the rows, and the rules by which
-//! that changes.
+//! The atlas (shard map), which assigns slices of rows to peers, and its state transitions.
 //!
 //! The atlas is an array of cohorts whose length is a power of two. The cohort at index `row_hash &
 //! (length - 1)` owns the row. An administrator submits the target cohorts, and [`Atlas::next`]
@@ -21,37 +20,39 @@ pub use json::AtlasError;
 
 static NOBODY: BTreeSet<HostId> = BTreeSet::new();
 
-/// The peers that replicate one slice of the rows, and the state of a change between peers.
+/// The peers that replicate one slice of rows, and the state of any move in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cohort {
-    /// No peers: the only cohort of a server without an atlas. It never has a quorum.
+    /// A cohort with no peers, which never has a quorum. A server without an atlas has only this
+    /// cohort.
     Empty,
     /// These peers hold the rows, and no change is in progress.
     Settled {
-        /// The peers; an odd number.
+        /// The member peers. The count is odd.
         hosts: BTreeSet<HostId>,
     },
     /// The origin holds the rows, and they are about to move. The peers are receiving the new
     /// atlas.
     Issuing {
-        /// The peers that hold the rows; an odd number.
+        /// The peers that hold the rows. The count is odd.
         origin: BTreeSet<HostId>,
-        /// The peers that will hold the rows; an odd number, and not the same set.
+        /// The peers that will hold the rows. The count is odd, and the set differs from `origin`.
         target: BTreeSet<HostId>,
     },
     /// The rows are being copied from the origin to the target.
     Moving {
-        /// The peers that hold the rows; an odd number.
+        /// The peers that hold the rows. The count is odd.
         origin: BTreeSet<HostId>,
-        /// The peers that will hold the rows; an odd number, and not the same set.
+        /// The peers that will hold the rows. The count is odd, and the set differs from `origin`.
         target: BTreeSet<HostId>,
     },
-    /// A move was cancelled. The rows stay with these hosts, but the cancelled target may hold some
-    /// of them and may still have votes. The JSON form shows a cohort that moves back.
+    /// A move was cancelled. The rows stay on `hosts`, but the former target peers may hold some
+    /// rows and may still be voters. In JSON, this appears as a move in the reverse direction.
     Returning {
-        /// The peers that hold the rows and keep them; an odd number.
+        /// The peers that retain the rows. The count is odd.
         hosts: BTreeSet<HostId>,
-        /// The target of the cancelled move; an odd number, and not the same set.
+        /// The target peers of the cancelled move. The count is odd, and the set differs from
+        /// `hosts`.
         from: BTreeSet<HostId>,
     },
 }
@@ -63,10 +64,10 @@ pub enum CohortFault {
     /// The cohort is not a JSON object, or one of its lists is not an array.
     #[error("Malformed cohort")]
     Malformed,
-    /// The state is none of settled, issuing, moving and empty.
+    /// The state is not `settled`, `issuing`, `moving` or `empty`.
     #[error("Malformed state: {0}")]
     State(String),
-    /// A host is neither a JSON integer of 64 bits nor a string in the number grammar.
+    /// A host is neither a 64-bit JSON integer nor a valid numeric string.
     #[error("Malformed host ID: {0}")]
     Host(String),
     /// A settled cohort has an even number of hosts.
@@ -90,10 +91,10 @@ pub enum CohortFault {
     /// A moving cohort lacks its origin or target, or also has hosts.
     #[error("A moving cohort should have only an origin and target")]
     NotMoving,
-    /// An empty cohort names peers.
+    /// A cohort in the `empty` state lists peers.
     #[error("An empty cohort should not have hosts, origin or target")]
     NotEmpty,
-    /// The cohort is empty, so its rows would have no peer.
+    /// The cohort is empty, so no peer would store its rows.
     #[error("A submitted cohort cannot be empty; name the hosts that shall hold its rows.")]
     Empty,
 }
@@ -108,7 +109,7 @@ impl Cohort {
         }
     }
 
-    /// The peers that will hold the rows in the end; none for an empty cohort.
+    /// The peers that will hold the rows once any move completes; none for an empty cohort.
     pub fn target(&self) -> &BTreeSet<HostId> {
         match self {
             Cohort::Empty => &NOBODY,
@@ -147,8 +148,8 @@ impl Cohort {
         is_majority(self.origin(), answered) && is_majority(self.target(), answered)
     }
 
-    /// Checks the rules for a submitted cohort: odd numbers of peers, an origin that differs from
-    /// the target, and not empty.
+    /// Validates a submitted cohort. It must not be empty, its peer counts must be odd, and its
+    /// origin must differ from its target.
     pub fn check(&self) -> Result<(), CohortFault> {
         let odd = |hosts: &BTreeSet<HostId>| hosts.len() % 2 == 1;
         match self {
@@ -172,7 +173,7 @@ impl Cohort {
         }
     }
 
-    /// The state that follows when `target` becomes the target of this cohort.
+    /// Returns the cohort's next state for a new `target`.
     fn toward(&self, target: &BTreeSet<HostId>) -> Cohort {
         if let Cohort::Empty = self {
             // There are no rows to move yet.
@@ -182,8 +183,8 @@ impl Cohort {
             return self.clone();
         }
         if self.origin() == target {
-            // The origin has every row. Only the cohort's leader knows which other peers have votes
-            // by now.
+            // The origin has every row. Only the cohort leader knows which other peers have already
+            // become voters.
             return Cohort::Returning { hosts: target.clone(), from: self.target().clone() };
         }
         Cohort::Issuing { origin: self.origin().clone(), target: target.clone() }
@@ -226,9 +227,9 @@ impl Atlas {
         hash as usize & self.mask()
     }
 
-    /// For each peer, by ascending ID, the number of its cohorts that hold rows of the slice; peers
-    /// without such a cohort are left out. In a cohort that is changing, both origin and target
-    /// count.
+    /// Counts, for each peer, the cohorts on that peer that hold rows in `slice`. The result is
+    /// sorted by peer ID and omits zero counts. For a cohort in transition, both origin and target
+    /// peers are counted.
     pub fn slice_weights(&self, slice: Slice) -> Vec<(HostId, u32)> {
         let first = slice.slice() as usize & self.mask();
         let mut weights = BTreeMap::new();
@@ -240,8 +241,9 @@ impl Atlas {
         weights.into_iter().collect()
     }
 
-    /// The atlas that follows when an administrator submits these cohorts. `None` if nothing
-    /// changes, or if they break the rules, which [`Atlas::parse_targets`] reports.
+    /// Computes the next atlas from the cohorts submitted by an administrator. Returns `None` if
+    /// nothing changes or the cohorts are invalid; [`Atlas::parse_targets`] reports validation
+    /// errors.
     ///
     /// The first atlas is taken as submitted. After that only the targets of the submitted cohorts
     /// matter. Each cohort then continues (the target is unchanged), returns (the target is the
@@ -293,7 +295,7 @@ impl Atlas {
     }
 }
 
-/// Checks the rules for every submitted atlas: a power-of-two number of valid cohorts.
+/// Checks that every submitted cohort is valid and that the cohort count is a power of two.
 fn check_targets(cohorts: &[Cohort]) -> Result<(), AtlasError> {
     if !cohorts.len().is_power_of_two() {
         return Err(AtlasError::Count { cohorts: cohorts.len() });

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The delays between the attempts of an operation. Each is twice as long as the one before.
+/// Retry delays that double after each attempt.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -33,7 +33,7 @@ impl Backoff {
         self.first.saturating_mul(1 << failures.saturating_sub(1).min(20)).min(self.longest)
     }
 
-    /// Starts again with the first delay, after an attempt has succeeded.
+    /// Resets to the initial delay after a successful attempt.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

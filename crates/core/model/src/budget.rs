@@ -1,4 +1,4 @@
-//! Metering of the work and memory that a transaction causes.
+//! Per-transaction metering of CPU work and memory.
 //!
 //! The size of a request says little about its cost: a patch of a few bytes can rewrite a large
 //! value, or double it in each step. The code therefore charges a [`Budget`] before it parses,
@@ -10,7 +10,7 @@
 pub struct Cost {
     /// CPU work. One unit is the work of parsing one byte of JSON.
     pub work: usize,
-    /// Bytes of output, and of the temporary data that is in use.
+    /// Bytes used by the output and by live temporary data.
     pub bytes: usize,
 }
 

@@ -1,8 +1,8 @@
-//! Range tombstones for the repair of TTLs.
+//! Range tombstones for TTL repair.
 //!
-//! A deletion of many rows leaves no version on a row that has already expired. If the row expired
-//! only because a clock was ahead, the repair needs this record to know that it must stay deleted.
-//! Each table has one row in [`BULK_DELETIONS`], whose history is the list of its records.
+//! A bulk deletion writes no version for a row that has already expired. If the row expired only
+//! because a clock was ahead, TTL repair needs this record to avoid resurrecting it. Each table has
+//! one row in [`BULK_DELETIONS`], whose version history holds the table's records.
 
 use crate::system_tables::BULK_DELETIONS;
 use crate::{ContentType, KeyRange, RowOp, TableId, TxClock, Value, WriteOp};

@@ -47,7 +47,7 @@ impl fmt::Debug for TxClock {
 
 impl FromStr for TxClock {
     type Err = NumberError;
-    /// Parses microseconds since the Unix epoch, or a date and time in the form of RFC 3339.
+    /// Parses microseconds since the Unix epoch, or an RFC 3339 timestamp.
     fn from_str(text: &str) -> Result<Self, NumberError> {
         match text.as_bytes().get(4) {
             Some(b'-') => parse_rfc3339(text).ok_or(NumberError::BadDate),

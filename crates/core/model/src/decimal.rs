@@ -9,12 +9,13 @@ pub(crate) struct Decimal {
     pub(crate) exponent: i64,
     /// If `exponent` is at a limit, the digits of its exact magnitude. Empty otherwise.
     pub(crate) exponent_digits: Vec<u8>,
-    /// The significant digits, without zeros at either end. Empty for zero.
+    /// The significant digits, without leading or trailing zeros. Empty for zero.
     pub(crate) digits: String,
 }
 
 impl Decimal {
-    /// Parses one valid JSON value without white space around it. `None` unless it is a number.
+    /// Parses a valid JSON value with no surrounding whitespace. Returns `None` if it is not a
+    /// number.
     pub(crate) fn parse(json: &str) -> Option<Decimal> {
         let unsigned = json.strip_prefix('-').unwrap_or(json);
         if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {

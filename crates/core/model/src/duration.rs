@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-/// An error in parsing a duration.
+/// A duration parsing error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// The text does not follow the grammar.
+    /// The syntax is invalid.
     #[error("a duration is a whole number with the unit ms, s, m, h, d or w, as in 500ms or 1h 30m")]
     Malformed,
     /// The number of seconds does not fit in 64 bits.

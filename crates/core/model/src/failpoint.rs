@@ -1,7 +1,7 @@
-//! Failpoints: steps at which the simulator stops a task permanently, so that it can kill the
-//! process at exactly that moment. The tasks are coordinators of transactions over several cohorts,
-//! leaders that change their cohort's voters or import rows, and moves between drives. Failpoints
-//! exist only in builds with the feature `planted`, like the bugs in [`planted`](crate::planted).
+//! Failpoints: steps at which the simulator halts a task so that it can kill the process at exactly
+//! that point. They cover multi-cohort transaction coordinators, leaders that are changing voters
+//! or importing rows, and replica moves between drives. Like the bugs in
+//! [`planted`](crate::planted), failpoints are compiled in only with the `planted` feature.
 
 use crate::ids::HostId;
 
@@ -10,25 +10,30 @@ named! {
     Step {
         /// Some participants have responded, and others have not.
         PartlyAnswered = "coordinators lost when partly answered",
-        /// The transaction is committed, and neither the client nor a participant knows.
+        /// The transaction has committed, but neither the client nor any participant has been
+        /// notified.
         Committed = "coordinators lost when committed",
-        /// The client has its response, and no participant knows the outcome.
+        /// The client has received its response, but no participant has been notified of the
+        /// outcome.
         Answered = "coordinators lost when the client was told",
-        /// The anchor has recorded the outcome; the other participants do not know it.
+        /// The anchor has recorded the outcome, but the other participants have not been notified.
         Recorded = "coordinators lost when the end was recorded",
-        /// All participants know the outcome; the anchor does not know that they do.
+        /// All participants have been notified of the outcome, but the anchor is not yet aware of
+        /// this.
         Informed = "coordinators lost when all were told",
-        /// A leader has begun a change of voters.
+        /// A leader has started a voter change.
         VotersChanging = "leaders lost when voters were changing",
         /// The rows to import are frozen at their old cohort, and not yet open at the new one.
         Frozen = "leaders lost between seal and opening",
-        /// The rows are open at the new cohort, and the catalog does not know.
+        /// The rows are open at the new cohort, but the catalog has not been updated.
         Opened = "leaders lost when rows were open",
-        /// A replica's rows are on a second drive, and the replica still runs.
+        /// A replica's rows have been copied to a second drive, and the replica is still running.
         RowsCopied = "peers lost when rows were copied to another drive",
-        /// The replica has stopped and its copy is complete. The table names the old drive.
+        /// The replica has stopped and the copy is complete. The table still points to the old
+        /// drive.
         LogCopied = "peers lost when a log was copied to another drive",
-        /// The table names the new drive, and the old one still has the replica.
+        /// The table points to the new drive, but the replica has not been removed from the old
+        /// drive.
         DriveSwitched = "peers lost when a replica had switched drives",
     }
 }
@@ -90,6 +95,6 @@ mod set {
 #[cfg(feature = "planted")]
 pub use set::{caught, pass, set};
 
-/// Marks a step of a task on this host. This build has no failpoints.
+/// A no-op, because failpoints are disabled in this build.
 #[cfg(not(feature = "planted"))]
 pub async fn pass(_: HostId, _: Step) {}

@@ -14,9 +14,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The value of the `Upgrade` header that switches a connection to frames.
 pub const PROTOCOL: &str = "skein-shared";
-/// A header of the error response that is sent instead of a streamed response.
+/// A header set on the error response that replaces a streamed response.
 pub const OWN_CONNECTION: &str = "own-connection";
-/// Longest request in a frame, in bytes. Longer requests need a connection of their own.
+/// The maximum size of a framed request, in bytes. Larger requests need a dedicated connection.
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
 /// Sent instead of a request number, with an empty message: the server accepts no more requests,
 /// but still responds to those that it has accepted.
@@ -44,8 +44,8 @@ pub fn begin(out: &mut BytesMut, number: u32) -> usize {
     at
 }
 
-/// Completes the frame that began at `at`. `more` bytes of its message follow that are not in
-/// `out`. Fails if the message does not fit in a frame.
+/// Completes the frame that starts at `at`. `more` is the number of message bytes that will follow
+/// separately from `out`. Fails if the message is too large for a frame.
 pub fn end(out: &mut BytesMut, at: usize, more: usize) -> Result<(), TooLong> {
     let length = out.len().saturating_sub(at + HEAD_BYTES).saturating_add(more);
     let max = u32::MAX as usize;
@@ -57,7 +57,8 @@ pub fn end(out: &mut BytesMut, at: usize, more: usize) -> Result<(), TooLong> {
     Ok(())
 }
 
-/// Takes the first frame out of the received bytes, if it is complete: its number and its message.
+/// Removes the first frame from the receive buffer, if it is complete, and returns its number and
+/// message.
 ///
 /// # Errors
 ///

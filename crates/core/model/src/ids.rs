@@ -1,5 +1,5 @@
-//! The 64-bit IDs of cells, peers and tables. All print as `0x` and sixteen upper-case hexadecimal
-//! digits, and parse in the grammar of [`crate::number`].
+//! 64-bit cell, peer and table IDs. They are formatted as `0x` followed by 16 upper-case
+//! hexadecimal digits, and parsed with the [`crate::number`] grammar.
 
 use crate::number::{NumberError, parse_u64};
 use serde::de::Error as _;
@@ -59,50 +59,51 @@ macro_rules! text_in_json {
 text_in_json!(CellId, HostId, StoreId, ReplicaId, SiteId, TableId);
 
 id!(
-    /// One strongly consistent database. All of its peers share the ID.
+    /// Identifies a strongly consistent database. All its peers share the ID.
     CellId
 );
 id!(
-    /// One server process; unique in its cell.
+    /// Identifies a server process. Unique within a cell.
     HostId
 );
 id!(
-    /// One initialised data directory. A host that lost its disk returns with the same [`HostId`]
-    /// and a new `StoreId`, so the others know that it no longer holds what it acknowledged.
+    /// Identifies an initialised data directory. A host that loses its disk rejoins with the same
+    /// [`HostId`] and a new `StoreId`, so other peers can detect that it has lost acknowledged
+    /// data.
     StoreId
 );
 id!(
-    /// One replica of a Raft group, from the creation of its store to the store's deletion. Raft
-    /// identifies replicas by this ID. A replica that is deleted and created again in the same
-    /// directory gets a new one, so the others never count on what the old replica acknowledged.
+    /// Identifies a Raft replica for the lifetime of its store. A replica that is deleted and
+    /// recreated in the same directory gets a new ID, so other replicas never rely on the old
+    /// replica's acknowledgements.
     ReplicaId
 );
 id!(
-    /// One Raft group: the catalog ([`RaftGroupId::CATALOG`]) or a cohort. A cell never reuses one.
-    /// The IDs are counted from 0, so they are numbers in JSON, too.
+    /// Identifies a Raft group: the catalog ([`RaftGroupId::CATALOG`]) or a cohort. A cell never
+    /// reuses an ID. IDs are sequential from 0, so they are encoded as numbers even in JSON.
     #[derive(Serialize, Deserialize)]
     RaftGroupId
 );
 id!(
-    /// One table. Rows are stored under the ID; only the schema maps a name to it.
+    /// Identifies a table. Rows are stored by table ID; only the schema maps names to IDs.
     TableId
 );
 
 id!(
-    /// One incarnation of a cell, as other cells of a replication group know it: the ID of its
-    /// bootstrap. A cell that is restored from a backup has a new site ID.
+    /// Identifies a cell incarnation to the other cells in a replication group. This is the cell's
+    /// bootstrap ID, so a cell restored from a backup has a new site ID.
     SiteId
 );
 
 impl SiteId {
-    /// Stands for the site that the cell had when a version was written.
+    /// A placeholder for the cell's site ID at the time a version was written.
     pub const UNKNOWN: SiteId = SiteId(0);
 }
 
 impl ReplicaId {
-    /// The ID of a replica that belongs to its group from the bootstrap on. The first members must
-    /// agree on all of their IDs without communicating, so this ID is derived instead of random.
-    /// Each store uses it at most once.
+    /// The ID for a founding member of a group. Founding members must agree on each other's IDs
+    /// without communicating, so the ID is derived rather than random. Each store uses it at most
+    /// once.
     pub fn of_store(store: StoreId) -> ReplicaId {
         ReplicaId(store.0)
     }

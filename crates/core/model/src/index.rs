@@ -1,5 +1,5 @@
-//! Secondary indexes: the index keys that a value has, and the hidden rows that store them.
-//! `docs/internals/indexes.md` describes the design.
+//! Secondary indexes: extracting index keys from values, and the hidden rows that store them. See
+//! `docs/internals/indexes.md` for the design.
 
 use crate::anchor::place;
 use crate::decimal::Decimal;
@@ -20,14 +20,14 @@ const BOOLEAN: u8 = 1;
 const NUMBER: u8 = 2;
 const STRING: u8 = 3;
 
-/// An index, as the cohorts know it. Its name is only in the schema.
+/// An index definition as seen by cohorts. The index name is stored only in the schema.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Index {
     /// The hidden table that stores the index entries.
     pub rows: TableId,
     /// The JSON Pointer of the indexed field.
     pub pointer: String,
-    /// Whether no two rows may have the same index key.
+    /// Whether index keys must be unique across rows.
     pub is_unique: bool,
 }
 
@@ -38,8 +38,8 @@ impl Index {
         Index { rows: TableId(FIRST_INDEX.0 + number), pointer, is_unique }
     }
 
-    /// The number by which a [`PatchFault`] names the index. It depends only on the table and the
-    /// pointer.
+    /// The number that identifies the index in a [`PatchFault`]. It depends only on the table and
+    /// the pointer.
     pub fn number(&self) -> u32 {
         self.rows.0.wrapping_sub(FIRST_INDEX.0) as u32
     }
@@ -67,7 +67,7 @@ impl Index {
         self.index_keys_within(value, &mut Budget::new(Cost::UNLIMITED)).unwrap_or_default()
     }
 
-    /// Like [`Index::index_keys`], and charges the work to a budget.
+    /// Like [`Index::index_keys`], but charges the work to a budget.
     pub fn index_keys_within(
         &self,
         value: Option<&Value>,
@@ -118,14 +118,14 @@ pub fn split_key(key: &Bytes) -> Option<(IndexKey, Bytes)> {
     (end < rest.len()).then(|| (IndexKey(key.slice(..index_key)), key.slice(index_key..end)))
 }
 
-/// A boolean, a number or a string, as bytes that sort in this order. Numbers sort by their exact
-/// value, and strings by their UTF-8. No index key is a prefix of another one.
+/// An order-preserving encoding of a boolean, number or string. The types sort in that order,
+/// numbers by exact value and strings by UTF-8 bytes. The encoding is prefix-free.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IndexKey(Bytes);
 
 impl IndexKey {
-    /// The index key of valid JSON without white space around it. `None` for `null`, arrays and
-    /// objects.
+    /// Encodes valid JSON with no surrounding whitespace as an index key. Returns `None` for
+    /// `null`, arrays and objects.
     pub fn of(json: &str) -> Option<IndexKey> {
         match json.as_bytes().first()? {
             b'f' => Some(IndexKey(Bytes::from_static(&[BOOLEAN, 0]))),
@@ -169,7 +169,7 @@ impl IndexKey {
         IndexKey(out.into())
     }
 
-    /// Its size in bytes.
+    /// The key length in bytes.
     #[expect(clippy::len_without_is_empty, reason = "no term is empty")]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -184,13 +184,13 @@ impl IndexKey {
         }
     }
 
-    /// The keys of the index rows with this index key.
+    /// The key range of the index entries for this index key.
     pub fn keys(&self) -> KeyRange {
         KeyRange::of_prefix(&self.0)
     }
 
-    /// The keys of the index rows with index keys from `from` on and below `to`. A single bound
-    /// selects only index keys of its own type.
+    /// The key range of the index entries between `from` (inclusive) and `to` (exclusive). If only
+    /// one bound is given, the range is limited to index keys of the same type.
     pub fn keys_between(from: Option<&IndexKey>, to: Option<&IndexKey>) -> KeyRange {
         let of_type =
             KeyRange::of_prefix(from.or(to).and_then(|index_key| index_key.0.get(..1)).unwrap_or_default());
@@ -200,15 +200,15 @@ impl IndexKey {
         }
     }
 
-    /// The key of its [reservation](UniqueReservation) in an index. It does not reveal the index
-    /// key.
+    /// The row key for this index key's [reservation](UniqueReservation) in `index`. The result
+    /// does not reveal the index key.
     pub fn reservation_key(&self, index: &Index) -> Bytes {
         [&index.rows.0.to_be_bytes()[..], &xxh3_128(&self.0).to_be_bytes()].concat().into()
     }
 }
 
-/// Appends bytes so that they keep their order: 00 becomes 00 FF, and 00 00 ends them. Beyond
-/// [`ORDERED_BYTES_MAX`], 00 01 and a hash take the place of the rest.
+/// Appends bytes in an order-preserving encoding: 00 is escaped as 00 FF, and 00 00 is the
+/// terminator. Bytes beyond [`ORDERED_BYTES_MAX`] are replaced by 00 01 and a hash.
 fn put_ordered(out: &mut Vec<u8>, bytes: &[u8]) {
     for byte in bytes.iter().take(ORDERED_BYTES_MAX) {
         out.push(*byte);

@@ -8,7 +8,7 @@ use std::fmt;
 pub struct KeyRange {
     /// The first key.
     pub start: Bytes,
-    /// The first key after the range. `None` if the range has no end.
+    /// The exclusive upper bound, or `None` if the range is unbounded.
     pub end: Option<Bytes>,
 }
 
@@ -27,7 +27,7 @@ impl KeyRange {
         self.start <= other.start && self.end.as_ref().is_none_or(reaches)
     }
 
-    /// Whether some key is in both ranges. Neither may be empty.
+    /// Whether the ranges overlap. Both must be non-empty.
     pub fn overlaps(&self, other: &KeyRange) -> bool {
         self.contains(&other.start) || other.contains(&self.start)
     }
@@ -74,7 +74,7 @@ pub enum Order {
 }
 
 impl Order {
-    /// Compares two keys: the one that is read first is the lesser.
+    /// Compares two keys in scan order.
     #[inline]
     pub fn compare(self, one: &[u8], other: &[u8]) -> std::cmp::Ordering {
         match self {

@@ -1,6 +1,5 @@
-//! Parsing support that the configuration languages share: tokens, comments, error recovery, and
-//! diagnostics that show the line and a caret. [`crate::schema`] and [`crate::access`] are such
-//! languages.
+//! Parsing support shared by the configuration languages ([`crate::schema`] and [`crate::access`]):
+//! tokens, comments, error recovery and caret diagnostics.
 //!
 //! ```text
 //! table fruit { id : 0x1; };     // a clause begins with its keyword, and fields end with ;
@@ -14,21 +13,21 @@ pub(crate) use cursor::{Cursor, Token};
 pub use error::{PROBLEMS_MAX, TextError, TextProblem};
 pub use statements::statements;
 
-/// The error kinds of one language, and what the shared parts need to know about the language.
+/// A language's error kinds, and the language-specific constants used by the shared parser code.
 pub trait LanguageFault: std::fmt::Display + Sized {
     /// How error messages refer to the text at the start of a sentence, such as `The schema`.
     const SUBJECT: &'static str;
-    /// The maximum length of a text, in bytes.
+    /// The maximum input length, in bytes.
     const BYTES_MAX: usize;
     /// The words that begin a clause.
     const CLAUSES: &'static [&'static str];
     /// The clause has an unknown keyword or lacks a brace.
     const CLAUSE: Self;
-    /// The word after the keyword is not a name.
+    /// The word after the keyword is not a valid name.
     const NAME: Self;
-    /// A closing brace lacks its semicolon.
+    /// A semicolon is missing after a closing brace.
     const SEMICOLON: Self;
-    /// A quoted string is not closed on its line.
+    /// A quoted string is unterminated at the end of the line.
     const UNCLOSED: Self;
     /// The whole text is one line, and a comment in it hides a definition.
     const HIDDEN_DEFINITION: Self;

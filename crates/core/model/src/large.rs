@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The size of each chunk of an upload but the last one.
+/// The size of every chunk in an upload except the last.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum size of a large value.
 pub const LARGE_BYTES_MAX: u64 = 16 << 30;
-/// Only tables with lower IDs can have large values.
+/// The exclusive upper bound on the IDs of tables that can store large values.
 pub const TABLE_IDS_END: u64 = 1 << 30;
 
 impl TableId {
@@ -31,7 +31,7 @@ impl TableId {
 /// Identifies the chunks that were written together. It begins with a timestamp.
 pub type UploadId = u128;
 
-/// Consecutive bytes of one upload.
+/// A contiguous byte range within an upload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Extent {
     /// The upload.
@@ -102,7 +102,7 @@ impl LargeManifest {
         LargeManifest(self.0.iter().filter_map(within).collect())
     }
 
-    /// The numbers of the chunks that it refers to, by upload.
+    /// The chunk numbers referenced by the manifest, grouped by upload.
     pub fn chunks(&self) -> BTreeMap<UploadId, BTreeSet<u32>> {
         let mut chunks = BTreeMap::<_, BTreeSet<_>>::new();
         self.0.iter().for_each(|extent| chunks.entry(extent.upload).or_default().extend(extent.chunks()));
@@ -121,13 +121,13 @@ impl Value {
 /// A chunk of a large value in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedChunk {
-    /// The key of its row.
+    /// The row key.
     pub key: Bytes,
-    /// Its upload.
+    /// The upload that the chunk belongs to.
     pub upload: UploadId,
-    /// Its number in the upload.
+    /// The chunk number within the upload.
     pub number: u32,
-    /// Its bytes.
+    /// The chunk data.
     pub bytes: Bytes,
 }
 

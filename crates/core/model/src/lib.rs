@@ -1,5 +1,5 @@
-//! The pure rules of Skein: IDs, the order of a row's versions, which slice and cohort own a row,
-//! what a transaction may contain, who may do what, and the languages that administrators write.
+//! Skein's data model, free of I/O: IDs, version ordering, row partitioning into slices and
+//! cohorts, transactions, access control and the configuration languages.
 //!
 //! Nothing here opens a file, reads a clock or generates random numbers. The caller passes all of
 //! these as arguments. Read in this order: [`ids`], [`clock`], [`row`], [`tx`], [`anchor`],

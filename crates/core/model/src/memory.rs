@@ -1,5 +1,6 @@
-//! Admission control by a memory budget for requests. Bytes are reserved before they are read. The
-//! server reserves for its clients' requests, and the cell for requests that other peers forward.
+//! Admission control based on a request memory budget. Memory is reserved before data is read. The
+//! server makes reservations for client requests, and the cell for requests forwarded by other
+//! peers.
 //!
 //! Responses may use at most half of the budget, so that slow readers and watchers cannot prevent
 //! writes.
@@ -39,7 +40,7 @@ pub enum ShareKind {
     Administrator,
 }
 
-/// What one share has reserved, in bytes.
+/// The bytes reserved by one share.
 #[derive(Debug)]
 struct ShareState {
     kind: ShareKind,
@@ -49,8 +50,8 @@ struct ShareState {
 }
 
 impl ShareState {
-    /// The level up to which this share may fill a pool, if it then holds `held` bytes of it. Users
-    /// may fill `common` bytes of the pool. `limit` is the size of the whole budget.
+    /// The pool usage limit for this share, assuming that it would hold `held` bytes. `common` is
+    /// the part of the pool available to ordinary users, and `limit` is the total budget.
     fn threshold(&self, held: usize, common: usize, limit: usize) -> usize {
         let (held_max, ceiling) = match self.kind {
             ShareKind::Unauthenticated => (limit / 16, common),
@@ -81,8 +82,8 @@ impl MemoryBudget {
         Self { shared: Arc::new(BudgetState { used, answers, limit, is_overdrawn, overdrafts }), share: None }
     }
 
-    /// Creates an empty share of the same budget. What is reserved through the result or its clones
-    /// counts against both the share and the budget.
+    /// Creates an empty share of this budget. Reservations made through the share or its clones
+    /// count against both the share and the budget.
     pub fn share(&self, kind: ShareKind) -> Self {
         let (used, answers, is_overdrawn) = Default::default();
         let share = ShareState { kind, used, answers, is_overdrawn };
@@ -94,7 +95,8 @@ impl MemoryBudget {
         self.reserve(bytes, false)
     }
 
-    /// As [`MemoryBudget::try_reserve`], for a response that waits until the client reads it.
+    /// Like [`MemoryBudget::try_reserve`], but for a response that is buffered until the client
+    /// reads it.
     pub fn try_reserve_for_answer(&self, bytes: usize) -> Option<Permit> {
         self.reserve(bytes, true)
     }
@@ -108,7 +110,7 @@ impl MemoryBudget {
         self.share.as_ref().is_some_and(|share| share.kind == ShareKind::Administrator)
     }
 
-    /// Whether this share has an overdraft, and how many its kind of user has and may have.
+    /// Returns this share's overdraft flag, and the overdraft count and limit for its user class.
     fn overdrafts(&self) -> (&AtomicBool, &AtomicUsize, usize) {
         let own = self.share.as_ref().map_or(&self.shared.is_overdrawn, |share| &share.is_overdrawn);
         let kind = usize::from(!self.is_administrator());
@@ -125,7 +127,7 @@ impl MemoryBudget {
         is_granted
     }
 
-    /// The number of reserved bytes. For a share, only its own.
+    /// The number of bytes reserved. For a share, only that share's reservations are counted.
     pub fn used(&self) -> usize {
         self.share.as_ref().map_or(&self.shared.used, |share| &share.used).load(Ordering::Relaxed)
     }
@@ -229,7 +231,7 @@ impl Permit {
         self.bytes -= bytes;
     }
 
-    /// Returns the same bytes, which hold the permit until all references to them are dropped.
+    /// Attaches the permit to `bytes`, so that it is released when the last reference is dropped.
     pub fn hold(self, bytes: Bytes) -> Bytes {
         holding(bytes, self)
     }
@@ -253,7 +255,7 @@ fn add_within(count: &AtomicUsize, more: usize, limit: usize) -> bool {
     count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, sum).is_ok()
 }
 
-/// Returns the same bytes, which keep `guard` until all references to them are dropped.
+/// Attaches `guard` to `bytes`, so that it lives until the last reference is dropped.
 pub fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Held { bytes, _guard: guard })
 }

@@ -1,6 +1,7 @@
 //! A macro that defines an enum with a string name for each variant.
 
-/// Defines an enum with a list of all variants and a name for each, for people and command lines.
+/// Defines an enum with a list of its variants and a name for each, for display and command-line
+/// parsing.
 #[macro_export]
 macro_rules! named {
     ($(#[$attribute:meta])* $type:ident { $($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+ }) => {

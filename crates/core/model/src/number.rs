@@ -1,12 +1,12 @@
 //! The number grammar that IDs and timestamps share on the wire (`docs/http/index.md`).
 
-/// The reason why a text is not an unsigned 64-bit number of the shared grammar.
+/// An error from parsing an unsigned 64-bit number.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NumberError {
     /// The text is empty, or only a prefix such as `0x`.
     #[error("the number is empty")]
     Empty,
-    /// The text contains a character that is not a digit of its base.
+    /// The input contains an invalid digit for its base.
     #[error("it is not a decimal, 0x or # hexadecimal, or leading-0 octal number")]
     Malformed,
     /// The number needs more than 64 bits.

@@ -1,9 +1,9 @@
 //! Last-writer-wins conflict resolution between cells, by a version's origin: the timestamp and the
 //! site at which a client wrote it.
 //!
-//! A replicated version gets a new timestamp in each cell, and keeps its *origin*. Of two versions
-//! of a row, the one with the greater origin wins everywhere. `docs/internals/groups.md` describes
-//! the design.
+//! A replicated version gets a new timestamp in each cell but keeps its *origin*. When two versions
+//! of a row conflict, the greater origin wins in every cell. See `docs/internals/groups.md` for the
+//! design.
 
 use crate::anchor::place;
 use crate::system_tables::CONFLICTS;
@@ -52,7 +52,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// An error in parsing an [`Origin`].
+/// An error from parsing an [`Origin`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("an origin timestamp is TIME@SITE, as in the header Origin-TxClock")]
 pub struct OriginError;
@@ -65,8 +65,8 @@ impl FromStr for Origin {
     }
 }
 
-/// The condition of a replicated write: the row's version has a lesser origin than the write. If
-/// the origins are equal, a deletion wins over a value.
+/// The precondition for a replicated write: the origin of the current version must be lower than
+/// the origin of the write. On a tie, a deletion wins over a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Precedes {
     /// The site to assume for a version that has none, if the version has the same timestamp as the
@@ -98,7 +98,7 @@ pub struct Conflict {
 }
 
 impl Conflict {
-    /// For how long a conflict is listed.
+    /// How long conflict records are retained.
     pub const LISTED: Ttl = Ttl::fixed(7 * 86_400);
     /// The maximum number of bytes that a conflict record takes in a log entry, excluding the key
     /// of the conflicting row.
@@ -115,7 +115,7 @@ impl Conflict {
         (place(CONFLICTS, key, hash), Value { content_type: ContentType::binary(), bytes: value.into() })
     }
 
-    /// Decodes such a row; `None` if it is malformed.
+    /// Decodes a conflict row. Returns `None` if it is malformed.
     pub fn decode(mut key: &[u8], mut value: Bytes) -> Option<Conflict> {
         let (time, table, site) = (key.try_get_u64().ok()?, key.try_get_u64().ok()?, key.try_get_u64().ok()?);
         let winner = Origin { time: TxClock(time), site: SiteId(value.try_get_u64().ok()?) };

@@ -25,7 +25,7 @@ use std::collections::hash_map::Entry;
 /// back.
 pub const JSON_DEPTH_MAX: usize = 128;
 
-/// A change of a value.
+/// A modification to a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Patch {
     /// Adds to an integer. A missing field counts as 0, and so does a missing row if `at` is empty.
@@ -38,21 +38,21 @@ pub enum Patch {
         max: Option<i64>,
         /// The JSON Pointer (RFC 6901) of the number; empty for the whole value.
         at: String,
-        /// Whether a missing row counts as an empty object. Otherwise a change of one of its fields
-        /// fails with [`PatchFault::NoRow`].
+        /// Whether to treat a missing row as an empty object. Otherwise, patching a field in a
+        /// missing row fails with [`PatchFault::NoRow`].
         create: bool,
     },
-    /// A JSON merge patch of a row that has a value.
+    /// A JSON merge patch for an existing row.
     Merge(Bytes),
     /// A JSON Patch.
     Json(Bytes),
-    /// Appends bytes to a value that is not JSON. A missing row gets this type.
+    /// Appends bytes to a non-JSON value. A missing row is created with the given media type.
     Append(Value),
     /// A JSON merge patch for which a missing row counts as an empty object.
     MergeOrCreate(Bytes),
 }
 
-/// The reason why a change was rejected. The value is unchanged.
+/// The reason why a patch was rejected. The value is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum PatchFault {
     /// The patch requires a JSON value.
@@ -64,45 +64,45 @@ pub enum PatchFault {
     /// The target of the addition is not a 64-bit integer.
     #[error("it has no whole number of 64 bits there")]
     NotANumber,
-    /// The result is below the smallest or above the largest allowed number.
+    /// The result is outside the allowed range.
     #[error("the result would be out of bounds")]
     OutOfBounds,
     /// A path does not exist in the value.
     #[error("it has no such member")]
     NoMember,
-    /// A `test` of a JSON Patch failed.
+    /// A JSON Patch `test` operation failed.
     #[error("a test of the patch failed")]
     TestFailed,
-    /// The result exceeds the limits of values.
+    /// The result exceeds the limits on values.
     #[error("the result would be too long or nest too deeply")]
     TooLarge,
     /// The [`Budget`] is exhausted. This rejects the whole transaction, even if the operation may
     /// be skipped.
     #[error("the transaction exceeds its limit on work or memory")]
     TooMuchWork,
-    /// The result does not fit into an index.
+    /// The result has too many keys for an index.
     #[error("an indexed member would have more than {} distinct elements", crate::limits::INDEX_KEYS_MAX)]
     TooManyIndexKeys,
-    /// A unique index does not allow the new value. This also rejects writes of whole values.
+    /// The new value violates a unique index. Also applies to whole-value writes.
     #[error("another row has the same value in a unique index")]
     Duplicate {
         /// The [number](crate::index::Index::number) of the index.
         index: u32,
     },
-    /// The new value is JSON with a field that a unique index covers, but has another media type,
-    /// so the index would not see it. This also rejects writes of whole values.
+    /// The new value is JSON and contains a uniquely indexed field, but has a non-JSON media type
+    /// and would bypass the index. Also applies to whole-value writes.
     #[error("a unique index cannot see JSON that has another media type than application/json")]
     HiddenFromIndex {
         /// The [number](crate::index::Index::number) of the index.
         index: u32,
     },
-    /// The patch changes a field, and the row has no value.
+    /// The patch modifies a field, but the row has no value.
     #[error("it has no value")]
     NoRow,
 }
 
 impl PatchFault {
-    /// The number of the index that has caused the fault, if one has.
+    /// The number of the index that caused the error, if any.
     pub fn index(self) -> Option<u32> {
         match self {
             PatchFault::Duplicate { index } | PatchFault::HiddenFromIndex { index } => Some(index),
@@ -128,8 +128,8 @@ impl PatchFault {
         ]
     }
 
-    /// The number that stands for the fault in stored records: its kind in the lowest byte, and
-    /// above that the number of its index.
+    /// The error code used in stored records: the error kind in the lowest byte, and the index
+    /// number in the higher bytes.
     pub fn code(self) -> u64 {
         let index = self.index().unwrap_or_default();
         let kind = PatchFault::all(index).iter().take_while(|fault| **fault != self).count();
@@ -150,7 +150,7 @@ impl From<OverBudget> for PatchFault {
 }
 
 impl Patch {
-    /// The value after the change. Its bytes remain charged to the budget.
+    /// Applies the patch and returns the new value, whose memory remains charged to the budget.
     ///
     /// # Errors
     ///
@@ -190,7 +190,7 @@ impl Patch {
         if VALUE_BYTES_MAX < new.len() {
             return Err(PatchFault::TooLarge);
         }
-        // The other changes cannot nest more deeply than their inputs.
+        // Other patch types cannot produce deeper nesting than their inputs.
         if let Patch::Json(_) = self {
             budget.work(new.len())?;
             if too_deep_at(new.as_bytes()).is_some() {
@@ -229,8 +229,8 @@ pub fn check_json_patch(patch: &str) -> Result<(), String> {
     checked.map_err(|_| error.unwrap_or_else(|| "a JSON Patch is an array of operations".to_owned()))
 }
 
-/// Whether JSON text may be meant as a JSON Patch or as a whole value, and not as a merge patch: it
-/// is not an object, or it is one valid operation of a JSON Patch.
+/// Whether a merge patch was possibly intended as a JSON Patch or a replacement value. This is the
+/// case if it is not an object, or is a single valid JSON Patch operation.
 pub fn is_doubtful_merge_patch(json: &str) -> bool {
     shape(json) != Shape::Object || Step::parse(json).is_ok()
 }
@@ -241,14 +241,15 @@ pub fn is_pointer(text: &str) -> bool {
     (text.is_empty() || text.starts_with('/')) && text.split('~').skip(1).all(is_escape)
 }
 
-/// The field of a JSON value that a pointer names.
+/// Resolves a JSON Pointer within a JSON value.
 pub fn member<'a>(json: &'a str, pointer: &str) -> Option<&'a str> {
     get(json, pointer, &mut Budget::new(Cost::UNLIMITED)).ok()
 }
 
 /// The byte offset at which JSON nests more deeply than [`JSON_DEPTH_MAX`], if it does.
 pub fn too_deep_at(json: &[u8]) -> Option<usize> {
-    // A value with fewer opening brackets than this cannot nest too deeply, even if strings count.
+    // With this few opening brackets, even counting those inside strings, the value cannot exceed
+    // the depth limit.
     json.iter().filter(|byte| matches!(byte, b'[' | b'{')).nth(JSON_DEPTH_MAX)?;
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
     for (offset, byte) in json.iter().enumerate() {
@@ -386,7 +387,7 @@ fn separated(lead: &str, is_first: bool) -> [&str; 2] {
     }
 }
 
-/// The fields of an object, in their order. For duplicate names, only the last value is used.
+/// An object's fields in source order. For duplicate names, only the last value is used.
 #[derive(Default)]
 struct UniqueFields<'a> {
     list: Vec<Child<'a>>,
@@ -394,7 +395,7 @@ struct UniqueFields<'a> {
 }
 
 impl<'a> UniqueFields<'a> {
-    /// The memory of one field in the list and in the map, including their spare capacity.
+    /// The memory used per field by the list and the map, including spare capacity.
     const FIELD_BYTES: usize = 208;
 
     fn parse(object: &'a str, budget: &mut Budget) -> Result<UniqueFields<'a>, PatchFault> {
@@ -419,7 +420,7 @@ impl<'a> UniqueFields<'a> {
     }
 }
 
-/// One operation of a JSON Patch.
+/// A single JSON Patch operation.
 enum Step<'a> {
     Edit(Vec<String>, Edit<'a>),
     Move { from: Vec<String>, to: Vec<String> },
@@ -492,7 +493,7 @@ fn apply_steps(old: &str, patch: &str, budget: &mut Budget) -> Result<String, Pa
     tree.print(budget)
 }
 
-/// A change of one field.
+/// A change to a single field.
 enum Edit<'a> {
     /// Sets a field, or inserts an element.
     Add(Cow<'a, str>),
@@ -516,14 +517,14 @@ struct Level<'a> {
     nodes: Vec<Node<'a>>,
 }
 
-/// A [`Child`] that can be changed.
+/// A mutable [`Child`].
 struct Node<'a> {
     lead: Cow<'a, str>,
     name: Cow<'a, [u8]>,
     value: Tree<'a>,
 }
 
-/// The memory of one field or element, including the spare capacity of its parent.
+/// The memory used per field or element, including spare capacity in its parent.
 const NODE_BYTES: usize = 2 * size_of::<Node<'_>>();
 
 impl<'a> Level<'a> {
@@ -534,7 +535,7 @@ impl<'a> Level<'a> {
         budget: &mut Budget,
     ) -> Result<Level<'a>, PatchFault> {
         let mut nodes = Vec::new();
-        // A vector begins with room for four nodes.
+        // A vector's initial capacity is four nodes.
         budget.allocate(size_of::<Level<'_>>() + NODE_BYTES)?;
         let brackets = for_each_child(json, shape(json), budget, &mut |child, budget| {
             budget.allocate(NODE_BYTES + child.name.len())?;
@@ -545,7 +546,7 @@ impl<'a> Level<'a> {
         Ok(Level { is_object: shape(json) == Shape::Object, brackets: brackets.map(keep), nodes })
     }
 
-    /// The position that a token of a pointer names. The end stands for a child that is missing.
+    /// Resolves a pointer token to a child index. Returns the end position if the child is missing.
     fn position(&self, token: &str, budget: &mut Budget) -> Result<usize, PatchFault> {
         if !self.is_object {
             return index(token, self.nodes.len());
@@ -632,7 +633,7 @@ impl<'a> Tree<'a> {
         Ok(out)
     }
 
-    /// The length of the text, or slightly more.
+    /// A close upper bound on the serialised length.
     fn printed_len(&self, budget: &mut Budget) -> Result<usize, OverBudget> {
         budget.work(CHILD_WORK)?;
         match self {
@@ -662,7 +663,7 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// The work of comparing a name with the names of this many fields.
+/// The cost of comparing `name` with `fields` field names.
 fn search_work(fields: usize, name: &str) -> usize {
     fields.saturating_mul(4 + name.len() / 8)
 }

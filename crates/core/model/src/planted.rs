@@ -1,6 +1,6 @@
-//! Mutation testing with hand-written mutants: bugs planted on purpose, to check that the tests
-//! find them. They exist only in builds with the feature `planted`, which the simulator of the
-//! whole cell and the tests of the Raft core use. In all other builds [`is`] is a constant `false`.
+//! Mutation testing with hand-written mutants: bugs planted deliberately to verify that the tests
+//! detect them. They are compiled in only with the `planted` feature, which is used by the cell
+//! simulator and the Raft core tests. In all other builds, [`is`] is a constant `false`.
 
 named! {
     /// A planted bug.
@@ -9,14 +9,14 @@ named! {
         ForgottenPromise = "forgotten-promise",
         /// Entries count as durable before they are synced.
         AckBeforeSync = "ack-before-sync",
-        /// Entries count as durable although another directory has replaced that of the log.
+        /// Entries are treated as durable even though the log directory has been replaced.
         LostDirectory = "lost-directory",
         /// Preconditions on rows are not checked.
         IgnoredCondition = "ignored-condition",
         /// A held row is not checked for changes.
         IgnoredHold = "ignored-hold",
-        /// In a transaction over several cohorts, a row is written with its own cohort's timestamp
-        /// instead of the latest of all.
+        /// A multi-cohort transaction writes a row with its own cohort's timestamp instead of the
+        /// maximum across all cohorts.
         WrongTime = "wrong-time",
         /// A new leader starts its clock at its own wall clock instead of the old leader's ceiling.
         LostCeiling = "lost-ceiling",
@@ -24,8 +24,7 @@ named! {
         SkippedLease = "skipped-lease",
         /// Reads do not wait for undecided transactions.
         ReadPastUndecided = "read-past-undecided",
-        /// A scan over several cohorts uses the latest of their timestamps instead of a consistent
-        /// cut.
+        /// A multi-cohort scan uses the latest cohort timestamp instead of a consistent cut.
         SkippedCut = "skipped-cut",
         /// A request for the status of a running transaction aborts it.
         HastyAbort = "hasty-abort",
@@ -33,22 +32,22 @@ named! {
         ForgottenOutcome = "forgotten-outcome",
         /// Each chunk of a scan reads at the current timestamp instead of the scan's timestamp.
         TornScan = "torn-scan",
-        /// A read with a maximum age returns older rows.
+        /// A bounded-staleness read returns rows older than its maximum age.
         StaleShown = "stale-shown",
         /// A watcher is told that a timestamp is closed when only one of several cohorts has closed
         /// it.
         HastyClose = "hasty-close",
-        /// A change starts from the value that was looked up, although a newer one is proposed.
+        /// A patch is applied to the value that was read, ignoring a newer proposed value.
         LostChange = "lost-change",
         /// A value is returned after it has expired.
         ExpiredShown = "expired-shown",
         /// A value expires half a second early.
         EarlyExpiry = "early-expiry",
-        /// The ceiling lies several seconds ahead, and a new leader starts there at once.
+        /// The clock ceiling is several seconds ahead, and a new leader jumps to it immediately.
         DistantCeiling = "distant-ceiling",
-        /// A table is emptied in all cohorts but one.
+        /// A table truncation skips one cohort.
         SurvivingRow = "surviving-row",
-        /// A cohort that takes over rows does not learn that their table was emptied.
+        /// A cohort that takes over rows misses the truncation of their table.
         LostTableEvent = "lost-table-event",
         /// A scan of recent changes skips entries that it needs.
         SkippedChanges = "skipped-changes",
@@ -67,25 +66,26 @@ named! {
         EarlyTombstone = "early-tombstone",
         /// A cell does not notice that it has lost writes which it has sent to another cell.
         UnnoticedRollback = "unnoticed-rollback",
-        /// A cell takes its own writes from other cells and applies them again.
+        /// A cell reapplies its own writes when it receives them back from other cells.
         OwnWritesAgain = "own-writes-again",
         /// A link applies an interval in two transactions.
         TornInterval = "torn-interval",
         /// An interval ends at the timestamp of the slowest leader instead of a consistent cut.
         IntervalWithoutCut = "interval-without-cut",
-        /// Cohorts accept writes that a change of the writer has forbidden.
+        /// Cohorts accept writes that were fenced off by a writer change.
         IgnoredFence = "ignored-fence",
-        /// The transaction of a handler does not hold the rows that it has only read.
+        /// A handler's transaction does not hold the rows that it only reads.
         LostHold = "lost-hold",
-        /// The transaction of a handler does not require that its event is still there.
+        /// A handler's transaction does not check that its event is still queued.
         EventTwice = "event-twice",
         /// A call that hit a conflict returns the reply of the failed attempt.
         StaleReply = "stale-reply",
-        /// An event without a delay is ordered by the clock of the peer that has received it.
+        /// An undelayed event is ordered by the receiving peer's clock.
         PeerDueTime = "peer-due-time",
-        /// A transaction over several cohorts fires no triggers.
+        /// A multi-cohort transaction does not fire triggers.
         LostTrigger = "lost-trigger",
-        /// An index follows the version that was looked up, although a newer one is proposed.
+        /// An index update is based on the version that was read, ignoring a newer proposed
+        /// version.
         LostIndexRow = "lost-index-row",
         /// An index entry is stored in a different cohort from the indexed row.
         MisplacedIndexRow = "misplaced-index-row",
@@ -93,16 +93,17 @@ named! {
         UnreservedKey = "unreserved-key",
         /// Chunks are deleted although their row refers to them.
         LostPart = "lost-part",
-        /// A replica from an older copy of its directory votes again after 20 s without a leader.
+        /// A replica restored from an old copy of its directory resumes voting after 20 s without a
+        /// leader.
         TimedTrust = "timed-trust",
         /// A replica is rebuilt although it has committed entries that the leader lacks.
         DivergedRebuilt = "diverged-rebuilt",
-        /// A leader commits an entry of an earlier term as soon as a majority has it (figure 8 of
+        /// A leader commits an entry from an earlier term as soon as a majority has it (figure 8 of
         /// the Raft paper).
         CountedReplicas = "counted-replicas",
         /// A replica votes for a candidate whose log is shorter than its own.
         ShorterLog = "shorter-log",
-        /// A follower acknowledges its whole log, including entries of an earlier leader.
+        /// A follower acknowledges its whole log, including entries from an earlier leader.
         AckUnreceived = "ack-unreceived",
         /// A follower acknowledges entries before they are on disk.
         AckUnsynced = "ack-unsynced",
@@ -114,7 +115,7 @@ named! {
 }
 
 impl Bug {
-    /// Whether the bug appears only in a replication group of several cells.
+    /// Whether the bug manifests only in a multi-cell replication group.
     pub const fn is_in_groups(self) -> bool {
         Bug::ClockNotRaised as u8 <= self as u8 && self as u8 <= Bug::IgnoredFence as u8
     }
@@ -129,13 +130,13 @@ impl Bug {
         Bug::LostIndexRow as u8 <= self as u8 && self as u8 <= Bug::LostPart as u8
     }
 
-    /// Whether the bug appears only when peers are restored from snapshots of their machines.
+    /// Whether the bug manifests only when peers are restored from machine snapshots.
     pub const fn is_in_rollbacks(self) -> bool {
         matches!(self, Bug::TimedTrust | Bug::DivergedRebuilt)
     }
 
-    /// Whether the bug breaks a rule of Raft. The tests of the Raft core find these bugs: a
-    /// simulated cell seldom reaches the situations in which they do harm.
+    /// Whether the bug violates the Raft protocol. The Raft core tests detect these bugs, because
+    /// the cell simulator rarely reaches the states that expose them.
     pub const fn is_in_raft(self) -> bool {
         use Bug::*;
         matches!(self, CountedReplicas | ShorterLog | AckUnreceived | AckUnsynced | UnsavedVote | StaleAck)
@@ -144,7 +145,7 @@ impl Bug {
 
 /// The environment variable that names the bug to plant in a process.
 pub const VARIABLE: &str = "SKEIN_PLANTED";
-/// The environment variable that names the bug for which a simulation is narrowed; see [`guide`].
+/// The environment variable that selects the bug to target in a guided simulation; see [`guide`].
 pub const GUIDE_VARIABLE: &str = "SKEIN_GUIDE";
 
 /// The bug that this process should provoke with suitable faults and requests, whether or not it is
@@ -190,7 +191,7 @@ pub fn is(bug: Bug) -> bool {
     *planted == Some(bug)
 }
 
-/// Whether the bug is planted: never in this build.
+/// Always returns `false`, because this build has no planted bugs.
 #[cfg(not(feature = "planted"))]
 pub const fn is(_: Bug) -> bool {
     false

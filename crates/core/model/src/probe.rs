@@ -1,27 +1,27 @@
-//! Coverage probes for rare code paths that need several coincidences. The simulator counts how
-//! often each one is taken. A test campaign that misses one is incomplete. Builds without the
-//! feature `planted` count nothing.
+//! Coverage probes for rare code paths that require several events to coincide. The simulator
+//! counts the hits on each probe, and a test campaign that misses a probe is incomplete. Probes are
+//! no-ops without the `planted` feature.
 
 named! {
     /// A rare code path.
     Probe {
-        /// A follower truncated its log because the leader has other entries there.
+        /// A follower truncated entries that conflicted with the leader's log.
         EntriesCut = "a follower gave up entries that its leader does not have",
-        /// A replica installed a snapshot that contradicts its log.
+        /// A replica installed a snapshot that conflicted with its log.
         CopyOverOther = "a copy took the place of a log that said something else",
         /// A replica that had lost data was rebuilt from scratch.
         ReplicaRebuilt = "a replica that had lost something was rebuilt",
-        /// A replica moved to another drive of its peer.
+        /// A replica moved to another drive on the same peer.
         ReplicaRelocated = "a replica moved to another drive",
         /// A replica's log had no room for new entries.
         LogFull = "a log took nothing of what a replica was to write",
-        /// A leader completed a change of voters that removed itself.
+        /// A leader completed a voter change that removed it from the voters.
         LeaderWithoutVote = "a leader without a vote handed over",
-        /// A leader lost an entry and starts again in the same term.
+        /// A leader lost an entry and resumed leadership in the same term.
         LeadershipResumed = "a leader lost an entry, and led on",
         /// A transaction timed out while it waited for locked rows.
         LockedOut = "a transaction waited too long for locked rows",
-        /// A write was rejected because earlier writes wait for room in the store.
+        /// A write was rejected because earlier writes were waiting for space in the store.
         StoreFull = "a write was refused as the store had no room",
         /// A crash during a checkpoint left a store ahead of its recorded position in the log.
         Replayed = "a version was applied a second time",
@@ -42,19 +42,19 @@ named! {
         FreezeUndone = "a seal was to be taken back",
         /// A resharding was aborted when a slice was already open at its new cohort.
         OpenedAfterAll = "a part was open when the change was cancelled",
-        /// A transaction's rows moved to other cohorts while it ran.
+        /// A transaction's rows moved to other cohorts while it was running.
         PlannedAnew = "a transaction over cohorts was planned anew",
-        /// A transaction was sent twice, and another coordinator runs it.
+        /// A transaction was submitted twice, and another coordinator was already running it.
         Followed = "a coordinator waited for another one of the same transaction",
         /// A coordinator took over a transaction after its other coordinator gave up.
         TakenOver = "a coordinator went on for another one of the same transaction",
-        /// The recovery of an orphaned transaction found it committed.
+        /// Recovery found that an orphaned transaction had committed.
         FoundCommitted = "an orphaned transaction was found to be committed",
-        /// The recovery of an orphaned transaction aborted it.
+        /// Recovery aborted an orphaned transaction.
         FoundNothing = "an orphaned transaction came to nothing",
-        /// Rows were requested from their new cohort before the catalog named it.
+        /// Rows were requested from their new cohort before the catalog was updated.
         AskedAhead = "rows were asked for at their new cohort before the catalog said so",
-        /// A chunk of a scan came from several cohorts that were one when the scan began.
+        /// A scan chunk came from several cohorts, because a cohort was split during the scan.
         ScanSplit = "a scan went on over cohorts that had been one",
         /// A scan read from a follower because there was no leader.
         ScanAlone = "a scan went on at a follower while nobody led",
@@ -66,7 +66,7 @@ named! {
         WatcherBehind = "a watcher fell behind what is remembered",
         /// After a crash, complete records followed the first missing one in the log.
         TornTail = "a torn tail was cut off a log",
-        /// A crash interrupted a write of the control file.
+        /// A crash interrupted a write to the control file.
         HalfControl = "half of a log's control file was damaged",
         /// A snapshot was postponed because the last one did not fit.
         CopyPutOff = "a copy was put off for want of room",
@@ -80,12 +80,12 @@ mod count {
 
     static REACHED: [AtomicU64; Probe::ALL.len()] = [const { AtomicU64::new(0) }; Probe::ALL.len()];
 
-    /// Counts one pass through the path.
+    /// Records a hit on the probe.
     pub fn reached(probe: Probe) {
         REACHED[probe as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How often this process took each path.
+    /// The hit count for each probe in this process.
     pub fn counts() -> impl Iterator<Item = (Probe, u64)> {
         Probe::ALL.iter().map(|probe| (*probe, REACHED[*probe as usize].load(Ordering::Relaxed)))
     }
@@ -94,6 +94,6 @@ mod count {
 #[cfg(feature = "planted")]
 pub use count::{counts, reached};
 
-/// Counts nothing in this build.
+/// A no-op in this build.
 #[cfg(not(feature = "planted"))]
 pub const fn reached(_: Probe) {}

@@ -40,7 +40,7 @@ fn mix(h: u32, word: u32) -> u32 {
     (h ^ scramble(word)).rotate_left(13).wrapping_mul(5).wrapping_add(0xe654_6b64)
 }
 
-/// Why two numbers do not form a [`Slice`].
+/// An error from constructing a [`Slice`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SliceError {
     /// The number of slices is zero, negative or not a power of two.
@@ -51,8 +51,8 @@ pub enum SliceError {
     Range,
 }
 
-/// One of a power-of-two number of slices of a table: the rows with `hash & (nslices - 1) ==
-/// slice`.
+/// A hash partition of a table: the rows with `hash & (nslices - 1) == slice`, where `nslices` is a
+/// power of two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "(u32, u32)", into = "(u32, u32)")]
 pub struct Slice {
@@ -71,7 +71,7 @@ impl Slice {
         Ok(Slice { slice: number, nslices: count })
     }
 
-    /// The smallest slice that has the rows with this [`row_hash`].
+    /// The smallest slice that contains the rows with this [`row_hash`].
     pub fn around(hash: u32) -> Slice {
         const SLICES: u32 = 1 << 31;
         Slice { slice: hash % SLICES, nslices: SLICES }
@@ -82,7 +82,7 @@ impl Slice {
         self.slice
     }
 
-    /// The number of slices of the table: a power of two.
+    /// The total number of slices, which is a power of two.
     pub fn nslices(self) -> u32 {
         self.nslices
     }

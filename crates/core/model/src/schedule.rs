@@ -18,7 +18,7 @@ pub struct TimeOfDay {
 }
 
 impl TimeOfDay {
-    /// The first such time after `now`, in microseconds since 1970.
+    /// The next occurrence of this time of day after `now`, in microseconds since the Unix epoch.
     pub fn after(self, now: TxClock) -> u64 {
         let today = (now.0 - now.0 % DAY).saturating_add(self.seconds * SECOND);
         if now.0 < today { today } else { today.saturating_add(DAY) }

@@ -1,4 +1,4 @@
-//! The schema: the names of tables, and how long their superseded versions stay readable.
+//! The schema, which defines table names and the retention of superseded versions.
 //!
 //! ```text
 //! table fruit { id : 0x1; };                  // the default: readable since yesterday's midnight
@@ -11,9 +11,9 @@
 //! table users { id : 0x8; index : city "/address/city"; unique : email; compress : zstd; };
 //! ```
 //!
-//! The retention can also be `yesterday`, the default. White space is insignificant. `resource
-//! "regex";` is accepted and has no effect. A schema text replaces the previous one as a whole: a
-//! table that it leaves out keeps its rows and loses its name.
+//! The retention can also be `yesterday`, the default. Whitespace is insignificant. `resource
+//! "regex";` is accepted and ignored. A new schema replaces the previous one entirely: an omitted
+//! table keeps its rows but loses its name.
 
 mod edit;
 mod error;
@@ -56,7 +56,7 @@ pub enum Retain {
     /// Back to 00:00 UTC of the previous day.
     #[default]
     SinceYesterday,
-    /// This many microseconds.
+    /// A fixed period, in microseconds.
     Micros(u64),
     /// Forever.
     Forever,
@@ -93,11 +93,11 @@ impl Retain {
     }
 }
 
-/// Longest name of a new table, in bytes.
+/// The maximum length of a new table name, in bytes.
 const NAME_BYTES_MAX: usize = 200;
 
-/// Whether this is a valid table name: letters, digits, `_` and `$`, no digit first, and not in
-/// [`RESERVED_NAMES`].
+/// Whether `name` is a valid table name. It must consist of letters, digits, `_` and `$`, must not
+/// start with a digit, and must not be in [`RESERVED_NAMES`].
 pub fn is_table_name(name: &str) -> bool {
     // A name that is more than one word could inject additional clauses.
     name.len() <= NAME_BYTES_MAX
@@ -109,7 +109,7 @@ fn clause(name: &str, id: TableId) -> String {
     format!("table {name} {{ id: 0x{:X}; }};\n", id.0)
 }
 
-/// One table of the schema.
+/// A table definition in the schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TableSchema {
     /// The ID under which the table's rows are stored.
@@ -162,12 +162,12 @@ impl Schema {
         &self.configs
     }
 
-    /// The indexes of a table with their names.
+    /// A table's indexes and their names.
     pub fn indexes(&self, id: TableId) -> impl Iterator<Item = (&str, &Index)> {
         self.indexes.get(&id).into_iter().flatten().map(|(name, index)| (name.as_str(), index))
     }
 
-    /// The name of the unique index of a table that has this [number](Index::number).
+    /// Looks up the name of a table's unique index by its [number](Index::number).
     pub fn index_name(&self, id: TableId, number: u32) -> Option<&str> {
         self.indexes(id).find(|(_, index)| index.is_unique && index.number() == number).map(|(name, _)| name)
     }
@@ -182,14 +182,14 @@ impl Schema {
         self.by_name.get(name)
     }
 
-    /// All tables by ascending name. Each call sorts them.
+    /// All tables, ordered by name. Sorts on every call.
     pub fn tables(&self) -> impl Iterator<Item = (&str, &TableSchema)> {
         let mut tables: Vec<_> = self.by_name.iter().map(|(name, table)| (name.as_str(), table)).collect();
         tables.sort_unstable_by_key(|(name, _)| *name);
         tables.into_iter()
     }
 
-    /// The retention of a table by ID; the default if the schema does not name the table.
+    /// Looks up a table's retention by ID. Returns the default if the table is not in the schema.
     pub fn retain(&self, id: TableId) -> Retain {
         self.by_id.get(&id).map_or_else(Retain::default, |table| table.retain)
     }
@@ -199,7 +199,7 @@ impl Schema {
         self.special.get(&id)?.expire
     }
 
-    /// The size of a table that is kept in memory only, in bytes; `None` for a table on disk.
+    /// The size limit of an in-memory table in bytes, or `None` for an on-disk table.
     pub fn memory(&self, id: TableId) -> Option<u64> {
         self.special.get(&id)?.memory
     }
@@ -214,17 +214,17 @@ impl Schema {
         self.by_id.get(&id).is_none_or(|table| table.backed_up)
     }
 
-    /// Whether a table has a name.
+    /// Whether the table is in the schema.
     pub fn has(&self, id: TableId) -> bool {
         self.by_id.contains_key(&id)
     }
 
-    /// The name of a table. Searches all tables.
+    /// Looks up a table's name by linear search.
     pub fn name_of(&self, id: TableId) -> Option<&str> {
         self.by_name.iter().find(|(_, table)| table.id == id).map(|(name, _)| name.as_str())
     }
 
-    /// The name of a table that this schema keeps in memory and `before` on disk, or the reverse.
+    /// The name of a table that has switched between in-memory and on-disk storage since `before`.
     pub fn moved_since(&self, before: &Schema) -> Option<&str> {
         let moved = |table: &TableSchema| {
             before.by_id.get(&table.id).is_some_and(|old| old.memory.is_some() != table.memory.is_some())

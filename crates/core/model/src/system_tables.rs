@@ -8,7 +8,7 @@ use crate::TableId;
 /// The lowest reserved ID.
 const FIRST: u64 = 0xFFFF_FFFF_0000_0000;
 
-/// Declares a constant for each table from its offset. Two tables with one offset do not compile.
+/// Declares a constant for each table from its offset. A duplicate offset is a compile error.
 macro_rules! system_tables {
     ($($(#[$doc:meta])* $name:ident = $offset:literal,)*) => {
         #[repr(u64)]
@@ -24,11 +24,11 @@ macro_rules! system_tables {
 system_tables! {
     /// Table events, such as a truncation, as [markers](crate::Marker) in log entries.
     MARKERS = 0,
-    /// The name and the settings of each dropped table, by its ID.
+    /// The name and settings of each dropped table, keyed by table ID.
     DROPPED_TABLES = 1,
     /// The backups that the cell wrote, and the state of each target.
     BACKUPS = 2,
-    /// The users' keys of the catalog. They are rows only in backups.
+    /// User-defined catalog keys. They are represented as rows only in backups.
     CATALOG_KEYS = 3,
     /// The recorded outcomes of transactions, for scans only. A scan is ascending, and ignores its
     /// slice.
@@ -38,30 +38,30 @@ system_tables! {
     ORIGINS = 5,
     /// The writes that have lost a [conflict](crate::Conflict) to a write in this cell.
     CONFLICTS = 6,
-    /// The watermarks, running full syncs and reports of replication between cells.
+    /// Cross-cell replication state: watermarks, full syncs in progress and reports.
     GEO_PROGRESS = 7,
     /// The divergent writes that full syncs have replaced.
     DIVERGENT_WRITES = 8,
     // 9 is unused.
     /// The schedule for balancing the atlas, and its last outcome.
     BALANCE_SCHEDULE = 10,
-    /// The events that wait for their handlers, by [`EventKey`](crate::apps::EventKey).
+    /// Queued events, keyed by [`EventKey`](crate::apps::EventKey).
     APP_EVENTS = 11,
-    /// The records of runs, with their replies.
+    /// Run records, including their replies.
     APP_RUNS = 12,
     /// The events that have failed permanently.
     DEAD_LETTERS = 13,
-    /// The code of apps, and a copy of the [`AppState`](crate::apps::AppState) for backups.
+    /// App code, and a copy of the [`AppState`](crate::apps::AppState) for backups.
     APP_CODE = 14,
     /// The state of each table's indexes.
     INDEX_STATES = 15,
     /// The [reservations](crate::index::UniqueReservation) of keys in unique indexes.
     UNIQUE_RESERVATIONS = 16,
-    /// The runs of apps, by the time from which their records may be deleted.
+    /// App runs, keyed by the time at which their records become eligible for deletion.
     APP_RUN_EXPIRY = 17,
-    /// The [bulk deletions](crate::BulkDeletion) of each table, by its ID.
+    /// The [bulk deletions](crate::BulkDeletion) for each table, keyed by table ID.
     BULK_DELETIONS = 18,
-    /// The chunks of the large values of table 0. Those of the other tables follow.
+    /// The large-value chunks for table 0. The chunk tables for other tables follow.
     FIRST_CHUNKS = 0x4000_0000,
     /// The first table of index entries. Index tables extend to the last reserved ID.
     FIRST_INDEX = 0x8000_0000,

@@ -1,5 +1,4 @@
-//! Events that concern a whole table: it is emptied, dropped, restored, purged or fenced, or its
-//! triggers or its configuration change.
+//! Table-wide events: truncate, drop, restore, purge, fence, and trigger or configuration changes.
 //!
 //! An event is an ordinary transaction that writes one *marker* to each cohort, so it has one
 //! commit timestamp. A marker locks the whole table in its cohort. The store keeps no row for it,
@@ -15,27 +14,27 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 named! {
-    /// What happens to a table. The order is part of the format of markers.
+    /// The kind of table event. The variant order is part of the marker format.
     TableEvent {
         /// All rows are deleted. Their history stays readable.
         Emptied = "emptied",
-        /// The table rejects reads and writes. Its rows stay.
+        /// The table rejects reads and writes, but its rows are retained.
         Dropped = "dropped",
         /// A dropped table accepts requests again.
         Restored = "restored",
         /// All rows are deleted together with their history. The ID can be used again.
         Purged = "purged",
-        /// The table rejects writes that an earlier version of the cell's replication groups has
-        /// allowed.
+        /// The table rejects writes authorised by an earlier version of the cell's replication
+        /// group configuration.
         Fenced = "fenced",
-        /// A trigger of the table is added or removed.
+        /// A trigger on the table is added or removed.
         Triggered = "triggered",
         /// The table gets the [`TableConfig`] in the marker's value.
         Configured = "configured",
     }
 }
 
-/// The settings of a table that its cohorts must know.
+/// The table settings that cohorts need.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableConfig {
     /// The indexes that writes maintain, in ascending order.
@@ -45,9 +44,9 @@ pub struct TableConfig {
 }
 
 impl TableConfig {
-    /// The value of a marker of [`TableEvent::Configured`].
+    /// Encodes the value for a [`TableEvent::Configured`] marker.
     pub fn value(&self) -> Value {
-        // Writing to memory does not fail.
+        // Writing to memory cannot fail.
         Value {
             content_type: ContentType::binary(),
             bytes: postcard::to_stdvec(self).unwrap_or_default().into(),
@@ -58,7 +57,7 @@ impl TableConfig {
 /// An event for the cohort that owns a slice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
-    /// The table that the event concerns.
+    /// The affected table.
     pub table: TableId,
     /// The event.
     pub event: TableEvent,
@@ -100,7 +99,7 @@ impl Marker {
         Value { content_type: ContentType::Json, bytes: Bytes::from_static(b"null") }
     }
 
-    /// The marker that a row stands for; `None` for an ordinary row.
+    /// Decodes a row as a marker. Returns `None` for an ordinary row.
     #[inline]
     pub fn of(table: TableId, mut key: &[u8]) -> Option<Marker> {
         if table != MARKERS {
@@ -113,31 +112,30 @@ impl Marker {
     }
 }
 
-/// The events of one table that still matter. Events form a set: recording one twice, or in another
-/// order, gives the same state.
+/// The table events that are still relevant. Recording events is idempotent and order-independent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableState {
-    /// The timestamps of the latest events of these kinds; zero if there was none.
+    /// The timestamp of the latest event of each kind, or zero if there has been none.
     dropped: TxClock,
     restored: TxClock,
     purged: TxClock,
     /// When the table was emptied or purged, in ascending order.
     emptied: Vec<TxClock>,
     fence: u64,
-    /// For each queue, the greatest lower half of the markers of its trigger.
+    /// For each queue, the maximum of the low 32 bits of `fence` across its trigger markers.
     triggers: BTreeMap<u32, u32>,
     /// The latest configuration, and its timestamp.
     config: (TxClock, TableConfig),
 }
 
 impl TableState {
-    /// Adds the event of a marker that was committed at this timestamp.
+    /// Records the event for a marker committed at `time`.
     pub fn mark(&mut self, marker: &Marker, time: TxClock) {
         self.record(marker.event, marker.fence, time);
     }
 
-    /// Adds the value of a marker of [`TableEvent::Configured`]. Returns the bytes after it; `None`
-    /// if it is malformed.
+    /// Applies the value of a [`TableEvent::Configured`] marker. Returns the remaining bytes, or
+    /// `None` if the value is malformed.
     pub fn configure<'a>(&mut self, value: &'a [u8], time: TxClock) -> Option<&'a [u8]> {
         let (config, rest) = postcard::take_from_bytes(value).ok()?;
         if self.config.0 < time {
@@ -156,12 +154,12 @@ impl TableState {
         self.config.0
     }
 
-    /// The value for one of its [markers](TableState::markers).
+    /// The value for one of this state's [markers](TableState::markers).
     pub fn value_of(&self, marker: &Marker) -> Value {
         if marker.event == TableEvent::Configured { self.config().value() } else { Marker::value() }
     }
 
-    /// Markers that lead to this state, with their timestamps.
+    /// The markers that reproduce this state, with their timestamps.
     pub fn markers(&self, table: TableId) -> impl Iterator<Item = (Marker, TxClock)> {
         let marker = move |event| Marker::new(table, event, Slice::ALL);
         let fenced = (Marker { fence: self.fence, ..marker(TableEvent::Fenced) }, TxClock::ZERO);
@@ -175,13 +173,13 @@ impl TableState {
             .chain(triggers)
     }
 
-    /// The queues that get an event for each write of the table.
+    /// The queues that receive an event for each write to the table.
     pub fn triggers(&self) -> impl Iterator<Item = QueueId> {
         self.triggers.iter().filter(|(_, state)| *state & 1 == 1).map(|(queue, _)| QueueId(*queue))
     }
 
-    /// The minimum [`RowOp::fence`](crate::RowOp::fence) of writes. Zero unless the table has been
-    /// in a replication group.
+    /// The minimum [`RowOp::fence`](crate::RowOp::fence) that a write must carry. Zero unless the
+    /// table has been in a replication group.
     pub fn fence(&self) -> u64 {
         self.fence
     }
@@ -246,7 +244,7 @@ impl TableState {
         1 < passed
     }
 
-    /// `| { event u8 | time or fence u64 le | perhaps a configuration } … |`
+    /// `| { event u8 | time or fence u64 le | optional configuration } … |`
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         for (marker, time) in self.markers(MARKERS) {

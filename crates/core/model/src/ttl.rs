@@ -1,4 +1,4 @@
-//! Time to live (TTL): when a value expires, and how a write chooses that.
+//! Time to live (TTL): expiry times, and the rules for setting them on writes.
 //!
 //! A *fixed* TTL counts from the version's timestamp. A *sliding* TTL is extended by reads. An
 //! extension moves the version's deadline and creates no version.
@@ -7,15 +7,16 @@ use crate::TxClock;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The TTL of a version. From its [expiry time](Ttl::end) on, the value counts as deleted.
+/// The TTL of a version. The value is treated as deleted once its [expiry time](Ttl::end) is
+/// reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ttl {
-    /// The duration that the client has asked for, up to [`Ttl::SECONDS_MAX`].
+    /// The duration requested by the client, up to [`Ttl::SECONDS_MAX`].
     pub seconds: u32,
     /// Whether reads extend the TTL.
     pub sliding: bool,
-    /// The expiry time, if it does not follow from the version's timestamp; otherwise zero. A
-    /// version has one if its TTL was extended, or was carried over from another version.
+    /// An explicit expiry time, or zero if the expiry is derived from the version's timestamp. Set
+    /// when the TTL has been extended or inherited from another version.
     pub deadline: TxClock,
 }
 
@@ -33,12 +34,12 @@ impl Ttl {
         Ttl { seconds, sliding: true, deadline: TxClock::ZERO }
     }
 
-    /// The value expires at this time, which is not zero.
+    /// The value expires at `deadline`, which must be non-zero.
     pub const fn until(deadline: TxClock) -> Ttl {
         Ttl { seconds: 0, sliding: false, deadline }
     }
 
-    /// Parses `30m`, `1800` (seconds), `30m idle` or `never`. Returns `None` for other texts.
+    /// Parses `30m`, `1800` (seconds), `30m idle` or `never`. Returns `None` for invalid input.
     pub fn parse(text: &str) -> Option<Option<Ttl>> {
         let (duration, sliding) = match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
             ["never"] => return Some(None),
@@ -53,8 +54,8 @@ impl Ttl {
         Some(Some(Ttl { sliding, ..Ttl::fixed(seconds) }))
     }
 
-    /// How far a write or an extension puts the expiry ahead, in microseconds. A sliding TTL gets
-    /// an extra 50%, so that reads extend it at most twice per TTL.
+    /// The time from a write or extension until expiry, in microseconds. A sliding TTL gets an
+    /// extra 50%, so that reads extend it at most twice per TTL.
     fn period_micros(self) -> u64 {
         u64::from(self.seconds) * if self.sliding { 1_500_000 } else { 1_000_000 }
     }
@@ -112,10 +113,10 @@ impl fmt::Display for Ttl {
     }
 }
 
-/// How a write chooses the TTL of its value: the header `Expires-In`, or the field `expiresIn`.
+/// The rule that sets a written value's TTL, from the `Expires-In` header or the `expiresIn` field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TtlRule {
-    /// The TTL of the new value, unless that of the old one is kept. `None`: it never expires.
+    /// The TTL for the new value, unless the existing TTL is kept. `None` means no expiry.
     pub ttl: Option<Ttl>,
     /// Whether the new value inherits the expiry of the old one, if the row has a value.
     pub keeps: bool,
@@ -130,8 +131,8 @@ impl TtlRule {
     /// the row at once.
     const DEADLINE_MIN: TxClock = TxClock(1_000_000_000_000_000);
 
-    /// Parses a rule. `default` is the TTL of the table, which `keep` gives to a new row. Returns
-    /// `None` if the text is invalid.
+    /// Parses a rule. `default` is the table's default TTL, which `keep` uses for a new row.
+    /// Returns `None` for invalid input.
     pub fn parse(text: &str, default: Option<Ttl>) -> Option<TtlRule> {
         let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
         if words == ["keep"] {
@@ -149,8 +150,8 @@ impl TtlRule {
         Some(TtlRule { ttl, keeps })
     }
 
-    /// The rule of a write that may have a `text`. Without one, a write that changes only part of a
-    /// value (`is_partial`) keeps its TTL, and any other gets the table's `default`.
+    /// Determines the rule for a write. If `text` is absent, a partial update (`is_partial`) keeps
+    /// the existing TTL, and any other write uses the table's `default`.
     pub fn choose(text: Option<&str>, default: Option<Ttl>, is_partial: bool) -> Option<TtlRule> {
         text.map_or(Some(TtlRule { ttl: default, keeps: is_partial }), |text| TtlRule::parse(text, default))
     }

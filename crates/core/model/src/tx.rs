@@ -1,4 +1,4 @@
-//! The data model of writes: values, operations on rows, and transactions of such operations.
+//! The data model for writes: values, row operations and transactions.
 
 use crate::access::UserNumber;
 use crate::index::UniqueReservation;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 pub enum ContentType {
     /// One well-formed JSON value, stored byte for byte as it was sent.
     Json,
-    /// Any other media type, as the client named it.
+    /// Any other media type, as specified by the client.
     Other(Arc<str>),
     /// A large value of this media type. The bytes are only its
     /// [manifest](crate::large::LargeManifest).
@@ -51,11 +51,11 @@ pub struct Value {
 /// The metadata that is stored with a version, apart from its timestamp and value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VersionInfo {
-    /// The user that wrote it. `None` if the cell had no users.
+    /// The user that wrote the version, or `None` if the cell had no users.
     pub author: Option<UserNumber>,
     /// The value's TTL. With `None`, the value remains until it is replaced or deleted.
     pub ttl: Option<Ttl>,
-    /// Present for the versions of rows in a replication group. [`Origin::of`] completes it.
+    /// Set for row versions in a replication group. [`Origin::of`] fills in the missing parts.
     pub origin: Option<Origin>,
 }
 
@@ -76,7 +76,7 @@ impl VersionInfo {
     }
 }
 
-/// What one operation of a transaction does to its row.
+/// The action that a transaction performs on a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOp {
     /// Writes the value if the row has none; otherwise the transaction fails with a collision.
@@ -119,8 +119,8 @@ pub enum Expect {
     /// Always holds. The server adds it, so that the operation may add an index key to a unique
     /// index.
     Reserved(Box<UniqueReservation>),
-    /// Always holds. On the first operation, it gives the digest of a request whose operations
-    /// differ between retries. Transactions with the same ID are compared by this digest alone.
+    /// Always holds. On the first operation, it carries the digest of a request whose operations
+    /// may differ between retries. Transactions with the same ID are compared by this digest alone.
     StandsFor(u64),
     /// The row's latest version, value or tombstone, is at or after this timestamp. The server adds
     /// it.
@@ -164,8 +164,7 @@ pub struct RowOp {
     pub op: WriteOp,
     /// Additional preconditions on the row; all must hold.
     pub expect: Vec<Expect>,
-    /// Whether a condition that does not hold skips this operation. Otherwise the transaction is
-    /// rejected.
+    /// Whether a failed precondition skips this operation instead of rejecting the transaction.
     pub or_skip: bool,
     /// The TTL of the new value.
     pub ttl: Option<Ttl>,
@@ -173,8 +172,8 @@ pub struct RowOp {
     pub keeps_ttl: bool,
     /// The [origin](VersionInfo::origin) of the new version.
     pub origin: Option<Origin>,
-    /// The version of the cell's replication groups that allows this write. A cohort rejects the
-    /// write if its table has a greater [fence](crate::TableState::fence).
+    /// The version of the cell's replication group configuration that authorised this write. A
+    /// cohort rejects the write if the table has a higher [fence](crate::TableState::fence).
     pub fence: u64,
 }
 
@@ -194,7 +193,7 @@ impl RowOp {
         }
     }
 
-    /// The same operation with the TTL of a rule. An operation that writes no value has none.
+    /// Applies a TTL rule to the operation. Operations that do not write a value have no TTL.
     pub fn with_ttl(self, TtlRule { ttl, keeps }: TtlRule) -> RowOp {
         match self.op {
             WriteOp::Hold | WriteOp::Delete => self,
@@ -234,9 +233,9 @@ pub struct Transaction {
     /// The latest version of every held, updated or deleted row must be at or before this
     /// timestamp. `None` imposes no condition.
     pub condition: Option<TxClock>,
-    /// The user that writes. `None` if the cell has no users.
+    /// The user performing the write, or `None` if the cell has no users.
     pub author: Option<UserNumber>,
-    /// The operations; at least one of them writes.
+    /// The operations. At least one must be a write.
     pub ops: Vec<RowOp>,
 }
 
@@ -258,21 +257,21 @@ impl Transaction {
 /// The reason why a transaction was rejected. None of its operations was written.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Refusal {
-    /// A row to create already has a value: 409.
+    /// A row being created already exists (HTTP 409).
     Collision {
-        /// Position in [`Transaction::ops`] of the first such row.
+        /// The index in [`Transaction::ops`] of the first failing operation.
         op: u32,
     },
     /// A row changed after the condition timestamp or failed an [`Expect`]: 412.
     Stale {
-        /// Position in [`Transaction::ops`] of the first such row.
+        /// The index in [`Transaction::ops`] of the first failing operation.
         op: u32,
-        /// The latest version timestamp over all rows of the transaction.
+        /// The latest version timestamp across all rows in the transaction.
         latest: TxClock,
     },
-    /// The current value of a row does not allow a change: 409.
+    /// A patch cannot be applied to the row's current value (HTTP 409).
     Change {
-        /// Position in [`Transaction::ops`] of the first such row.
+        /// The index in [`Transaction::ops`] of the first failing operation.
         op: u32,
         /// The reason why the patch failed.
         why: PatchFault,
@@ -297,7 +296,7 @@ impl Refusal {
     }
 }
 
-/// An error in parsing a transaction ID.
+/// An error from parsing a transaction ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TxIdError {
     /// The text is empty or contains a character that is not a hexadecimal digit.
@@ -320,9 +319,9 @@ impl TxId {
     /// Number of random bytes in an ID that the server generates.
     pub const RANDOM_BYTES: usize = 14;
 
-    /// Generates an ID for a transaction that came without one: 160 bits. The milliseconds of
-    /// `wall` (µs) come first, so that records of nearby times are neighbours on disk; then
-    /// `random`.
+    /// Generates a 160-bit ID for a transaction submitted without one. The ID consists of `wall`
+    /// (µs) truncated to milliseconds, followed by `random`, so records created at about the same
+    /// time are adjacent on disk.
     pub fn draw(wall: u64, random: [u8; Self::RANDOM_BYTES]) -> TxId {
         let mut bytes = [0u8; 6 + Self::RANDOM_BYTES];
         bytes[..6].copy_from_slice(&(wall / 1000).to_be_bytes()[2..]);
@@ -342,8 +341,8 @@ impl TxId {
         (BEGINNING_OF_2020_MILLIS..END_OF_2099_MILLIS).contains(&millis).then_some(TxClock(millis * 1000))
     }
 
-    /// Returns the internal ID of the transaction that this user calls `self`. IDs are scoped per
-    /// user, so users cannot refer to each other's transactions. The anchor is unchanged.
+    /// Converts a user-supplied ID to the internal transaction ID. IDs are scoped per user, so
+    /// users cannot refer to each other's transactions. The anchor is unchanged.
     pub fn of_user(&self, user: u32) -> Result<TxId, TxIdError> {
         let mut bytes = self.0.to_vec();
         bytes.extend_from_slice(&user.to_be_bytes());
@@ -366,8 +365,8 @@ impl TxId {
 
 impl TryFrom<Bytes> for TxId {
     type Error = TxIdError;
-    /// Reads the form of [`TxId::as_be_bytes`]. Leading zero bytes are dropped, so equal numbers
-    /// give equal IDs.
+    /// Decodes the output of [`TxId::as_be_bytes`]. Leading zero bytes are stripped, so equal
+    /// numbers produce equal IDs.
     fn try_from(bytes: Bytes) -> Result<TxId, TxIdError> {
         if TX_ID_DIGITS_MAX < bytes.len() * 2 {
             return Err(TxIdError::TooLong);
@@ -384,8 +383,8 @@ impl From<TxId> for Bytes {
 
 impl FromStr for TxId {
     type Err = TxIdError;
-    /// Parses hexadecimal digits. Single hyphens between them are ignored, so a UUID is the number
-    /// that its digits form.
+    /// Parses hexadecimal digits. Single hyphens between digits are ignored, so a UUID is accepted
+    /// as a number.
     fn from_str(text: &str) -> Result<Self, TxIdError> {
         let digits: Cow<'_, str> = match text.contains('-') {
             true if text.split('-').any(str::is_empty) => return Err(TxIdError::Malformed),

@@ -10,7 +10,7 @@ pub enum Pick {
     /// The newest version at or before `until`, if it is after `since` and not a tombstone.
     #[default]
     Latest,
-    /// Every version in (`since`, `until`], tombstones too.
+    /// Every version in (`since`, `until`], including tombstones.
     Between,
     /// Like [`Pick::Between`], and also the newest version at or before `since`.
     Through,

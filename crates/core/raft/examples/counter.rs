@@ -1,4 +1,4 @@
-//! Replicates a number: each command adds a byte to it.
+//! A replicated counter. Each command is one byte, which is added to the total.
 //!
 //! `cargo run -p skein-raft --example counter`
 #![allow(clippy::unwrap_used)]
@@ -14,7 +14,7 @@ use skein_storage::log::{Log, LogOptions};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-/// The number, and the applied position in the log.
+/// The counter value and the applied log position.
 #[derive(Debug, Clone, Default)]
 struct Sum {
     total: u64,
@@ -41,7 +41,7 @@ impl Machine for Counter {
         Ok(entries.len())
     }
 
-    /// The state does not survive a crash here, so the log is kept from its first entry on.
+    /// This example does not persist its state, so the entire log is retained.
     fn durable_position(&self) -> u64 {
         0
     }
@@ -64,7 +64,7 @@ impl Machine for Counter {
     }
 }
 
-/// A snapshot is a single chunk with the number.
+/// A snapshot is a single chunk containing the counter value.
 impl View for Sum {
     fn place(&self) -> Option<Bytes> {
         self.place.clone()

@@ -3,7 +3,7 @@
 //! without sockets.
 //!
 //! `cargo run --release -p skein-raft --example idle_groups -- [GROUPS] [SECONDS]`
-// A tool for developers, which may panic on any error.
+// This is a developer tool, so panicking on errors is acceptable.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;

@@ -12,8 +12,8 @@
 //!              | flag u8 | log id of the membership | membership |
 //! ```
 //!
-//! A node is a replica ID. Two older formats can still be read. In the first, a node is its own
-//! store; in the second, it is also its own host:
+//! Nodes are identified by replica ID. Two legacy formats can still be read. In the first, the node
+//! ID doubles as the store ID; in the second, it also doubles as the host ID:
 //!
 //! ```text
 //! kind 3:      | configs u16 | { voters u16 | node u64 … } …
@@ -142,9 +142,9 @@ fn get_nodes(bytes: &mut Bytes) -> io::Result<BTreeSet<u64>> {
 /// What a membership record holds for each node besides its ID.
 #[derive(Clone, Copy)]
 enum MemberRecord {
-    /// Nothing: the node is its own host and store.
+    /// No extra fields. The node ID doubles as the host ID and store ID.
     Nothing,
-    /// The host: the node is its own store.
+    /// The host ID. The node ID doubles as the store ID.
     Host,
     /// The host and the store.
     Replica,
@@ -245,7 +245,7 @@ pub(super) fn get_optional_log_id(bytes: &mut Bytes) -> io::Result<Option<LogId>
 /// How a state machine got its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The state machine applied every entry, so the log reaches at least as far.
+    /// The state machine applied every entry, so the log extends at least to the applied position.
     Applied,
     /// The state machine received a snapshot and has applied nothing since. The log may end before
     /// the snapshot.
@@ -267,7 +267,7 @@ impl Default for Place {
 }
 
 impl Place {
-    /// The number of entries that the machine's state includes.
+    /// The number of entries reflected in the state machine.
     pub(crate) fn end(&self) -> u64 {
         self.last.map_or(0, |last| last.index + 1)
     }
@@ -323,7 +323,7 @@ pub(crate) fn decode_place(mut bytes: Bytes) -> io::Result<Place> {
 ///
 /// # Errors
 ///
-/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
+/// Returns [`MachineError::Damaged`] if `place` is not a valid applied state.
 pub fn position_at(place: Bytes) -> Result<u64, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     Ok(place.end())
@@ -333,7 +333,7 @@ pub fn position_at(place: Bytes) -> Result<u64, MachineError> {
 ///
 /// # Errors
 ///
-/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
+/// Returns [`MachineError::Damaged`] if `place` is not a valid applied state.
 pub fn as_received(place: Bytes) -> Result<Bytes, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     Ok(encode_place(&Place { origin: Origin::Received, ..place }))
@@ -344,7 +344,7 @@ pub fn as_received(place: Bytes) -> Result<Bytes, MachineError> {
 ///
 /// # Errors
 ///
-/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
+/// Returns [`MachineError::Damaged`] if `place` is not a valid applied state.
 pub fn place_skipping_to(place: Bytes, index: u64) -> Result<Bytes, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     let last = Some(LogId { index, ..place.last.unwrap_or_default() });
@@ -363,7 +363,7 @@ pub fn place_after(index: u64, term: u64, node: u64) -> Bytes {
 ///
 /// # Errors
 ///
-/// [`MachineError::Damaged`] for bytes that are not a valid applied state.
+/// Returns [`MachineError::Damaged`] if `place` is not a valid applied state.
 pub fn place_rests_on(place: Bytes) -> Result<Option<RestsOn>, MachineError> {
     let place = decode_place(place).map_err(|e| MachineError::Damaged(e.to_string()))?;
     Ok(place.rests_on().map(|last| {

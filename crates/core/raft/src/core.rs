@@ -1,6 +1,6 @@
 //! The Raft consensus algorithm for one replica, as a sans-I/O state machine (Ongaro, "Consensus:
-//! Bridging Theory and Practice", 2014). The core opens nothing, spawns nothing and reads no clock.
-//! All its random numbers come from one seed.
+//! Bridging Theory and Practice", 2014). The core does not perform I/O, spawn tasks or read the
+//! clock. All randomness is derived from a single seed.
 //!
 //! The owner reports events: a message has arrived, a write is durable, [`Core::next_deadline`] has
 //! passed, a client proposes a command. It then carries out the effects that [`Core::next_effect`]
@@ -13,8 +13,8 @@
 //! received from the leader, which is the time at which the leader sent that message. The leader's
 //! lease and its confirmations for readers are based on these stamps.
 //!
-//! In reading order: [`log_ids`] (what Raft needs to know of a log), `election`, `follower`,
-//! `leader`, [`progress`] (the leader's state for one follower), [`heartbeats`] (timing).
+//! Suggested reading order: [`log_ids`] (log metadata), `election`, `follower`, `leader`,
+//! [`progress`] (the leader's per-follower state), [`heartbeats`] (timing).
 
 mod bottleneck;
 mod election;
@@ -49,15 +49,16 @@ pub(crate) enum Message {
     Append { term: u64, stamp: u64, committed: u64, previous: Option<LogId>, entries: Vec<LogEntry> },
     /// The leader is alive. `committed` counts the committed entries that this follower has.
     Heartbeat { term: u64, stamp: u64, committed: u64 },
-    /// The follower's log equals the leader's up to `received` and is durable up to `end`. For one
-    /// lease period after the leader sent `stamp`, the follower will not vote for another replica.
+    /// The follower's log matches the leader's up to `received` and is durable up to `end`. The
+    /// follower will not vote for another replica for one lease period after the leader sent
+    /// `stamp`.
     AppendAccepted { term: u64, stamp: u64, end: u64, received: u64 },
     /// The entry before `at` is missing in the follower's log, or differs from the leader's. The
     /// leader continues from `end`. When sent by a leader, this message means that the follower had
     /// previously persisted every entry before `at`.
     AppendRejected { term: u64, at: u64, end: u64 },
-    /// A candidate whose log ends with `last` requests a vote in `term`. With `pre` it only asks
-    /// whether it would get the vote.
+    /// A candidate whose log ends with `last` requests a vote in `term`. If `pre` is set, this is a
+    /// pre-vote.
     RequestVote { pre: bool, term: u64, last: Option<LogId>, transfer: bool },
     /// The response to a request for the term `asked`, from a replica whose latest term is `term`.
     VoteResponse { pre: bool, term: u64, asked: u64, granted: bool },
@@ -85,7 +86,7 @@ impl Message {
 pub(crate) enum Effect {
     /// Save the vote durably, then call [`Core::vote_saved`].
     SaveVote(Vote),
-    /// Remove the log's entries from `end` on. When that is durable, call [`Core::written`] with
+    /// Truncate the log at `end`. Once the truncation is durable, call [`Core::written`] with
     /// `epoch` and `end`.
     Truncate {
         end: u64,
@@ -109,24 +110,24 @@ pub(crate) enum Effect {
     Forgot(String),
 }
 
-/// What the owner must do after it has installed a snapshot.
+/// The actions that the owner must take after installing a snapshot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Installed {
-    /// The log holds conflicting entries from the snapshot's last entry on. The owner removes them
-    /// first.
+    /// Whether the log has conflicting entries starting at the snapshot's last index. The owner
+    /// must remove them first.
     pub(crate) conflicts: bool,
     /// The epoch for [`Core::written`].
     pub(crate) epoch: u64,
 }
 
-/// What a replica recovers when it starts.
+/// The state that a replica recovers at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     pub(crate) vote: Vote,
     pub(crate) ids: LogIds,
     /// The number of entries known to be committed.
     pub(crate) committed: u64,
-    /// The last committed membership, followed by the later ones in the log.
+    /// The last committed membership, followed by any later memberships in the log.
     pub(crate) members: Vec<StoredMembership>,
     /// Whether the replica may have made a promise to a leader before it stopped.
     pub(crate) bound: bool,
@@ -164,7 +165,7 @@ pub(crate) struct Core {
     stamp: u64,
     vote: Vote,
     saved: Vote,
-    /// The candidate that gets a response once the vote is saved.
+    /// The candidate to respond to once the vote is persisted.
     candidate: Option<Member>,
     ids: LogIds,
     /// The log is durable up to this position (exclusive).
@@ -173,11 +174,11 @@ pub(crate) struct Core {
     /// appended after the truncation are durable.
     epoch: u64,
     committed: u64,
-    /// The last committed membership, followed by the later ones in the log. Never empty.
+    /// The last committed membership, followed by any later memberships in the log. Never empty.
     members: Vec<StoredMembership>,
     role: Role,
-    /// `matched`: the log equals the leader's up to this position. `heard_stamp`: the highest stamp
-    /// that the leader has sent.
+    /// `matched` is the position up to which the log matches the leader's. `heard_stamp` is the
+    /// highest stamp received from the leader.
     matched: u64,
     heard_stamp: u64,
     /// The number of committed entries according to the leader.
@@ -188,8 +189,7 @@ pub(crate) struct Core {
     /// Promises made before a restart may hold until this moment.
     bound_until: Option<Instant>,
     campaigned: Option<Instant>,
-    /// Randomised anew for each election, so that candidates that collided once do not collide
-    /// again.
+    /// Randomised for each election to avoid repeated split votes.
     election_timeout: Duration,
     effects: VecDeque<Effect>,
     news: bool,
@@ -274,7 +274,7 @@ impl Core {
         let current = message.term() == self.vote.term;
         match message {
             Message::Append { .. } | Message::Heartbeat { .. } if !current => {
-                // The deposed leader learns of the newer term.
+                // Notify the deposed leader of the newer term.
                 let term = self.vote.term;
                 self.send(from, Message::AppendAccepted { term, stamp: 0, end: 0, received: 0 });
             }
@@ -339,14 +339,14 @@ impl Core {
         }
     }
 
-    /// Reports that the log rejected all entries from `from` on.
+    /// Reports that the log rejected all entries starting at `from`.
     pub(crate) fn not_written(&mut self, from: u64) {
         probe::reached(Probe::LogFull);
         // Earlier writes are still in flight, so the epoch is unchanged.
         let epoch = self.epoch;
         self.cut(from);
         self.epoch = epoch;
-        // A leader needs an entry of its own term.
+        // A leader needs an entry from its own term.
         if let Role::Leader(leading) = &self.role
             && from <= leading.first
         {
@@ -354,7 +354,7 @@ impl Core {
         }
     }
 
-    /// Removes the entries from `end` on from the core's view of the log.
+    /// Truncates the core's view of the log at `end`.
     fn cut(&mut self, end: u64) {
         self.ids.truncate(end);
         self.epoch += 1;
@@ -396,11 +396,11 @@ impl Core {
         }
     }
 
-    /// A snapshot of the committed state up to `last` has replaced the state machine's contents,
-    /// and the log is to begin after `last`. The owner does both. When the log's new start is
-    /// durable, the owner calls [`Core::written`] with the epoch returned and the end of the
-    /// snapshot. Only then does this replica count as having the entries, because it is the log
-    /// that detects a replaced directory.
+    /// Handles the installation of a snapshot that covers the committed state up to `last`. The
+    /// owner replaces the state machine's contents and resets the log to start after `last`. Once
+    /// the reset is durable, the owner calls [`Core::written`] with the returned epoch and the
+    /// snapshot's end position. Only then is this replica considered to have the entries, because
+    /// the log is what detects a replaced directory.
     pub(crate) fn installed(&mut self, last: LogId, membership: StoredMembership) -> Installed {
         let end = last.index + 1;
         let conflicts = self.ids.get(last.index).is_some_and(|id| id != last);
@@ -427,7 +427,7 @@ impl Core {
         self.ids.remember(past);
     }
 
-    /// Reports that the log has purged its entries up to `last`, which is applied.
+    /// Reports that the log has been purged up to `last`, which has already been applied.
     pub(crate) fn purged(&mut self, last: LogId) {
         self.ids.purge(last);
     }
@@ -493,7 +493,7 @@ impl Core {
     }
 }
 
-/// Of the committed memberships, only the last matters.
+/// Discards all committed memberships except the latest.
 fn forget_replaced(members: &mut Vec<StoredMembership>, committed: u64) {
     let later = members.iter().position(|stored| stored.at.is_some_and(|at| committed <= at.index));
     members.drain(..later.unwrap_or(members.len()).saturating_sub(1));

@@ -1,5 +1,5 @@
-//! Gives fuzz targets access to the decoders of Raft's records on disk and of the messages between
-//! replicas. Not part of the public interface.
+//! Exposes the decoders for on-disk Raft records and replica messages to fuzz targets. Not part of
+//! the public API.
 
 use crate::codec::{
     decode_lineage, decode_log_id, decode_place, decode_vote, encode_lineage, encode_log_id, encode_place,
@@ -14,8 +14,8 @@ use bytes::Bytes;
 use std::fmt::Debug;
 use std::io;
 
-/// Decodes `bytes` as each kind of record. The decoder must not panic, and an accepted record must
-/// keep its meaning when it is encoded again.
+/// Decodes `bytes` as each record type. The decoder must not panic, and any accepted record must
+/// round-trip.
 pub fn raft_records(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     if let Ok(entry) = LogEntry::decode(7, bytes.clone()) {
@@ -35,8 +35,8 @@ pub fn raft_records(bytes: &[u8]) {
     }
 }
 
-/// Decodes `bytes` as each kind of message between replicas, and as a snapshot chunk. The decoder
-/// must not panic, and an accepted message must keep its meaning when it is encoded again.
+/// Decodes `bytes` as each message type and as a snapshot chunk. The decoder must not panic, and
+/// any accepted message must round-trip.
 pub fn group_messages(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     again(&bytes, Request::decode, |(endpoints, request)| request.encode(*endpoints));

@@ -88,7 +88,7 @@ struct Inner<M: Machine> {
     replica_id: ReplicaId,
     /// Whether this replica is about to be deleted, and so must not become a member.
     retiring: AtomicBool,
-    /// The number of requests in progress to replicas that are about to become members.
+    /// The number of in-flight requests to prospective members.
     asking: AtomicUsize,
     group: RaftGroupId,
     peers: Arc<dyn Peers>,
@@ -123,7 +123,7 @@ impl<M: Machine> Group<M> {
     ///
     /// # Errors
     ///
-    /// The replica's [`Failure`]. No task is left running.
+    /// Returns the replica's [`Failure`] if it cannot be opened. No tasks are left running.
     pub async fn open(log: GroupLog, machine: Arc<M>, options: GroupOptions) -> Result<Group<M>, GroupError> {
         let health = Health::new(options.on_failure.clone());
         let store = LogStore::new(log);
@@ -225,10 +225,9 @@ impl<M: Machine> Group<M> {
         &self.inner.machine
     }
 
-    /// Bootstraps the group with these members. Every member may get this call, each with the same
-    /// set. The call does nothing if the replica already has members. It also does nothing if the
-    /// replica is not the first one in its store: a later replica does not know what the first one
-    /// promised.
+    /// Bootstraps the group with `members`. It is safe to call this on every member with the same
+    /// set. The call is a no-op if the replica already has a membership, or if it is not the first
+    /// replica in its store, because a later replica does not know what the first one promised.
     pub async fn initialise(&self, members: &BTreeSet<ReplicaAddr>) -> Result<(), GroupError> {
         if self.inner.replica_id != ReplicaId::of_store(self.inner.me.store) {
             return Ok(());
@@ -250,14 +249,14 @@ impl<M: Machine> Group<M> {
         self.inner.role.clone()
     }
 
-    /// Proposes a command in `term`, which this replica must lead. `done` is called exactly once,
-    /// possibly before this method returns, and on any task or thread. It must not block.
+    /// Proposes a command in `term`, for which this replica must be the leader. `done` is called
+    /// exactly once, on any task or thread, possibly before this method returns. It must not block.
     pub fn propose(&self, command: Bytes, term: u64, done: impl FnOnce(ProposalResult) + Send + 'static) {
         self.inner.engine.propose(term, command, Box::new(done));
     }
 
-    /// Confirms with a quorum that this replica leads. Then waits until everything that was
-    /// acknowledged before the call is applied.
+    /// Confirms leadership with a quorum, then waits until every write acknowledged before the call
+    /// has been applied.
     pub async fn read_barrier(&self) -> Result<(), GroupError> {
         self.check()?;
         let engine = &self.inner.engine;
@@ -285,7 +284,7 @@ impl<M: Machine> Group<M> {
     async fn until(&self, is_so: impl Fn() -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.inner.engine.changed.notified());
-            // No change after this line is missed.
+            // Register before checking, so that no notification is missed.
             changed.as_mut().enable();
             if is_so() {
                 return;

@@ -4,13 +4,13 @@
 //! exchanges messages with the other replicas through [`Peers`]. The crate has three layers, from
 //! the bottom up:
 //!
-//! * `core`: the rules of Raft. It takes events and returns effects. It reads no clock, opens no
-//!   file and sends nothing, so tests can try every order of events.
+//! * `core`: the Raft protocol logic. It takes events and returns effects, without reading the
+//!   clock or performing I/O, so tests can explore every event ordering.
 //! * `shell`: carries out the effects. The task or thread that delivers an event also appends,
 //!   sends and applies the entries, so an entry costs few wake-ups.
 //! * `group`: the public interface: proposals, members, leases, snapshots, status.
 //!
-//! `examples/counter.rs` replicates a number.
+//! See `examples/counter.rs` for a replicated counter.
 #![forbid(unsafe_code)]
 
 mod codec;

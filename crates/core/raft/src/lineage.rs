@@ -9,8 +9,8 @@
 use crate::types::{LeaderId, LogId};
 use serde::{Deserialize, Serialize};
 
-/// The number of leaders that a lineage remembers. Its encoding must fit into the 512 bytes that
-/// the log keeps with a purge.
+/// The maximum number of leaders in a lineage. The encoded lineage must fit in the 512 bytes that
+/// the log stores with a purge.
 pub(crate) const LEADERS_MAX: usize = 20;
 
 /// Which leader appended each entry of a log's prefix, for the last [`LEADERS_MAX`] leaders.
@@ -30,7 +30,7 @@ impl Lineage {
         Lineage { spans, end }
     }
 
-    /// The lineage of a log of which only the last entry is known.
+    /// Creates a lineage in which only the last entry is known.
     pub(crate) fn of(last: LogId) -> Lineage {
         Lineage { spans: vec![(last.index, last.leader)], end: last.index.saturating_add(1) }
     }
@@ -39,7 +39,7 @@ impl Lineage {
         &self.spans
     }
 
-    /// The number of entries that the log has ever had.
+    /// The log length, including purged entries.
     pub fn end(&self) -> u64 {
         self.end
     }
@@ -71,7 +71,7 @@ impl Lineage {
         Some(self.get(index)? == other.get(index)?)
     }
 
-    /// A lineage from the number of entries that each term has, for tests.
+    /// Builds a lineage from per-term entry counts, for tests.
     #[doc(hidden)]
     pub fn of_terms(terms: &[(u64, u64)]) -> Lineage {
         let mut end = 0;

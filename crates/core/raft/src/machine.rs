@@ -35,17 +35,17 @@ pub enum MachineError {
 pub struct RestsOn {
     /// The entry's index.
     pub index: u64,
-    /// The term and the node that appended it. The encoded entry and its encoded log ID begin with
-    /// these bytes.
+    /// The term and the node that appended the entry. Both the encoded entry and its encoded log ID
+    /// start with these bytes.
     pub leader: [u8; 16],
 }
 
-/// A committed entry of the log.
+/// A committed log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommittedEntry {
-    /// Its index in the log. Positions count from 1: `index + 1`.
+    /// The log index. The corresponding position is `index + 1`.
     pub index: u64,
-    /// The term in which it was appended.
+    /// The term in which the entry was appended.
     pub term: u64,
     /// The state machine stores this atomically with the entry's changes.
     pub place: Bytes,
@@ -74,9 +74,9 @@ pub trait Machine: Send + Sync + 'static {
     /// The applied state that was stored last; `None` for an empty state machine.
     fn place(&self) -> Option<Bytes>;
 
-    /// Applies the first entry, or the first several as a batch, atomically with the `place` of the
-    /// last entry applied. Returns how many it applied. The entries are consecutive and of one
-    /// term. The changes need not be durable afterwards.
+    /// Applies one or more entries from the start of `entries`, atomically with the `place` of the
+    /// last entry applied, and returns the number applied. The entries are consecutive and belong
+    /// to the same term. The changes need not be durable on return.
     ///
     /// # Errors
     ///
@@ -144,7 +144,7 @@ pub trait View: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`MachineError::Refused`] for a `from` that no earlier chunk returned.
+    /// Returns [`MachineError::Refused`] if `from` was not returned with an earlier chunk.
     fn chunk(&self, from: &[u8], bytes_max: usize) -> Result<Option<Chunk>, MachineError>;
 }
 

@@ -59,7 +59,7 @@ impl Membership {
         self.nodes.get(&node).copied()
     }
 
-    /// The members with a vote in any set, each once.
+    /// The distinct voters across all voter sets.
     pub(crate) fn voters(&self) -> impl Iterator<Item = u64> + '_ {
         self.nodes.keys().copied().filter(|node| self.is_voter(*node))
     }
@@ -95,7 +95,7 @@ impl Membership {
         self.configs.iter().map(majority).min().unwrap_or(0)
     }
 
-    /// The members after one step; `None` if the step is not valid or changes nothing.
+    /// The membership after applying `change`, or `None` if the change is invalid or has no effect.
     pub(crate) fn after(&self, change: &Change) -> Option<Membership> {
         let [voters] = &self.configs[..] else { return None };
         let mut next = self.clone();
@@ -120,7 +120,8 @@ impl Membership {
         (next != *self).then_some(next)
     }
 
-    /// The members after the change of voters: the new voters, and the learners from before.
+    /// The membership after leaving the joint configuration: the new voters and the existing
+    /// learners.
     pub(crate) fn settled(&self) -> Membership {
         let Some((last, before)) = self.configs.split_last() else { return self.clone() };
         let leaves = |node: &u64| !last.contains(node) && before.iter().any(|config| config.contains(node));

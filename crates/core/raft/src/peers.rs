@@ -32,17 +32,18 @@ pub enum PeerError {
     Refused(String),
 }
 
-/// Which earlier messages a message may overtake.
+/// The ordering guarantee for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageOrder {
-    /// Any message.
+    /// The message may overtake any earlier message.
     Any,
-    /// No earlier `InOrder` message of the same group, as long as the connection lasts.
+    /// The message never overtakes an earlier `InOrder` message for the same group on the same
+    /// connection.
     InOrder,
 }
 
-/// Sends messages to the same group on another host. There the group's `handle_message`,
-/// `handle_request` and `handle_fetch` receive them.
+/// Sends messages to the group's replica on another host, where they are passed to
+/// `handle_message`, `handle_request` or `handle_fetch`.
 pub trait Peers: Send + Sync + 'static {
     /// Sends a message to the replica of `group` on the host, which must have this store. The
     /// message may be lost; the sender retransmits as necessary. This method must neither block nor
@@ -67,7 +68,7 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxStream<'static, Result<Bytes, PeerError>>;
 }
 
-/// An implementation without other replicas, for a group of one.
+/// A stub implementation for single-replica groups.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoPeers;
 

@@ -5,11 +5,12 @@ use crate::peers::ReplicaAddr;
 /// A replica's role in its group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Role {
-    /// The latest term that the replica knows.
+    /// The latest term that the replica has seen.
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<ReplicaAddr>,
-    /// Whether this replica leads that term, and has applied all entries of earlier terms.
+    /// Whether this replica is the leader for `term` and has applied all entries from earlier
+    /// terms.
     pub leading: bool,
 }
 
@@ -18,7 +19,7 @@ pub struct Role {
 pub enum ProposalResult {
     /// The command is committed, and applied on this replica.
     Applied {
-        /// Its index in the log.
+        /// The command's log index.
         index: u64,
     },
     /// The command is not committed and never will be.
@@ -28,7 +29,7 @@ pub enum ProposalResult {
     },
     /// The outcome is unknown: the command may be committed, now or later.
     Unknown {
-        /// What ended the wait.
+        /// The reason why the outcome is unknown.
         why: String,
     },
 }

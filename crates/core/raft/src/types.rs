@@ -1,4 +1,4 @@
-//! The types of Raft's records.
+//! Raft record types.
 
 use super::codec;
 use super::membership::Membership;
@@ -22,8 +22,7 @@ pub(crate) struct LogId {
     pub(crate) index: u64,
 }
 
-/// The latest term that a replica knows, and the replica that it voted for in that term. Node 0
-/// stands for no vote.
+/// A replica's latest term, and the candidate that it voted for in that term. Node 0 means no vote.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Vote {
     pub(crate) term: u64,
@@ -44,7 +43,7 @@ pub(crate) enum Payload {
     Blank,
     /// A proposed command.
     Command(Bytes),
-    /// The members of the group from this entry on.
+    /// A new group membership, effective from this entry.
     Membership(Membership),
 }
 

@@ -6,8 +6,8 @@
 //!     [puts] [keys] [puts per entry] [write buffer, MiB]
 //! ```
 //!
-//! Prints the CPU time per put of the applying thread, and of the whole process, which includes
-//! flushes and compactions. Other load on the machine hardly changes these numbers. Uses the
+//! Prints the CPU time per put for the apply thread and for the whole process, including flushes
+//! and compactions. These numbers are largely unaffected by other load on the machine. Uses the
 //! server's allocator.
 
 use bytes::Bytes;
@@ -95,7 +95,7 @@ fn thread_cpu() -> Result<u64, Box<dyn std::error::Error>> {
     Ok(text.split(' ').next().unwrap_or_default().parse()?)
 }
 
-/// CPU time of all threads of this process, in nanoseconds.
+/// Total CPU time across all threads in this process, in nanoseconds.
 fn process_cpu() -> Result<u64, Box<dyn std::error::Error>> {
     let mut sum = 0;
     for task in std::fs::read_dir("/proc/self/task")? {

@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     done
 }
 
-/// Memory, threads and open files of this process.
+/// The process's memory usage, thread count and open file count.
 fn process() -> Result<String, Box<dyn Error>> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = |name: &str| {
@@ -45,7 +45,7 @@ fn ticks() -> Result<u64, Box<dyn Error>> {
 }
 
 fn put(rows: &Rows, from: u64, count: u64, position: u64) -> Result<(), Box<dyn Error>> {
-    // Spread like random keys, and all different, because the factor is odd.
+    // The keys look random, and are distinct because the multiplier is odd.
     let spread = |n: u64| n.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let keys: Vec<[u8; 8]> = (from..from + count).map(|n| spread(n).to_be_bytes()).collect();
     let value =

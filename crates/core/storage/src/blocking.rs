@@ -3,8 +3,7 @@
 use std::{io, thread};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// The work was not done, or only in part: it panicked, or the runtime was shut down before it
-/// began.
+/// The work did not complete, because it panicked or the runtime shut down before it started.
 #[derive(Debug, thiserror::Error)]
 #[error("a background task did not finish: {detail}")]
 pub struct Unfinished {
@@ -17,16 +16,16 @@ impl From<Unfinished> for io::Error {
     }
 }
 
-/// Runs `work` where it may block: on the blocking pool of a multi-threaded runtime, and in place
-/// on a single-threaded one.
+/// Runs blocking `work` on the blocking pool in a multi-threaded runtime, or inline in a
+/// single-threaded runtime.
 ///
-/// A pool would bring a second thread into a simulation, and with it an order of events that the
-/// seed does not determine. Dropping the future does not stop work that has begun.
+/// Using the pool in a simulation would add a second thread and make the event order
+/// non-deterministic. Dropping the future does not cancel work that has started.
 ///
 /// # Errors
 ///
-/// [`Unfinished`]. When `work` runs in place, its panic propagates to the caller. Panics outside of
-/// a runtime.
+/// Returns [`Unfinished`] if the work did not complete. If `work` runs inline, a panic propagates
+/// to the caller. Panics if called outside a runtime.
 pub async fn blocking<T, F>(work: F) -> Result<T, Unfinished>
 where
     T: Send + 'static,
@@ -48,8 +47,8 @@ pub enum Urgency {
     Whenever,
 }
 
-/// Like [`blocking`], for long work that no request waits for. It runs at a low priority, so it
-/// uses little more than the CPU time that other threads leave idle.
+/// Like [`blocking`], but for long-running work that no request is waiting for. The work runs at
+/// low priority, so it mostly uses idle CPU time.
 ///
 /// If a request does end up waiting for this work, the wait itself frees CPU time for it.
 pub async fn in_background<T, F>(urgency: Urgency, work: F) -> Result<T, Unfinished>
@@ -57,8 +56,8 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    // A thread of the pool only waits here, so that the runtime knows of the work. It must not do
-    // the work itself: only root may raise a thread's priority again.
+    // The pool thread only waits, so that the runtime can track the work. It must not run the work
+    // itself, because only root can restore a lowered thread priority.
     let done = blocking(move || on_thread_of_its_own(urgency, work)).await?;
     done.map_err(|error| Unfinished { detail: error.to_string() })
 }
@@ -93,7 +92,7 @@ pub(crate) fn throttle(urgency: Urgency) {
         Urgency::Soon => 5,
         Urgency::Whenever => 12,
     };
-    // On other systems the priority is that of the whole process.
+    // On other systems, the priority applies to the whole process.
     if cfg!(target_os = "linux") {
         let lowered = rustix::process::getpriority_process(None)
             .and_then(|nice| rustix::process::setpriority_process(None, (nice + more).min(LOWEST)));

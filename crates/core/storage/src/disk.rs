@@ -18,7 +18,7 @@ use held_dir::FileId;
 pub use held_dir::{HeldDir, shown};
 pub use mem::MemDisk;
 
-/// One directory. Names are plain file names in it, without a path.
+/// A flat directory. Names are plain file names with no path components.
 pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
@@ -46,21 +46,21 @@ pub trait Disk: Send + Sync + 'static {
 pub trait DiskFile: Send + Sync {
     /// The file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether the file has no bytes.
+    /// Whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Fills `buf` from byte `at` on. Returns the number of bytes read, which is smaller than `buf`
+    /// Reads into `buf` at offset `at`, and returns the number of bytes read. A short read occurs
     /// only at the end of the file.
     fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize>;
-    /// Writes all of `buf` at byte `at`.
+    /// Writes all of `buf` at offset `at`.
     fn write_at(&self, buf: &[u8], at: u64) -> io::Result<()>;
-    /// Returns once every earlier write to this file is on stable storage. After a failure it is
-    /// unknown which of them are, and a second sync that succeeds proves nothing.
+    /// Returns once all earlier writes to this file are on stable storage. After a failure, their
+    /// durability is unknown, even if a later sync succeeds.
     fn sync_data(&self) -> io::Result<()>;
-    /// Whether the path by which the file was opened still leads to it. If not, the file or its
-    /// directory was removed, renamed or replaced, and the next start will not find it. After an
-    /// error, this is unknown.
+    /// Whether the file's original path still resolves to it. If not, the file or its directory was
+    /// removed, renamed or replaced, and the file will not be found after a restart. An error is
+    /// inconclusive.
     fn is_in_place(&self) -> io::Result<bool>;
 }
 
@@ -83,7 +83,7 @@ impl RealDisk {
         Ok(RealDisk::of(Arc::new(HeldDir::open(dir)?)))
     }
 
-    /// The files of a directory that is already open.
+    /// Wraps a directory that is already open.
     pub fn of(dir: Arc<HeldDir>) -> RealDisk {
         RealDisk { dir }
     }
@@ -167,7 +167,7 @@ impl Disk for RealDisk {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(self.dir.path())? {
             let entry = entry?;
-            // Names that are not UTF-8 are not ours.
+            // Skip non-UTF-8 names, which Skein never creates.
             if entry.file_type()?.is_file()
                 && let Ok(name) = entry.file_name().into_string()
             {
@@ -190,7 +190,7 @@ impl Disk for RealDisk {
 struct RealFile {
     file: File,
     id: FileId,
-    /// The path shown to users, by which the next start will look for the file.
+    /// The user-visible path, which is used to find the file after a restart.
     name: PathBuf,
 }
 

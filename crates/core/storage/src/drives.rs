@@ -1,5 +1,4 @@
-//! Everything that a peer stores: its log, its small files, and one store of rows for each Raft
-//! group.
+//! A peer's storage: the log, small files and one row store per Raft group.
 //!
 //! A snapshot replaces a group's whole store. It is received into a *staged* store alongside the
 //! current one, and [`Drives::promote`] makes it the current store in a single durable step.
@@ -20,7 +19,7 @@ use skein_model::{RaftGroupId, ReplicaId};
 use std::io;
 use std::sync::Arc;
 
-/// Errors of [`Drives`].
+/// An error from a [`Drives`] operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DrivesError {
@@ -86,23 +85,23 @@ pub trait Drives: Send + Sync + 'static {
     /// The groups that have a current store, in ascending order.
     fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError>;
 
-    /// The group's current store; creates an empty one if there is none. Calls return handles of
-    /// the same store while any handle of it exists.
+    /// Opens the group's current store, creating an empty store if necessary. Repeated calls share
+    /// the same instance while any handle to it exists.
     fn open(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError>;
 
     /// Creates an empty staged store. The current one stays in use until [`Drives::promote`]. A
     /// store staged earlier is discarded. A restart discards staged stores.
     fn stage(&self, group: RaftGroupId) -> Result<Arc<dyn Engine>, DrivesError>;
 
-    /// Makes the staged store the group's current one, durably and atomically: after a crash at any
-    /// moment, either the old or the new store is current. Handles of the staged store stay valid
-    /// as handles of the current one.
+    /// Makes the staged store the group's current store, durably and atomically: after a crash at
+    /// any point, either the old or the new store is current. Existing handles to the staged store
+    /// remain valid.
     ///
     /// The caller first makes everything in the staged store durable with [`Engine::checkpoint`].
     fn promote(&self, group: RaftGroupId) -> Result<(), DrivesError>;
 
-    /// The ID of the group's replica on this peer, or that it was removed. `None` if there was
-    /// never a replica, or it was created by a version that did not record IDs.
+    /// The ID or removal record of the group's replica on this peer. Returns `None` if there has
+    /// never been a replica, or if it was created by a version that did not record IDs.
     fn replica_record(&self, group: RaftGroupId) -> Result<Option<ReplicaRecord>, DrivesError>;
 
     /// Records the ID of a new replica; durable on return. There may be a store already.
@@ -124,7 +123,8 @@ pub trait Drives: Send + Sync + 'static {
     /// below that size, the caller must repeat this call ten times a second.
     fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64);
 
-    /// Checks that the next start will find the stores in use. The error names what is missing.
+    /// Checks that the open stores would still be found after a restart. The error reports what is
+    /// missing.
     fn check_place(&self) -> Result<(), String>;
 
     /// Gives access to additional drives, whose stores share memory with these drives. `None` if

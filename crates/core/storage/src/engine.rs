@@ -1,5 +1,5 @@
-//! The key-value storage engine interface under the rows: four ordered keyspaces, written in atomic
-//! batches.
+//! The interface to the underlying key-value storage engine: four ordered keyspaces, written in
+//! atomic batches.
 //!
 //! An [`Engine`] never syncs on the write path, because its contents are derived from the durable
 //! log. After a crash it reverts to some [`Engine::durable_position`], and the owner of the log
@@ -20,11 +20,12 @@ use std::ops::Bound;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Keys and values that an engine returns share the memory of their block. A value of this size
-/// ends its block, but a shorter one may be followed by one of 16 MiB, and would keep it in memory.
+/// Keys and values returned by an engine share their block's memory. A value of this size is always
+/// the last in its block, but a shorter value may be followed by a 16 MiB value, which it would pin
+/// in memory.
 pub(crate) const BLOCK_BYTES_MAX: usize = 16 << 10;
 
-/// Returns the same value, which keeps at most [`BLOCK_BYTES_MAX`] other bytes in memory.
+/// Returns an equal value that pins at most [`BLOCK_BYTES_MAX`] additional bytes in memory.
 pub(crate) fn detached(value: Bytes) -> Bytes {
     if value.len() < BLOCK_BYTES_MAX { Bytes::copy_from_slice(&value) } else { value }
 }
@@ -43,14 +44,14 @@ pub enum Keyspace {
 }
 
 impl Keyspace {
-    /// All four, in the order in which batches are inserted and checkpoints are flushed.
+    /// All keyspaces, in the order used for batch inserts and checkpoint flushes.
     ///
-    /// `Past` comes before `Head`, so that a superseded version is in its new place before it
-    /// vanishes from its old one: a crash between the two leaves it in both, never in neither.
-    /// `Meta` comes last, so that it never claims more than the others hold.
+    /// `Past` precedes `Head` so that a superseded version is written to history before it is
+    /// replaced. A crash in between can duplicate the version but never lose it. `Meta` comes last
+    /// so that it is never ahead of the other keyspaces.
     pub const ALL: [Keyspace; 4] = [Keyspace::Past, Keyspace::Tx, Keyspace::Head, Keyspace::Meta];
 
-    /// Lower-case name: the directory on disk, and the label of metrics.
+    /// The lower-case name, used as the directory name and metrics label.
     pub fn name(self) -> &'static str {
         match self {
             Keyspace::Head => "head",
@@ -84,13 +85,13 @@ pub const ENGINE_KEY: u8 = 0;
 /// Puts and deletes that become visible together.
 #[derive(Debug, Default, Clone)]
 pub struct WriteBatch {
-    /// By [`Keyspace::slot`]; `None` deletes. A later entry for a key wins over an earlier one.
+    /// Indexed by [`Keyspace::slot`]. `None` is a deletion. The last entry for a key wins.
     entries: [Vec<(Bytes, Option<Bytes>)>; 4],
     bytes: u64,
 }
 
 impl WriteBatch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub fn new() -> WriteBatch {
         WriteBatch::default()
     }
@@ -107,12 +108,12 @@ impl WriteBatch {
         self.entries[keyspace.slot()].push((key, None));
     }
 
-    /// Bytes of all keys and values.
+    /// The total size of all keys and values, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether there is an entry of a keyspace whose key begins with this byte.
+    /// Whether the batch has an entry in `keyspace` whose key starts with the byte `first`.
     pub(crate) fn has(&self, keyspace: Keyspace, first: u8) -> bool {
         self.entries[keyspace.slot()].iter().any(|(key, _)| key.first() == Some(&first))
     }
@@ -157,14 +158,15 @@ pub trait Engine: Send + Sync + 'static {
     /// compaction has dropped it.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// Whether reading a short range through a view now takes about as long as a few lookups. It
-    /// does when no lock that it needs is held during a disk sync, and there is little to sort or
-    /// skip first.
+    /// Whether a short range read through a view currently costs about as much as a few point
+    /// lookups. This holds if no required lock is held across a disk sync and there is little to
+    /// sort or skip.
     fn ranges_are_quick(&self) -> bool {
         true
     }
 
-    /// A consistent view over all keyspaces. Its files and memory are kept for as long as it lives.
+    /// Returns a consistent view of all keyspaces. The view pins its files and memory until it is
+    /// dropped.
     fn view(&self) -> Result<Box<dyn View>, EngineError> {
         self.view_from(0)
     }
@@ -185,7 +187,7 @@ pub trait Engine: Send + Sync + 'static {
     /// The position that the store would have after a crash now; 0 for an empty store.
     fn durable_position(&self) -> u64;
 
-    /// Installs the rule by which compactions drop entries. Without one they drop none.
+    /// Sets the rule that compactions use to drop entries. By default, no entries are dropped.
     fn set_drop_rule(&self, rule: DropRule);
 
     /// Compacts a whole keyspace, so that the drop rule sees every flushed entry. Blocks, possibly
@@ -204,11 +206,11 @@ pub trait Engine: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// [`EngineError::NotEmpty`], or an operating system error.
+    /// Returns [`EngineError::NotEmpty`] if the engine has entries, or an operating system error.
     fn load(&self) -> Result<Box<dyn Load>, EngineError>;
 
-    /// Like [`Engine::load`], for an engine that has entries, all of which are durable. It must be
-    /// reopened before it is read. A crash keeps any subset of an unfinished load.
+    /// Like [`Engine::load`], but for a non-empty engine whose entries are all durable. The engine
+    /// must be reopened before it is read. Any subset of an unfinished load may survive a crash.
     fn load_more(&self) -> Result<Box<dyn Load>, EngineError>;
 
     /// Sizes and counters.
@@ -219,8 +221,8 @@ pub trait Engine: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The bytes of a keyspace in files and write buffers, by the first eight bytes of the keys as
-    /// a big-endian number. Empty for an engine without files. Blocks while it reads new files.
+    /// The size of a keyspace in bytes, including write buffers, grouped by eight-byte key prefix
+    /// (as a big-endian number). Empty for an engine without files. Blocks while reading new files.
     fn bytes_by_prefix(&self, _: Keyspace) -> Result<std::collections::BTreeMap<u64, u64>, EngineError> {
         Ok(Default::default())
     }
@@ -231,11 +233,11 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// Reads every file from end to end and compares checksums. Blocks for as long as that takes.
+    /// Reads every file in full and verifies its checksums. Blocks until finished.
     fn verify(&self) -> Result<VerifyReport, EngineError>;
 }
 
-/// A file of a keyspace, and the keys in it.
+/// The key range and size of a file in a keyspace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSpan {
     /// The first key.
@@ -257,7 +259,8 @@ pub trait Load: Send {
     fn finish(self: Box<Self>) -> Result<(), EngineError>;
 }
 
-/// What [`View::range`] yields: keys and values in the order of keys, until an error.
+/// The iterator returned by [`View::range`]. Yields key-value pairs in key order until an error
+/// occurs.
 pub type Range<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), EngineError>> + Send + 'a>;
 
 /// A point-in-time snapshot of all keyspaces.
@@ -270,7 +273,7 @@ pub trait View: Send {
         self.range_in(Order::Ascending, keyspace, from, to)
     }
 
-    /// Like [`View::range`], in either order. `from` is the lower bound in both.
+    /// Like [`View::range`], but in the given order. `from` is always the lower bound.
     fn range_in<'a>(
         &'a self,
         order: Order,
@@ -285,13 +288,12 @@ pub trait View: Send {
 pub struct EngineStats {
     /// Bytes in table files, by keyspace in the order of [`Keyspace::ALL`].
     pub disk_bytes: [u64; 4],
-    /// Entries, in the same order. An overwritten entry counts again until a compaction drops the
-    /// older one.
+    /// The entry count per keyspace. Overwritten entries are counted until a compaction drops them.
     pub entries: [u64; 4],
-    /// Table files, in the same order.
+    /// The table file count per keyspace.
     pub tables: [usize; 4],
-    /// Sorted runs in level 0, in the same order; every read of the keyspace looks into each of
-    /// them. In a sum over several stores, the highest number.
+    /// The number of level-0 sorted runs per keyspace. Every read checks each run. Aggregated
+    /// across stores by taking the maximum.
     pub l0_runs: [usize; 4],
     /// Bytes written but not yet in durable tables.
     pub memtable_bytes: u64,
@@ -314,12 +316,12 @@ pub struct EngineStats {
 }
 
 impl EngineStats {
-    /// Disk bytes of one keyspace.
+    /// A keyspace's disk usage, in bytes.
     pub fn disk_bytes_of(&self, keyspace: Keyspace) -> u64 {
         self.disk_bytes[keyspace.slot()]
     }
 
-    /// Approximate number of entries of one keyspace.
+    /// The approximate number of entries in a keyspace.
     pub fn entries_of(&self, keyspace: Keyspace) -> u64 {
         self.entries[keyspace.slot()]
     }
@@ -354,11 +356,11 @@ impl EngineStats {
 pub struct Damage {
     /// The file, or the directory if the corruption cannot be attributed to a single file.
     pub what: String,
-    /// What is wrong with it.
+    /// A description of the corruption.
     pub detail: String,
 }
 
-/// What [`Engine::verify`] found.
+/// The result of [`Engine::verify`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerifyReport {
     /// Files read.
@@ -369,7 +371,7 @@ pub struct VerifyReport {
     pub damaged: Vec<Damage>,
 }
 
-/// Errors of a storage engine.
+/// A storage engine error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
@@ -380,13 +382,13 @@ pub enum EngineError {
         /// The directory or keyspace that needs space.
         what: String,
     },
-    /// Bytes on disk differ from those once written. The store must be repaired; do not trust what
-    /// was read from it.
+    /// On-disk data is corrupt. The store must be repaired, and data read from it cannot be
+    /// trusted.
     #[error("{what} is damaged: {detail}")]
     Damaged {
         /// The file, or the directory if the corruption cannot be attributed to a single file.
         what: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         detail: String,
     },
     /// Bulk loads are for new stores only. Nothing was changed.
@@ -403,7 +405,7 @@ pub enum EngineError {
         /// The operating system's error.
         source: std::io::Error,
     },
-    /// The store was written by a newer Skein. Nothing was touched.
+    /// The store was written by a newer version of Skein. Nothing was changed.
     #[error("{what} has format {found}; this release supports formats up to {supported}")]
     NewerFormat {
         /// The file.
@@ -448,7 +450,7 @@ impl EngineError {
     }
 }
 
-/// Whether no key at all can lie between two bounds. The maps underneath panic on some such ranges.
+/// Whether the bounds describe an empty range. The underlying maps panic on some empty ranges.
 pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     use Bound::{Excluded, Included, Unbounded};
     match (from, to) {

@@ -1,4 +1,5 @@
-//! Durable storage of a peer: a write-ahead log, and a multi-version (MVCC) row store on LSM trees.
+//! A peer's durable storage: a write-ahead log and a multi-version (MVCC) row store built on LSM
+//! trees.
 //!
 //! The log is the source of truth, and the rows are derived from it. Everything acknowledged is in
 //! [`log`]; after a crash, the entries that the row store lost are replayed from there. Read in

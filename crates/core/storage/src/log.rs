@@ -62,25 +62,24 @@ use writer::Writer;
 pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic elsewhere is reported where it happened. The data here changes in single steps, so it
-    // is valid.
+    // Ignore poisoning: the panic is reported where it occurred, and each update is a single step,
+    // so the data remains valid.
     locked(mutex)
 }
 
-/// Options of a log. The segment size may change from one opening to the next.
+/// Log options. The segment size may be changed when the log is reopened.
 #[derive(Clone, Debug)]
 pub struct LogOptions {
     /// Size of a segment file in bytes. A record cannot be longer than
     /// [`LogOptions::record_bytes_max`].
     pub segment_bytes: u64,
-    /// Payloads of the newest entries are kept in memory up to this many bytes, over all groups.
+    /// The size of the cache for recent entry payloads, in bytes, shared by all groups.
     pub cache_bytes: usize,
-    /// Once nothing has arrived for this long, the log records (without a sync of its own) that
-    /// everything is durable. Corruption of the last records can then be distinguished from a torn
-    /// write.
+    /// After being idle for this long, the log records that everything is durable, without an extra
+    /// sync. Corruption in the last records can then be distinguished from a torn write.
     pub idle_mark: Duration,
-    /// The ID of the directory that the log is in. A log that was created under another ID is
-    /// rejected. 0 for none.
+    /// The ID of the directory that contains the log, or 0 for none. A log created with a different
+    /// ID is rejected.
     pub store: u64,
 }
 
@@ -99,11 +98,11 @@ impl Default for LogOptions {
 const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 
 impl LogOptions {
-    /// Checks that segments are of a usable size.
+    /// Validates the segment size.
     ///
     /// # Errors
     ///
-    /// [`LogError::Options`].
+    /// [`LogError::Options`] if the size is invalid.
     pub fn check(&self) -> Result<(), LogError> {
         const MIN: u64 = 16 << 10;
         const MAX: u64 = SEGMENT_BYTES_MAX;
@@ -138,15 +137,16 @@ impl LogOptions {
 /// Log statistics, for users and monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Bytes of all segment files, spare ones included.
+    /// The total size of all segment files in bytes, including spares.
     pub bytes_on_disk: u64,
-    /// The size of the records of all live entries, in bytes.
+    /// The total record size of all live entries, in bytes.
     pub live_bytes: u64,
-    /// Segment files with records, being written, or prepared; spare ones are not counted.
+    /// The number of segments that contain records, are being written or are prepared. Excludes
+    /// spares.
     pub segments: usize,
     /// Operations since the log was opened: appends, votes, truncations, purges.
     pub appends: u64,
-    /// Rounds of the writer since the log was opened, each with one sync.
+    /// The number of write rounds since the log was opened. Each round has one sync.
     pub syncs: u64,
     /// Every record up to and including this sequence number is durable.
     pub durable_sequence: u64,
@@ -155,11 +155,11 @@ pub struct LogStats {
 /// A group's state in the log, excluding its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
-    /// The vote last saved.
+    /// The most recently saved vote.
     pub vote: Option<Bytes>,
-    /// The index last purged, and the log ID given with it.
+    /// The last purged index and its log ID.
     pub purged: Option<(u64, Bytes)>,
-    /// The committed hint last saved. After a restart it may be an earlier one.
+    /// The most recently saved commit hint. May revert to an earlier hint after a restart.
     pub committed: Option<Bytes>,
     /// Index of the first entry.
     pub first: Option<u64>,
@@ -184,12 +184,12 @@ pub struct GroupLog {
 /// Closes the log when dropped.
 struct Handle {
     shared: Arc<Shared>,
-    /// Locked by a caller that waits for the threads to end.
+    /// Locked while a caller waits for the threads to exit.
     threads: Mutex<Vec<JoinHandle<()>>>,
     thread_ids: Mutex<Vec<ThreadId>>,
     /// `None` for a log without threads. Locked during each round.
     writer: Option<Arc<Mutex<Writer>>>,
-    /// Only for a log without threads.
+    /// Set only for a manually driven log.
     turns: Option<Arc<Mutex<manual_driver::Turns>>>,
 }
 
@@ -203,9 +203,9 @@ impl Log {
         open::open(disk, options)
     }
 
-    /// Like [`Log::open`], without threads: the same code does the same work when the owner calls
-    /// the [`ManualDriver`]. For simulations, where a seed determines the order of events. Appends
-    /// that need a segment immediately prepare it themselves.
+    /// Like [`Log::open`], but starts no threads. The owner runs the same code by calling the
+    /// [`ManualDriver`]. Intended for simulations, where a seed determines the order of events. An
+    /// append that needs a new segment immediately prepares the segment inline.
     pub fn open_with_manual_driver(
         disk: Arc<dyn Disk>,
         options: LogOptions,
@@ -222,19 +222,20 @@ impl Log {
         GroupLog { handle: self.handle.clone(), group }
     }
 
-    /// All groups that ever wrote something, in ascending order.
+    /// All groups that have written to the log, in ascending order.
     pub fn groups(&self) -> Vec<u64> {
         let groups: BTreeMap<u64, Arc<Group>> = lock(&self.handle.shared.groups).clone();
         groups.values().filter(|group| group.lock().counted).map(|group| group.id).collect()
     }
 
-    /// Whether the log accepts appends. The error explains why it never will again.
+    /// Checks that the log accepts appends. An error gives the reason that it has stopped
+    /// permanently.
     pub fn health(&self) -> Result<(), LogError> {
         self.handle.shared.check()
     }
 
-    /// Checks that the next start will find every file of the log, and stops the log if not. Blocks
-    /// briefly.
+    /// Checks that all log files are still in place for the next startup, and stops the log
+    /// otherwise. Blocks briefly.
     pub fn check_place(&self) -> Result<(), LogError> {
         let shared = &self.handle.shared;
         shared.check()?;
@@ -251,7 +252,7 @@ impl Log {
         self.handle.shared.stats()
     }
 
-    /// The disk latency that the log observes. A failed log reports no waiting.
+    /// The disk latency observed by the log. A failed log reports no wait time.
     pub fn pace(&self) -> DiskPace {
         let queue = lock(&self.handle.shared.queue);
         match queue.fault {
@@ -260,9 +261,9 @@ impl Log {
         }
     }
 
-    /// Writes and syncs everything queued and a closing mark, and stops. Later appends are
-    /// rejected. Closing twice does nothing. Called from a completion callback, it requests the
-    /// close and does not wait for it.
+    /// Writes and syncs all queued operations and a closing mark, then stops the log. Later appends
+    /// are rejected. Closing is idempotent. When called from a completion callback, this requests
+    /// the close without waiting for it.
     pub fn close(&self) {
         self.handle.close();
     }
@@ -270,12 +271,13 @@ impl Log {
     /// Reads a stopped log without changing it, and reports its contents and what opening it would
     /// truncate.
     ///
-    /// Errors are those of [`Log::open`].
+    /// Returns the same errors as [`Log::open`].
     pub fn verify(disk: &dyn Disk) -> Result<LogReport, LogError> {
         Log::verify_with(disk, &BTreeMap::new())
     }
 
-    /// Like [`Log::verify`]; also returns one entry of each of these groups, given by its index.
+    /// Like [`Log::verify`], but also returns the entry at the given index for each group in
+    /// `entries`.
     pub fn verify_with(disk: &dyn Disk, entries: &BTreeMap<u64, u64>) -> Result<LogReport, LogError> {
         report::verify(disk, entries)
     }
@@ -340,7 +342,7 @@ impl GroupLog {
         self.submit(Work::Entries(entries), done)
     }
 
-    /// Returns a permit to write the next round of the log in this thread, if nothing is queued or
+    /// Returns a permit to run the next write round on the calling thread, if nothing is queued or
     /// being written.
     pub fn turn(&self) -> Option<InlineWrite<'_>> {
         InlineWrite::of(&self.handle)
@@ -353,8 +355,8 @@ impl GroupLog {
         self.submit(Work::Vote(vote), done)
     }
 
-    /// Removes all entries after `index`, or with `None` all entries. Errors as for
-    /// [`GroupLog::append`].
+    /// Removes all entries after `index`, or all entries if it is `None`. Returns the same errors
+    /// as [`GroupLog::append`].
     pub fn truncate_after(&self, index: Option<u64>, done: Done) -> Result<(), LogError> {
         self.submit(Work::Truncate(index), done)
     }
@@ -414,9 +416,8 @@ impl GroupLog {
         }
     }
 
-    /// Reads the existing entries from `from` up to but not including `to_exclusive`, in order.
-    /// Stops when they have `bytes_max` payload bytes together, but returns at least one if there
-    /// is any.
+    /// Reads the existing entries in `from..to_exclusive`, in order. Stops once the total payload
+    /// size reaches `bytes_max`, but returns at least one entry if any exists.
     ///
     /// # Errors
     ///
@@ -430,12 +431,13 @@ impl GroupLog {
         read::read(&*self.handle.shared.disk, &self.group, from..to_exclusive, bytes_max)
     }
 
-    /// Bytes in the log of the entries after `index`, for deciding when a checkpoint is worthwhile.
+    /// The log space used by the entries after `index`, in bytes. Used to decide when a checkpoint
+    /// is worthwhile.
     pub fn bytes_since(&self, index: u64) -> u64 {
         self.group.lock().bytes_since(index)
     }
 
-    /// Bytes in the log of all entries that are not purged.
+    /// The log space used by all unpurged entries, in bytes.
     pub fn bytes_live(&self) -> u64 {
         self.group.lock().bytes_live()
     }
@@ -484,7 +486,7 @@ impl Handle {
             return manual_driver::close(&self.shared, turns);
         }
         if lock(&self.thread_ids).contains(&std::thread::current().id()) {
-            // The log's own threads cannot wait for themselves; they end on their own.
+            // The log's threads cannot join themselves; they will exit on their own.
             return;
         }
         let mut threads = lock(&self.threads);

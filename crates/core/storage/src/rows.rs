@@ -1,12 +1,12 @@
-//! Multi-version (MVCC) row storage: rows with their history, over an [`Engine`].
+//! Multi-version (MVCC) row storage: rows and their history, built on an [`Engine`].
 //!
 //! The keyspace `Head` has the newest version of every row. `Past` has the superseded versions,
 //! each with the timestamp of its successor, so a read of the latest version never encounters dead
 //! versions, and an entry of `Past` alone determines whether it is still readable. `rows/codec.rs`
 //! and `docs/format/store.md` show the layout of keys and values.
 //!
-//! The versions of a row are a set: applying one twice, or in another order, gives the same rows.
-//! That is why the log can be replayed over a store that already has part of it.
+//! A row's versions form a set, so applying them is idempotent and order-independent. The log can
+//! therefore be replayed onto a store that has already applied part of it.
 
 mod apply;
 mod census;
@@ -53,22 +53,21 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 
-/// Errors of the row store.
+/// An error from the row store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RowsError {
-    /// The timestamp asked for is older than the history that retention keeps. Read at `oldest` or
-    /// later.
+    /// The requested timestamp is outside the retention window. Read at `oldest` or later.
     #[error("the history of table {table} begins at {oldest}, after the requested time {asked}")]
     Gone {
         /// The table.
         table: TableId,
-        /// The timestamp asked for.
+        /// The requested timestamp.
         asked: TxClock,
         /// The oldest readable timestamp.
         oldest: TxClock,
     },
-    /// The table is dropped.
+    /// The table has been dropped.
     #[error("table {table} is dropped")]
     Dropped {
         /// The table.
@@ -100,14 +99,14 @@ impl RowsError {
 /// A row's newest version, without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Latest {
-    /// Its timestamp. Zero if the row was never written, or was deleted so long ago that the
-    /// deletion itself was reclaimed.
+    /// The version's timestamp. Zero if the row was never written, or if its tombstone has been
+    /// garbage-collected.
     pub time: TxClock,
-    /// Whether it has a value.
+    /// Whether the version has a value.
     pub live: bool,
-    /// Its [absolute TTL](VersionInfo::absolute_ttl).
+    /// The version's [absolute TTL](VersionInfo::absolute_ttl).
     pub ttl: Option<Ttl>,
-    /// Its [origin](VersionInfo::origin), as it is stored.
+    /// The version's stored [origin](VersionInfo::origin).
     pub origin: Option<Origin>,
 }
 
@@ -116,19 +115,20 @@ pub struct Latest {
 pub struct Version {
     /// The version's timestamp.
     pub time: TxClock,
-    /// Its value; `None` for a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
     /// The version's metadata.
     pub info: VersionInfo,
 }
 
 impl Version {
-    /// A deletion that no client wrote.
+    /// Creates a synthetic tombstone, which does not come from a client write.
     pub fn deletion(time: TxClock) -> Version {
         Version { time, value: None, info: VersionInfo::default() }
     }
 
-    /// This version, or its deletion if its table was emptied after it and up to `at`.
+    /// Returns this version, or a tombstone if the table was emptied after the version was written
+    /// and no later than `at`.
     fn unless_emptied(self, table: Option<&TableState>, at: TxClock) -> Version {
         match table.and_then(|table| table.emptied_after(self.time)) {
             Some(emptied) if emptied <= at && self.value.is_some() => Version::deletion(emptied),
@@ -136,8 +136,8 @@ impl Version {
         }
     }
 
-    /// The version as a reader at the given timestamp sees it: a value that has expired is a
-    /// deletion.
+    /// Returns the version as seen by a reader at the given timestamp. An expired value appears as
+    /// a deletion.
     pub fn seen_at(self, at: TxClock) -> Version {
         let early = if planted::is(Bug::EarlyExpiry) { 500_000 } else { 0 };
         match self.info.ends(self.time).map(|end| TxClock(end.0.saturating_sub(early))) {
@@ -158,33 +158,33 @@ pub struct ExpiredRow {
     pub key: Bytes,
 }
 
-/// The store's own state, as of the last [`Rows::apply`].
+/// The store's metadata, as of the last [`Rows::apply`].
 #[derive(Debug, Clone)]
 pub struct MetaState {
-    /// Position in the log, as given by its owner with the last batch; `None` for an empty store.
+    /// The log position that the log's owner supplied with the last batch, or `None` for an empty
+    /// store.
     pub applied: Option<Bytes>,
     /// The replicated timestamp ceiling.
     pub ceiling: TxClock,
     /// Oldest readable timestamps.
     pub horizons: Horizons,
-    /// Which rows this cohort owns, in the encoding of the log's owner; `None` if that was never
-    /// set.
+    /// The rows that this cohort owns, encoded by the log's owner. `None` if never set.
     pub ownership: Option<Bytes>,
 }
 
-/// One table that has rows.
+/// Information about a non-empty table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TableFacts {
-    /// Its ID.
+    /// The table ID.
     pub id: TableId,
-    /// Its oldest readable timestamp.
+    /// The table's oldest readable timestamp.
     pub horizon: TxClock,
     /// The size of the table's rows, indexes and chunks in bytes, including history, on disk and in
     /// write buffers.
     pub disk_bytes: u64,
 }
 
-/// The rows of one cohort. Clones share everything.
+/// One cohort's row store. Clones share the same state.
 #[derive(Clone)]
 pub struct Rows {
     inner: Arc<Inner>,
@@ -194,11 +194,11 @@ struct Inner {
     engine: Arc<dyn Engine>,
     meta: RwLock<MetaState>,
     retention: Arc<Retention>,
-    /// The store has no format yet; the next batch writes it.
+    /// Whether the next batch must write the store's format version.
     fresh: AtomicBool,
     /// Whether there may be values that expire.
     ends: AtomicBool,
-    /// Whether any table had events.
+    /// Whether any table event has been recorded.
     has_states: AtomicBool,
     /// The tables whose state is newer in `meta` than in the engine.
     unwritten_states: Mutex<BTreeSet<TableId>>,
@@ -217,21 +217,21 @@ impl Rows {
     /// The keyspaces that [`Rows::reclaim`] can free space in, in descending order of benefit.
     pub const RECLAIMED: [Keyspace; 3] = [Keyspace::Past, Keyspace::Tx, Keyspace::Head];
 
-    /// Opens the rows in an engine that was itself just opened. Everything in it must be durable,
-    /// because compactions drop entries by the horizons found here. Rejects a newer format with an
-    /// error that names both formats.
+    /// Opens the row store on a newly opened engine. All data in the engine must be durable,
+    /// because compactions drop entries based on the horizons loaded here. A newer format is
+    /// rejected with an error that reports both format versions.
     pub fn open(engine: Arc<dyn Engine>) -> Result<Rows, RowsError> {
         let view = engine.view()?;
         let (meta, fresh) = meta::load(&*view)?;
         let chunks_tables = table_ids(&*view, FIRST_CHUNKS.0..=FIRST_CHUNKS.0 + TABLE_IDS_END - 1)?;
         drop(view);
-        // Having no `applied` is not enough: a crash may have cut the first checkpoint short before
-        // `Meta`.
+        // A missing `applied` does not prove that the store is empty: a crash may have interrupted
+        // the first checkpoint before `Meta` was flushed.
         let empty = meta.applied.is_none() && engine.stats().entries.iter().all(|entries| *entries == 0);
         let retention = Arc::new(Retention::new(meta.horizons.clone()));
         let rule = retention.clone();
         engine.set_drop_rule(Arc::new(move |keyspace, position| rule.rule(keyspace, position)));
-        // Versions above the ceiling are those of entries that are replayed next.
+        // Versions above the ceiling belong to log entries that are about to be replayed.
         let latest = if empty || meta.ceiling != TxClock::ZERO { meta.ceiling } else { TxClock::MAX };
         let inner = Inner {
             time_index: Mutex::new(time_index::TimeIndex::new(latest)),
@@ -253,7 +253,8 @@ impl Rows {
 
     /// The newest version of a row, without copying its value.
     ///
-    /// A tombstone counts until compaction drops it, which may be long after the horizon passed it.
+    /// A tombstone is reported until compaction drops it, which may be long after the horizon has
+    /// passed it.
     pub fn latest(&self, table: TableId, key: &[u8]) -> Result<Latest, RowsError> {
         self.latest_with_size(table, key).map(|(latest, _)| latest)
     }
@@ -288,15 +289,16 @@ impl Rows {
         ))
     }
 
-    /// Rows whose values have expired at or before `until`, the earliest first, from the first one
-    /// after `from` on. Some may have been deleted meanwhile.
+    /// Returns rows whose values expired at or before `until`, in expiry order, starting after
+    /// `from`. Some of the rows may have been deleted in the meantime.
     pub fn expired(
         &self,
         from: Option<&ExpiredRow>,
         until: TxClock,
         max: usize,
     ) -> Result<Vec<ExpiredRow>, RowsError> {
-        // Most stores have no such values, and a range read sorts the write buffer.
+        // Most stores have no expiring values, so avoid the range read, which sorts the write
+        // buffer.
         if !self.inner.ends.swap(false, Ordering::AcqRel) {
             return Ok(Vec::new());
         }
@@ -329,8 +331,8 @@ impl Rows {
         let found = self
             .look_up(table, key, at)?
             .map(|version| version.unless_emptied(state.as_deref(), at).seen_at(at));
-        // Checked after the lookup, so that a horizon that rose meanwhile cannot hide a dropped
-        // version.
+        // Check after the lookup, in case the horizon advanced concurrently and the version was
+        // dropped.
         let oldest = self.check_horizon(table, at)?;
         Ok(found.filter(|version| !is_forgotten_tombstone(version.time, version.value.is_some(), oldest)))
     }
@@ -341,8 +343,8 @@ impl Rows {
         if let Some(version) = head_at(&head_key, &head, at)? {
             return Ok(Some(version));
         }
-        // This head may come from a batch that is not visible yet, so its predecessor may still be
-        // missing in `Past`. A view shows both keyspaces at one moment.
+        // This head may come from a batch that is not yet visible, so its predecessor may still be
+        // missing from `Past`. A view provides a consistent snapshot of both keyspaces.
         version_at(&*self.engine().view()?, table, key, at)
     }
 
@@ -368,7 +370,7 @@ impl Rows {
         meta::undecided(&*self.engine().view()?)
     }
 
-    /// The store's own state.
+    /// The store's metadata.
     pub fn meta(&self) -> MetaState {
         self.meta_read().clone()
     }
@@ -378,7 +380,7 @@ impl Rows {
         self.meta_read().horizons.of(table)
     }
 
-    /// The oldest readable timestamp of tables without a horizon of their own.
+    /// The oldest readable timestamp for tables that do not have their own horizon.
     pub fn default_horizon(&self) -> TxClock {
         self.meta_read().horizons.default
     }
@@ -398,7 +400,7 @@ impl Rows {
         self.engine().durable_position()
     }
 
-    /// Sizes and counters of the engine.
+    /// The engine's size statistics and counters.
     pub fn stats(&self) -> EngineStats {
         self.engine().stats()
     }
@@ -416,7 +418,8 @@ impl Rows {
         Ok(ids)
     }
 
-    /// The same tables with their sizes. Blocks while it reads files that it has not seen before.
+    /// Like `table_ids`, but includes table sizes. Blocks while reading files whose sizes are not
+    /// yet cached.
     pub fn tables(&self) -> Result<Vec<TableFacts>, RowsError> {
         let sizes =
             [self.engine().bytes_by_prefix(Keyspace::Head)?, self.engine().bytes_by_prefix(Keyspace::Past)?];
@@ -433,7 +436,7 @@ impl Rows {
         Ok(tables)
     }
 
-    /// The hidden tables that may have chunks of large values.
+    /// The hidden tables that may contain large-value chunks.
     pub fn chunks_tables(&self) -> BTreeSet<TableId> {
         lock(&self.inner.chunks_tables).clone()
     }
@@ -445,26 +448,26 @@ impl Rows {
         }
     }
 
-    /// What [`Rows::reclaim`] would free in a keyspace.
+    /// The space that [`Rows::reclaim`] would free in a keyspace.
     pub fn reclaimable(&self, keyspace: Keyspace) -> Reclaimable {
         let meta = self.meta_read();
         lock(&self.inner.garbage).reclaimable(keyspace, &meta.horizons)
     }
 
-    /// How much of a table's space is history.
+    /// The space used by a table's history.
     pub fn history(&self, table: TableId) -> TableHistory {
         let meta = self.meta_read();
         lock(&self.inner.garbage).of_table(table, &meta.horizons)
     }
 
-    /// Whether a reclaim would free more of a table if its horizon were raised to `horizon`.
+    /// Whether advancing the table's horizon to `horizon` would make more space reclaimable.
     pub fn would_free(&self, table: TableId, horizon: TxClock) -> bool {
         lock(&self.inner.garbage).frees_between(table, self.horizon(table), horizon)
     }
 
-    /// Drops everything that is not visible at any readable timestamp, by compacting whole
-    /// keyspaces. Blocks, possibly for a long time; reads and writes continue. Until its compaction
-    /// is done, each keyspace needs additional disk space for all that it keeps.
+    /// Compacts entire keyspaces to drop all data that is not visible at any readable timestamp.
+    /// May block for a long time, but reads and writes continue. Each compaction temporarily needs
+    /// enough additional disk space for the data that it retains.
     pub fn reclaim(&self, keyspaces: &[Keyspace]) -> Result<(), RowsError> {
         let inner = &*self.inner;
         let _one_at_a_time = lock(&inner.reclaiming);
@@ -495,14 +498,14 @@ impl Rows {
         read_locked(&self.inner.meta)
     }
 
-    /// The oldest readable timestamp, if `asked` is not before it.
+    /// Returns the oldest readable timestamp, or an error if `asked` is earlier.
     fn check_horizon(&self, table: TableId, asked: TxClock) -> Result<TxClock, RowsError> {
         let oldest = self.horizon(table);
         if asked < oldest { Err(RowsError::Gone { table, asked, oldest }) } else { Ok(oldest) }
     }
 }
 
-/// The tables in a range of IDs that have heads. Costs one lookup for each.
+/// The tables in an ID range that have `Head` entries. Costs one lookup per table.
 fn table_ids(view: &dyn View, ids: RangeInclusive<u64>) -> Result<Vec<TableId>, RowsError> {
     let (mut tables, mut from) = (Vec::new(), Some(*ids.start()));
     while let Some(at_least) = from {

@@ -1,12 +1,12 @@
-//! Reads and atomically replaces the small files of a peer's directory, through the disk
-//! abstraction that lets tests keep them in memory. [`skein_files`] has their format.
+//! Reads and atomically replaces small files in a peer's data directory. Uses the disk abstraction,
+//! so that tests can keep the files in memory. See [`skein_files`] for the format.
 
 use crate::disk::Disk;
 use std::io;
 
 pub use skein_files::{FileError, Kind};
 
-/// The checked body of a file; `None` if there is none. Blocks.
+/// Reads and verifies a file's body. Returns `None` if the file does not exist. Blocks.
 pub fn read(disk: &dyn Disk, name: &str, kind: Kind) -> Result<Option<Vec<u8>>, FileError> {
     let load = || -> io::Result<Vec<u8>> {
         let file = disk.open(name)?;

@@ -4,8 +4,8 @@
 //! cargo run --profile bench -p skein-transport --example ping -- [CALLERS] [BYTES] [SECONDS] [tls]
 //! ```
 //!
-//! Prints the round trips per second, the CPU time of both ends per round trip, and their latency;
-//! then the throughput of a stream.
+//! Prints round trips per second, combined client and server CPU time per round trip, and
+//! round-trip latency, followed by streaming throughput.
 
 use bytes::Bytes;
 use futures_util::StreamExt;

@@ -19,9 +19,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 struct Handshakes(Vec<(SocketAddr, oneshot::Sender<()>)>);
 
 impl Handshakes {
-    /// If there are more than `max` pending handshakes, closes the oldest connection of the IP
-    /// address that has the most, so that one machine cannot keep the others out. Returns its
-    /// address.
+    /// If more than `max` handshakes are pending, closes the oldest connection from the IP address
+    /// with the most pending handshakes, so that one machine cannot lock out the others. Returns
+    /// the evicted connection's address.
     fn evict(&mut self, max: usize) -> Option<SocketAddr> {
         self.0.retain(|(_, sender)| !sender.is_closed());
         if self.0.len() <= max {
@@ -87,7 +87,7 @@ async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, evict
     };
     let conn = greeted.conn(&board, greeted.accepted(), 0);
     if let Err((reason, text)) = board.register(&conn) {
-        // The other end considers the handshake complete, so the rejection goes into a frame.
+        // The remote end considers the handshake complete, so send the rejection as a frame.
         greeted.refuse_late(reason, &text, patience).await;
         return board.refusals.note(By::Us, reason, from, &text);
     }

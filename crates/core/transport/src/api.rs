@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The identity of a peer. Both ends of a connection send theirs, and both check the other's.
+/// A peer's identity. Both ends of a connection exchange and verify identities.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Identity {
     /// The peer's cell.
@@ -20,42 +20,43 @@ pub struct Identity {
     pub store: StoreId,
 }
 
-/// A random marker that a peer writes to its disk from time to time, and that other peers remember.
-/// An older copy of the disk lacks the newer marks, which reveals it.
+/// A random marker that a peer periodically writes to its disk and that other peers record. A stale
+/// copy of the disk can be detected because it lacks the newer marks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Mark {
     /// The data directory that contains the mark.
     pub store: StoreId,
-    /// The sequence number of the mark in its directory, from 1.
+    /// The mark's sequence number within its data directory, starting at 1.
     pub number: u64,
-    /// A random number. A copy of the directory that is written independently has different ones.
+    /// A random ID. Copies of a directory that have diverged have different mark IDs.
     pub id: u64,
 }
 
-/// The other end of a connection, as it introduced itself in the handshake.
+/// Information that the remote peer provided in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The peer's identity.
     pub identity: Identity,
-    /// The address on which it accepts connections from peers.
+    /// The address on which the peer accepts peer connections.
     pub addr: SocketAddr,
-    /// The wire version of the connection.
+    /// The negotiated wire protocol version.
     pub version: u16,
-    /// The version of the newest catalog that it had when it connected; see [`Handler::catalog`].
+    /// The peer's latest catalog version when it connected; see [`Handler::catalog`].
     pub catalog: u64,
-    /// Its build, for logs and status pages.
+    /// The peer's build identifier, for logs and status pages.
     pub build: Arc<str>,
-    /// The newest mark on its disk when it connected; `None` from a release without marks.
+    /// The newest mark on the peer's disk when it connected, or `None` if its release does not
+    /// support marks.
     pub mark: Option<Mark>,
-    /// The key in its certificate; `None` without TLS.
+    /// The key in the peer's certificate, or `None` without TLS.
     pub key: Option<PeerKey>,
 }
 
 /// The reason why there is no connection to an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unreachable {
-    /// The other end refused at once: no process listens there, it is not the expected host, or it
-    /// does not admit this peer.
+    /// The connection was rejected immediately: no process is listening, the remote end is not the
+    /// expected host, or it does not admit this peer.
     Refused,
     /// The other end did not respond in time.
     TimedOut,
@@ -68,15 +69,15 @@ pub enum Unreachable {
 pub struct ClockReading {
     /// Microseconds since the Unix epoch.
     pub wall: u64,
-    /// When the clock showed `wall`, with an error of at most `within`.
+    /// The local instant at which the peer's clock read `wall`, with an error of at most `within`.
     pub at: Instant,
     /// Half of the round-trip time.
     pub within: Duration,
 }
 
 impl ClockReading {
-    /// The reading from a pong that arrives at `now`. Its ping left `sent` microseconds after
-    /// `since`. `None` if no ping can have been sent at that time.
+    /// Computes a reading from a pong received at `now`, whose ping was sent `sent` microseconds
+    /// after `since`. Returns `None` if that send time is impossible.
     pub(crate) fn of(since: Instant, sent: u64, wall: u64, now: Instant) -> Option<ClockReading> {
         let asked = since.checked_add(Duration::from_micros(sent))?;
         let within = now.checked_duration_since(asked)? / 2;
@@ -95,11 +96,11 @@ pub enum SendError {
     QueueFull,
 }
 
-/// The failure that the handler of the other end returned for a request.
+/// An error returned by the remote request handler.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Failure {
-    /// The kind of failure, as the service defines it.
+    /// A service-defined error code.
     pub code: u16,
     /// A human-readable message.
     pub text: String,
@@ -110,21 +111,21 @@ pub struct Failure {
 /// The reason why a request did not succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The request certainly never reached the peer's handler.
+    /// The request is guaranteed not to have reached the peer's handler.
     #[error("{peer} cannot be reached: {why}")]
     NotSent {
-        /// The intended peer.
+        /// The destination peer.
         peer: HostId,
-        /// The reason.
+        /// The reason that the request was not sent.
         why: String,
     },
-    /// The request was sent, and no response came. The peer may have executed it, or may still do
-    /// so.
+    /// The request was sent, but no response was received. The peer may have executed it, or may
+    /// still do so.
     #[error("{peer} did not respond: {why}")]
     NoAnswer {
-        /// The intended peer.
+        /// The destination peer.
         peer: HostId,
-        /// The reason.
+        /// The reason that no response was received.
         why: String,
     },
     /// The peer responded with a failure.
@@ -138,8 +139,8 @@ pub type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 
 /// Handles events and requests from peers. Methods that do not return a future must not block.
 pub trait Handler: Send + Sync + 'static {
-    /// Whether to accept this peer. Both sides call this at the end of each handshake. The error
-    /// text goes to the other end, and into the logs of both.
+    /// Decides whether to admit a peer. Called on both sides at the end of each handshake. The
+    /// error message is sent to the remote end and logged by both sides.
     fn admit(&self, peer: &PeerInfo) -> Result<(), String>;
 
     /// Whether a connected peer has lost its access. The transport calls this every second, and
@@ -165,27 +166,27 @@ pub trait Handler: Send + Sync + 'static {
         None
     }
 
-    /// Checks a mark of this peer that another peer remembers. The transport calls it at the end of
-    /// each handshake, before it accepts anything else. An error rejects the connection; both ends
-    /// see the text.
+    /// Validates the mark that another peer has recorded for this peer. Called at the end of each
+    /// handshake, before any other traffic is accepted. An error rejects the connection, and both
+    /// ends see the message.
     fn check_mark(&self, _by: &PeerInfo, _mark: Mark) -> Result<(), String> {
         Ok(())
     }
 
-    /// The first connection to the peer is up.
+    /// Called when the first connection to a peer is established.
     fn up(&self, peer: &PeerInfo);
 
-    /// The last connection to the peer is down.
+    /// Called when the last connection to a peer closes.
     fn down(&self, peer: &PeerInfo);
 
-    /// This machine's wall clock in microseconds since the Unix epoch, for the other peers. 0 sends
-    /// them no reading.
+    /// Returns the local wall-clock time to report to other peers, in microseconds since the Unix
+    /// epoch. Return 0 to report no reading.
     fn wall(&self) -> u64 {
         0
     }
 
-    /// Receives a reading of a peer's wall clock: one when a connection begins, and one every few
-    /// seconds after that.
+    /// Called with a reading of a peer's wall clock when a connection opens, and every few seconds
+    /// afterwards.
     fn clock(&self, _from: &PeerInfo, _reading: ClockReading) {}
 
     /// Receives an ordered message; see `Transport::send_ordered`.
@@ -194,7 +195,8 @@ pub trait Handler: Send + Sync + 'static {
     /// Receives a one-way message to a service; see `Transport::send`. The default drops it.
     fn received(&self, _from: &PeerInfo, _service: u8, _body: Bytes) {}
 
-    /// A message sent to the address was not delivered, or the connection to it broke.
+    /// Called when a message to the address could not be delivered, or when the connection to the
+    /// address is lost.
     fn unreachable(&self, addr: SocketAddr, why: Unreachable);
 
     /// Handles a request. The transport drops the future if the caller cancels the request or
@@ -207,6 +209,6 @@ pub trait Handler: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, Failure>>;
 
-    /// Handles a request for a stream. The transport drops the stream if the caller cancels it.
+    /// Handles a streaming request. The transport drops the stream if the caller cancels it.
     fn stream(&self, from: PeerInfo, service: u8, body: Bytes) -> Chunks<Failure>;
 }

@@ -16,7 +16,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The credit that a stream item costs in addition to its bytes, so that empty items are not free.
+/// The flow-control credit charged per stream item in addition to its size, so that empty items
+/// also consume credit.
 pub(crate) const ITEM_COST: i64 = 64;
 
 /// The maximum memory that is preallocated for a body before its bytes arrive.
@@ -31,7 +32,7 @@ pub(crate) struct Arrivals {
     calls: BTreeMap<u64, Partial<CallKind>>,
     /// Incomplete bodies from callees.
     replies: BTreeMap<u64, Partial<ReplyKind>>,
-    /// The total size of all incomplete bodies, as announced.
+    /// The total declared size of all incomplete bodies, in bytes.
     partial_bytes: usize,
     message: BytesMut,
 }
@@ -229,7 +230,7 @@ impl Arrivals {
         } else if limits.inbound_bytes_max < held.saturating_add(bytes) {
             format!("the requests on this connection already use {held} bytes; this one has {total}")
         } else if 2 * limits.calls_max <= serving + self.calls.len() {
-            // The factor two allows for cancelled calls that have not ended yet.
+            // The factor of two allows for cancelled calls that have not finished yet.
             format!("this connection already has {} requests in progress", serving + self.calls.len())
         } else if self.board.closing() {
             "it is shutting down".to_owned()
@@ -286,8 +287,8 @@ impl Arrivals {
             self.settle(id, kind, Bytes::copy_from_slice(chunk));
             return Ok(());
         }
-        // Incomplete responses to cancelled calls may never be completed, and must not use up the
-        // memory for this one.
+        // Partial responses to cancelled calls may never complete, and must not consume the memory
+        // needed for this response.
         let given_up: Vec<u64> = {
             let queues = self.conn.queues();
             self.replies.keys().copied().filter(|id| !queues.awaits(*id)).collect()

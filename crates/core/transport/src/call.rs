@@ -16,13 +16,13 @@ use tokio::time::{Instant, timeout_at};
 struct Ticket {
     conn: Arc<Conn>,
     id: u64,
-    /// The permit, which the next call can use once this one has ended.
+    /// The concurrency permit, released when the call ends.
     _permit: OwnedSemaphorePermit,
 }
 
 impl Ticket {
-    /// Cancels the call. Returns whether all of it had been passed to the connection, or `None` if
-    /// the response had already arrived.
+    /// Cancels the call. Returns whether the entire request had been handed to the connection, or
+    /// `None` if the response had already arrived.
     fn take_back(&self) -> Option<bool> {
         self.conn.with(|queues| queues.take_back(self.id))
     }
@@ -34,7 +34,7 @@ impl Drop for Ticket {
     }
 }
 
-/// Builds the errors of calls to one host.
+/// Builds errors for calls to one host.
 #[derive(Clone, Copy)]
 struct Asked(HostId);
 
@@ -187,7 +187,7 @@ pub(crate) fn stream(board: Arc<Connections>, from: HostId, service: u8, body: B
 }
 
 async fn ask(board: Arc<Connections>, from: HostId, service: u8, body: Bytes) -> Result<Open, CallError> {
-    // The stream itself has no deadline; only the attempt to connect has one.
+    // The deadline applies only to connecting, not to the stream itself.
     let timeouts = &board.options.timeouts;
     let deadline = Instant::now() + timeouts.connect + timeouts.handshake;
     let credit = board.options.limits.stream_window_bytes;

@@ -11,7 +11,7 @@ use skein_model::HostId;
 /// A certificate and its private key, both as PEM.
 #[derive(Clone)]
 pub struct Pem {
-    /// The certificate; it is public.
+    /// The public certificate.
     pub certificate: String,
     /// The private key. Anyone who has it can impersonate the owner.
     pub key: String,
@@ -29,13 +29,13 @@ pub enum CertError {
     Name {
         /// The invalid name.
         name: String,
-        /// The reason.
+        /// The underlying error.
         source: rcgen::Error,
     },
     /// A name is reserved for the hosts of a cell.
     #[error("{name:?} cannot be added: names in .skein say which host a certificate is for")]
     Reserved {
-        /// The name.
+        /// The reserved name.
         name: String,
     },
     /// Key generation or signing failed.
@@ -43,9 +43,9 @@ pub enum CertError {
     Make(rcgen::Error),
 }
 
-/// Creates a CA; all peers of a cell trust its certificate. Its key is only needed to create
-/// further certificates. It is valid from 1975 to 4096, because a cell must not stop when a date
-/// passes. To end trust, create a new CA.
+/// Creates a CA for all peers in a cell to trust. The CA key is needed only to issue certificates.
+/// The CA is valid from 1975 to 4096, so that its expiry cannot cause an outage. To revoke trust,
+/// create a new CA.
 pub fn make_ca() -> Result<Pem, CertError> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

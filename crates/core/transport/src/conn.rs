@@ -26,17 +26,17 @@ use tokio::time::{Instant, MissedTickBehavior};
 /// duplicate connections to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Origin {
-    /// The host that connected.
+    /// The host that initiated the connection.
     pub(crate) opener: HostId,
-    /// The number of the connection within the opener's process.
+    /// The connection's sequence number in the initiating process.
     pub(crate) number: u64,
-    /// The address that was dialled, if this host is the opener.
+    /// The dialled address, if this host initiated the connection.
     pub(crate) dialled: Option<SocketAddr>,
 }
 
 impl Origin {
-    /// Decides between duplicate connections. Of two between the same processes, the one that the
-    /// larger host ID opened stays. Of two with the same opener, the older stays.
+    /// Chooses between duplicate connections between the same two processes. The connection opened
+    /// by the host with the larger ID wins. If one host opened both, the older connection wins.
     pub(crate) fn outlives(&self, other: &Origin) -> bool {
         (other.opener, self.number) < (self.opener, other.number)
     }
@@ -47,14 +47,14 @@ pub(crate) struct Conn {
     /// Unique within this process.
     pub(crate) id: u64,
     pub(crate) peer: PeerInfo,
-    /// Identifies the run of the peer's process.
+    /// Identifies the incarnation of the peer's process.
     pub(crate) incarnation: u64,
     pub(crate) origin: Origin,
     /// The number of consecutive failed attempts before this connection.
     pub(crate) failures: u32,
     pub(crate) limits: Limits,
     pub(crate) timeouts: Timeouts,
-    /// Whether frames carry checksums. Under TLS they need none.
+    /// Whether frames carry checksums, which are unnecessary with TLS.
     pub(crate) checksummed: bool,
     /// The peer's certificates. Empty without TLS.
     chain: Vec<CertificateDer<'static>>,
@@ -70,8 +70,8 @@ pub(crate) struct Conn {
     drained: Notify,
     /// The number of successful reads.
     heard: AtomicU64,
-    /// Another process claims this peer's host ID, so this connection gets a shorter timeout for
-    /// silence.
+    /// Set when another process claims the peer's host ID, to shorten this connection's keepalive
+    /// timeout.
     hurry: AtomicBool,
     kill: Notify,
 }
@@ -141,8 +141,8 @@ impl Conn {
         locked(&self.queues)
     }
 
-    /// Changes the queues, and wakes the writer if there is something to write. Most changes leave
-    /// nothing to write, such as a response that arrived.
+    /// Updates the queues, and wakes the writer only if there is data to send. Most updates, such
+    /// as handling an incoming response, produce no output.
     pub(crate) fn with<T>(&self, change: impl FnOnce(&mut SendQueues) -> T) -> T {
         let (result, write) = {
             let mut queues = self.queues();
@@ -164,7 +164,7 @@ impl Conn {
         self.kill.notify_one();
     }
 
-    /// Pings the peer and shortens the timeout for silence.
+    /// Pings the peer and shortens the keepalive timeout.
     pub(crate) fn hurry(&self) {
         self.hurry.store(true, Ordering::Relaxed);
         self.ping();
@@ -201,7 +201,8 @@ impl Conn {
         end
     }
 
-    /// Ends the connection when the peer is revoked, or its certificate has expired or lost its CA.
+    /// Closes the connection if the peer is revoked, its certificate expires, or its CA is no
+    /// longer trusted.
     async fn guard(&self, handler: &dyn Handler, board: &Connections) -> End {
         let mut round = 0u32;
         let why = loop {
@@ -236,7 +237,7 @@ impl Conn {
             match io.read_buf(&mut buffer).await {
                 Ok(0) => return if self.queues().retiring().heard { End::Retired } else { End::Eof },
                 Ok(read) => board.metrics.bytes_in.increment(read as u64),
-                // TLS reports a connection that was closed without notice in this way.
+                // This is how TLS reports a connection that was closed without `close_notify`.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return End::Eof,
                 Err(error) => return End::Io(error),
             }
@@ -255,8 +256,8 @@ impl Conn {
                 }
             }
             buffer.advance(taken);
-            // Responses pile up if the other end sends requests and does not read. Stop reading
-            // until it does.
+            // Responses accumulate if the remote end sends requests without reading the responses.
+            // Apply backpressure by pausing reads.
             while self.queues().clogged(self.limits.calls_max) {
                 self.drained.notified().await;
             }
@@ -286,8 +287,7 @@ impl Conn {
             }
             if finished {
                 io.shutdown().await?;
-                // Wait for the reader to see the other end close, or for `keep` to notice its
-                // silence.
+                // Wait for the reader to see the remote end close, or for `keep` to time out.
                 return std::future::pending().await;
             }
             if KEEP_BYTES < out.capacity() {
@@ -343,13 +343,14 @@ impl Conn {
     }
 }
 
-/// The interval between checks for a revocation.
+/// The interval between revocation checks.
 const GUARD_PERIOD: Duration = Duration::from_secs(1);
-/// The signatures of the peer's certificates are verified once in this many checks.
+/// The number of revocation checks between verifications of the peer's certificate signatures.
 const VERIFY_EVERY: u32 = 4;
-/// The peer's clock is read once in this many ticks, even while the connection is busy.
+/// The number of ticks between readings of the peer's clock. Applies even while the connection is
+/// busy.
 const CLOCK_EVERY: u32 = 8;
-/// The free space in the buffer before each read.
+/// The buffer space reserved before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
 /// A write buffer larger than this is released when there is nothing to write.
 const KEEP_BYTES: usize = 32 << 10;

@@ -25,7 +25,7 @@ pub(crate) struct Metrics {
     connections: metrics::Gauge,
 }
 
-/// The connections of this process, shared by all tasks of the transport.
+/// This process's connection pool, shared by all transport tasks.
 pub(crate) struct Connections {
     pub(crate) options: Options,
     /// The address that this peer advertises to others.
@@ -38,9 +38,10 @@ pub(crate) struct Connections {
     pub(crate) closing: watch::Sender<bool>,
     /// True once all tasks must end.
     pub(crate) stopped: watch::Sender<bool>,
-    /// The owner. Removed at the end, because the handler may in turn own the transport.
+    /// The owner's handler. Cleared on shutdown to break a reference cycle, because the handler may
+    /// own the transport.
     handler: Mutex<Option<Arc<dyn Handler>>>,
-    /// Held while the handler receives `up` or `down`, so that it receives them in order.
+    /// Held while calling the handler's `up` or `down`, to keep the notifications in order.
     announce: Mutex<()>,
     state: Mutex<State>,
     unreached: Mutex<BTreeMap<SocketAddr, Unreachable>>,
@@ -51,12 +52,12 @@ pub(crate) struct Connections {
     pub(crate) runtime: Handle,
 }
 
-/// The state under the lock.
+/// The state protected by the lock.
 #[derive(Default)]
 pub(crate) struct State {
     /// The last known address of each host.
     pub(crate) book: BTreeMap<HostId, SocketAddr>,
-    /// The host at each address, as far as known.
+    /// The host at each address, where known.
     pub(crate) hosts: BTreeMap<SocketAddr, HostId>,
     /// The connected peers.
     pub(crate) peers: BTreeMap<HostId, Peer>,
@@ -74,8 +75,8 @@ pub(crate) struct Peer {
     conns: Vec<Arc<Conn>>,
     /// The addresses to report as unreachable when the last connection ends.
     wanted: BTreeSet<SocketAddr>,
-    /// Ordered messages that wait until the other end has received all ordered messages of an older
-    /// connection.
+    /// Ordered messages that are held back until the remote end has received all ordered messages
+    /// sent on an older connection.
     held: Option<Held>,
 }
 
@@ -85,11 +86,11 @@ struct Held {
     bytes: usize,
 }
 
-/// The ordered messages that waited for a new connection.
+/// The ordered messages that were queued while waiting for a new connection.
 #[derive(Default)]
 pub(crate) struct Waited {
     pub(crate) ordered: VecDeque<Bytes>,
-    /// The address of the ordered messages, if the owner still wants to know when it becomes
+    /// The destination address, if the owner still wants to be notified when it becomes
     /// unreachable.
     pub(crate) wanted: Option<SocketAddr>,
 }
@@ -173,8 +174,8 @@ impl Connections {
         *locked(&self.advertised)
     }
 
-    /// Changes the advertised address. It is part of the handshake, so all connections are opened
-    /// again.
+    /// Changes the advertised address. Because the address is sent in the handshake, all
+    /// connections are reopened.
     pub(crate) fn set_advertised(&self, addr: SocketAddr) {
         *locked(&self.advertised) = addr;
         self.conns().iter().for_each(|conn| self.retire(conn));
@@ -184,12 +185,12 @@ impl Connections {
         locked(&self.state)
     }
 
-    /// The owner; `None` once the transport has stopped.
+    /// The owner's handler, or `None` once the transport has stopped.
     pub(crate) fn handler(&self) -> Option<Arc<dyn Handler>> {
         locked(&self.handler).clone()
     }
 
-    /// A number that is unique in this process.
+    /// Allocates an ID that is unique within this process.
     pub(crate) fn next_id(&self) -> u64 {
         self.ids.fetch_add(1, Ordering::Relaxed)
     }
@@ -234,9 +235,9 @@ impl Connections {
         self.changed();
     }
 
-    /// Whether a connection from the given run of the host's process is acceptable. It is rejected
-    /// if another process with the same host ID is connected. That process is then pinged, so that
-    /// it is dropped soon if it is dead.
+    /// Checks whether to accept a connection from the given incarnation of a host. The connection
+    /// is rejected if another process with the same host ID is connected. That process is then
+    /// pinged, so that it is disconnected quickly if it is dead.
     pub(crate) fn room_for(&self, host: HostId, incarnation: u64) -> Result<(), (Reason, String)> {
         let state = self.state();
         if self.closing() {
@@ -345,7 +346,7 @@ impl Connections {
         }
     }
 
-    /// The owner has nothing more to send to the address.
+    /// Records that the owner has nothing more to send to the address.
     pub(crate) fn hang_up(&self, addr: SocketAddr) {
         let mut state = self.state();
         if let Some(dial) = state.dials.get_mut(&addr) {
@@ -358,7 +359,7 @@ impl Connections {
         locked(&self.unreached).remove(&addr);
     }
 
-    /// Starts no new calls or ordered messages on the connection.
+    /// Stops using the connection for new calls and ordered messages.
     pub(crate) fn retire(&self, conn: &Conn) {
         conn.with(|queues| queues.retire());
     }
@@ -373,15 +374,15 @@ impl Connections {
         }
     }
 
-    /// The other end has received all ordered messages of the connection. Sends the ordered
-    /// messages that were held back for that.
+    /// Sends the ordered messages that were held back. Called once the remote end has received all
+    /// ordered messages sent on `conn`.
     pub(crate) fn release(&self, conn: &Arc<Conn>) {
         let mut state = self.state();
         let Some(peer) = state.peers.get_mut(&conn.peer.identity.host) else { return };
         let Some(held) = peer.held.take_if(|held| held.by == conn.id) else { return };
         for message in held.ordered {
-            // Without a connection the ordered message is lost, and the end of the connection
-            // reports it.
+            // Without a connection, the message is dropped. The loss is reported when the
+            // connection is torn down.
             let _ = peer.send_ordered(message, usize::MAX);
         }
     }

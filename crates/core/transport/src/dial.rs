@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// The number of addresses whose failures are remembered.
+/// The maximum number of addresses for which failures are tracked.
 const DIALS_MAX: usize = 1024;
 
 /// A connection that ends sooner than this counts as a failure.
 const SHORT_CONNECTION: Duration = Duration::from_secs(5);
 
-/// The state of opening a connection to an address.
+/// The state of connection attempts to one address.
 #[derive(Default)]
 pub(crate) struct Dial {
     pub(crate) running: bool,
@@ -43,7 +43,7 @@ struct Failed {
     until: Instant,
     why: Unreachable,
     text: String,
-    /// Whether this process itself responded at the address.
+    /// Whether the address turned out to belong to this process.
     is_oneself: bool,
 }
 
@@ -150,7 +150,8 @@ impl Connections {
         Err(if dial.failed.is_some() { SendError::Unreachable } else { SendError::Connecting })
     }
 
-    /// The connection to a host. Opens one if there is none. The error explains why there is none.
+    /// Returns the connection to a host, opening one if necessary. The error explains why the host
+    /// is unreachable.
     pub(crate) async fn reach(
         self: &Arc<Connections>,
         host: HostId,
@@ -252,8 +253,7 @@ impl Connections {
         };
         let (since, before) = (conn.since, conn.failures);
         let in_order = self.run(&conn, greeted).await;
-        // An address that accepts connections and drops them is no better than one that refuses
-        // them.
+        // Treat a connection that is accepted and then quickly dropped as a failed attempt.
         if !in_order && since.elapsed() < SHORT_CONNECTION {
             let text = "the connection was lost soon after it was opened".into();
             self.state().blame(to, before, text, &self.options.timeouts);
@@ -331,7 +331,7 @@ impl Connections {
         if let Some(failed) = &mut state.dial(to).failed {
             (failed.why, failed.is_oneself) = (why, is_oneself);
         }
-        // The other end may have connected to this one in the meantime.
+        // The remote peer may have connected to this peer in the meantime.
         let mut lost = !connected && waited.wanted.is_some();
         for message in waited.ordered {
             lost |= self.send_ordered_now(state, to, message).is_err() && waited.wanted.is_some();
@@ -370,7 +370,7 @@ impl State {
         Some(format!("{addr}: {}", failed.text))
     }
 
-    /// The dial state of an address. Drops old failures when there are many.
+    /// Returns the dial state for an address. Evicts old failure records if there are too many.
     fn dial(&mut self, to: SocketAddr) -> &mut Dial {
         if DIALS_MAX <= self.dials.len() && !self.dials.contains_key(&to) {
             let now = Instant::now();

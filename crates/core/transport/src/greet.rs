@@ -37,7 +37,7 @@ pub(crate) struct Greeted {
     /// Bytes to write before any frame.
     pub(crate) first: Bytes,
     peer: PeerInfo,
-    /// The incarnation of the other end's process, and the number of the connection.
+    /// The remote process's incarnation, and the connection's sequence number.
     incarnation: u64,
     number: u64,
     /// The other end's certificates. Empty without TLS.
@@ -246,7 +246,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
     match hear(&mut io, None).await? {
         Greeting::Ready { known } => {
             if let Err(refused) = check_mark(board, &peer, known) {
-                // The other end considers the handshake complete, so the rejection goes into a
+                // The remote end considers the handshake complete, so send the rejection as a
                 // frame.
                 let mut bytes = BytesMut::new();
                 let (reason, text) = (refused.reason, &refused.text);
@@ -280,7 +280,7 @@ fn secret(board: &Connections) -> Option<&Secret> {
     board.options.secret.as_ref().filter(|_| board.options.tls.is_none())
 }
 
-/// The nonces of both ends, which make a proof useless on any other connection.
+/// The nonces from both ends, which prevent a proof from being replayed on another connection.
 struct Challenges<'a> {
     secret: &'a Secret,
     connector: Nonce,
@@ -317,7 +317,7 @@ async fn say_hello(
     say(io, &Greeting::Hello(hello)).await
 }
 
-/// Reads the other end's hello. After challenges, it must come with a valid proof.
+/// Reads the remote end's hello. If challenges were exchanged, the hello must have a valid proof.
 async fn hear_hello(
     board: &Connections,
     io: &mut Box<dyn Io>,
@@ -376,8 +376,8 @@ async fn hear(io: &mut Box<dyn Io>, first: Option<u8>) -> Result<Greeting, Refus
         head[0] = first;
         filled = 1;
     }
-    // Compare the magic number byte by byte, to reject other protocols at once instead of waiting
-    // for a complete head.
+    // Compare the magic number byte by byte, to reject other protocols immediately instead of
+    // waiting for a complete header.
     while filled < HEAD_BYTES {
         let known = filled.min(MAGIC.len());
         if head[..known] != MAGIC[..known] {
@@ -421,7 +421,7 @@ fn hello(board: &Connections, number: u64, expected: Option<HostId>, known: Opti
     }
 }
 
-/// Checks whether to accept a peer that introduces itself in this way.
+/// Validates a peer's hello and decides whether to admit the peer.
 fn check(
     board: &Connections,
     theirs: &Hello,

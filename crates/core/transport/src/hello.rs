@@ -25,15 +25,16 @@ use crate::secret::{Nonce, Proof};
 use skein_model::{CellId, HostId, StoreId};
 use std::net::{IpAddr, SocketAddr};
 
-/// Longest build text in bytes.
+/// The maximum length of the build string, in bytes.
 pub const BUILD_BYTES_MAX: usize = 64;
-/// Longest text of a rejection in bytes; longer texts are truncated.
+/// The maximum length of a rejection message, in bytes. Longer messages are truncated.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// Longest body in bytes that is accepted.
+/// The maximum body length in bytes.
 pub const BODY_BYTES_MAX: usize = 1024;
-/// Length of the head in bytes.
+/// The header length in bytes.
 pub const HEAD_BYTES: usize = 15;
-/// The first bytes of every greeting. No TLS or HTTP message starts like this.
+/// The magic bytes that start every greeting. They cannot be mistaken for the start of a TLS or
+/// HTTP message.
 pub const MAGIC: [u8; 8] = *b"SKEINpr\n";
 
 const HELLO: u8 = 1;
@@ -55,7 +56,7 @@ pub struct Hello {
     pub incarnation: u64,
     /// The host that the sender wants to reach; `None` for any.
     pub expected: Option<HostId>,
-    /// The number of the connection among those that its process opened, in ascending order.
+    /// The connection's sequence number in the process that opened it.
     pub number: u64,
     /// See [`PeerInfo::catalog`](crate::PeerInfo::catalog).
     pub catalog: u64,
@@ -65,18 +66,18 @@ pub struct Hello {
     pub build: String,
     /// See [`PeerInfo::mark`](crate::PeerInfo::mark).
     pub mark: Option<Mark>,
-    /// The last mark of the other end that the sender remembers.
+    /// The last mark that the sender has recorded for the recipient.
     pub known: Option<Mark>,
 }
 
-/// A message of the handshake.
+/// A handshake message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Greeting {
     /// The sender's identity and capabilities.
     Hello(Hello),
     /// The connector accepts the listener's hello; frames follow.
     Ready {
-        /// The last mark of the listener that the connector knows.
+        /// The last mark that the connector has recorded for the listener.
         known: Option<Mark>,
     },
     /// The sender rejects the connection and closes it.
@@ -86,19 +87,20 @@ pub enum Greeting {
         /// A human-readable message.
         text: String,
     },
-    /// The sender has a secret, and asks for a proof of it. Comes before all other greetings.
+    /// Asks the recipient to prove that it knows the shared secret. Sent before all other
+    /// greetings.
     Challenge(Nonce),
-    /// The sender knows the secret. Its hello follows.
+    /// Proves that the sender knows the secret. Followed by the sender's hello.
     Proof(Proof),
 }
 
-/// An error in decoding a greeting.
+/// An error that occurred while decoding a greeting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GreetingError {
     /// The other end is not a Skein peer.
     #[error("it does not use the protocol of Skein peers")]
     Magic,
-    /// The body is longer than any greeting.
+    /// The body exceeds the maximum greeting length.
     #[error("a handshake message has {bytes} bytes; the limit is {BODY_BYTES_MAX}")]
     TooLong {
         /// The announced length in bytes.
@@ -122,7 +124,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Decodes the head.
+    /// Decodes the header.
     pub fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<Head, GreetingError> {
         if bytes[..8] != MAGIC {
             return Err(GreetingError::Magic);
@@ -142,7 +144,7 @@ fn checksum(kind: u8, body: &[u8]) -> u32 {
 }
 
 impl Greeting {
-    /// Encodes head and body.
+    /// Encodes the header and body.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
             Greeting::Hello(hello) => (HELLO, hello.encode()),
@@ -164,7 +166,7 @@ impl Greeting {
         bytes
     }
 
-    /// Decodes a greeting from its head and body.
+    /// Decodes a greeting from its header and body.
     pub fn decode(head: Head, body: &[u8]) -> Result<Greeting, GreetingError> {
         if body.len() != head.body_bytes || checksum(head.kind, body) != head.checksum {
             return Err(GreetingError::Checksum);
@@ -207,7 +209,7 @@ pub(crate) fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{FFFD}' } else { c }).collect()
 }
 
-/// The longest prefix of whole characters that fits.
+/// Truncates `text` to at most `bytes_max` bytes, on a character boundary.
 pub(crate) fn cut(text: &str, bytes_max: usize) -> &str {
     let mut end = text.len().min(bytes_max);
     while !text.is_char_boundary(end) {

@@ -14,8 +14,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use x509_parser::extensions::GeneralName;
 
-/// The first byte of a TLS client: a handshake record. Neither HTTP nor a peer without TLS starts
-/// with it.
+/// The first byte that a TLS client sends: the handshake record type. Neither HTTP nor the
+/// plaintext peer protocol starts with this byte.
 pub const HANDSHAKE_BYTE: u8 = 0x16;
 
 /// TLS 1.3 for HTTP. Clones share one certificate, which can be replaced while a server uses it.
@@ -30,18 +30,18 @@ struct Shown {
     clients: Clients,
 }
 
-/// The CA of the clients' certificates.
+/// The CA for client certificates.
 #[derive(Clone)]
 struct Clients {
     pem: Option<Arc<str>>,
-    /// When another CA replaced it.
+    /// When this CA was replaced.
     replaced: Arc<OnceLock<SystemTime>>,
 }
 
 /// A certificate that a client has presented.
 #[derive(Debug, Clone)]
 pub struct ClientCertificate {
-    /// Its only DNS name or URI.
+    /// The certificate's only DNS name or URI.
     pub name: String,
     ends: SystemTime,
     ca_replaced: Arc<OnceLock<SystemTime>>,
@@ -80,7 +80,7 @@ impl Https {
                 verifier.map_err(|error| TlsError::Unusable(error.to_string()))?
             }
         };
-        // Each configuration has its own store of sessions, so none outlives a certificate.
+        // Each configuration has its own session cache, so sessions do not outlive the certificate.
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unusable)?
@@ -88,8 +88,8 @@ impl Https {
             .with_single_cert(chain, private_key(key)?)
             .map_err(unusable)?;
         if client_ca.is_some() {
-            // A resumed session would skip the check of the client's certificate, even after it has
-            // expired.
+            // Session resumption would bypass client certificate verification, even for an expired
+            // certificate.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
@@ -117,7 +117,7 @@ impl Https {
         Ok(())
     }
 
-    /// The validity period of the certificate in the chain that expires first.
+    /// The validity period of the earliest-expiring certificate in the chain.
     pub fn valid(&self) -> (SystemTime, SystemTime) {
         read_locked(&self.0).validity
     }

@@ -23,19 +23,19 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The UDP port of requests.
+/// The UDP port for discovery requests.
 pub const PORT: u16 = 6278;
 /// The multicast group for IPv4.
 pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 62, 78);
-/// The multicast group for IPv6. Its scope is the site, so that the TTL determines how far a
-/// request goes.
+/// The IPv6 multicast group. It has site-local scope, so the TTL determines how far a request
+/// travels.
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0, 0x6278);
 
 /// How long a request waits for responses.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
 /// The interval at which a peer looks for new interfaces.
 const JOIN_EVERY: Duration = Duration::from_secs(5);
-/// The pause after a failure to receive.
+/// The delay after a receive error.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 
 /// One peer's endpoint for multicast discovery.
@@ -68,8 +68,8 @@ fn interfaces() -> io::Result<Vec<Interface>> {
     Ok(if_addrs::get_if_addrs()?.into_iter().map(interface).collect())
 }
 
-/// Whether a peer that listens on `listen` can advertise this address of its machine to others. An
-/// IPv6 link-local address means nothing without its interface.
+/// Whether a peer that listens on `listen` can advertise this local address. An IPv6 link-local
+/// address is unusable without its interface.
 fn is_usable(ip: IpAddr, listen: IpAddr) -> bool {
     match ip {
         IpAddr::V4(_) => true,
@@ -90,7 +90,8 @@ pub(crate) fn any_like(ip: IpAddr) -> SocketAddr {
     SocketAddr::new(any, 0)
 }
 
-/// A socket that receives only what is sent to the group. All peers of a machine share the port.
+/// Binds a socket that receives only the group's multicast traffic. All peers on a machine share
+/// the port.
 fn bind_group(group: IpAddr) -> io::Result<UdpSocket> {
     let addr = SocketAddr::new(group, PORT);
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, None)?;
@@ -102,7 +103,7 @@ fn bind_group(group: IpAddr) -> io::Result<UdpSocket> {
 
 impl Lan {
     /// Opens the sockets. `listen` is the address on which the peer accepts connections. A request
-    /// passes `ttl - 1` routers. Must be called within a tokio runtime.
+    /// can cross up to `ttl - 1` routers. Must be called within a tokio runtime.
     pub fn open(me: Identity, listen: SocketAddr, secret: Secret, ttl: u8) -> Result<Lan, StartError> {
         let (v4, v6) = match (bind_group(GROUP_V4.into()), bind_group(GROUP_V6.into())) {
             (Err(source), v6) if v6.is_err() || source.kind() == io::ErrorKind::AddrInUse => {
@@ -119,7 +120,7 @@ impl Lan {
         ip.is_loopback() || !self.listen.ip().is_loopback()
     }
 
-    /// The interfaces to use, each once for each family.
+    /// The interfaces to use, with one entry per interface and address family.
     fn interfaces(&self) -> io::Result<Vec<Interface>> {
         let (mut all, mut seen) = (interfaces()?, BTreeSet::new());
         all.retain(|it| it.is_up && self.reaches(it.ip) && seen.insert((it.index, it.ip.is_ipv4())));
@@ -195,7 +196,7 @@ impl Lan {
                     IpAddr::V4(ip) => self.v4.as_ref().map(|it| it.join_multicast_v4(GROUP_V4, ip)),
                     IpAddr::V6(_) => self.v6.as_ref().map(|it| it.join_multicast_v6(&GROUP_V6, index)),
                 };
-                // A socket that is a member already gets `AddrInUse`.
+                // `AddrInUse` means that the socket has already joined the group.
                 if let Some(Err(error)) = joined
                     && error.kind() != io::ErrorKind::AddrInUse
                     && warned.insert(ip)

@@ -13,21 +13,21 @@ use std::task::{Context, Poll, Waker};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;
 
-/// The capacity of one direction of a connection.
+/// A connection's buffer capacity in each direction, in bytes.
 const PIPE_BYTES: usize = 256 << 10;
 
 /// An in-memory network; clones share it.
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     state: Arc<Mutex<MemoryState>>,
-    /// The number of the plug; 0 for a network that cannot be unplugged.
+    /// The plug ID, or 0 for a handle that cannot be unplugged.
     plug: u64,
 }
 
 /// The listener's end of a connection, and the address of the connector.
 type Arrived = (Box<dyn Io>, SocketAddr);
 
-/// A listener and the number of its plug.
+/// A listener and its plug ID.
 type Listening = (mpsc::UnboundedSender<Arrived>, u64);
 
 #[derive(Default)]
@@ -38,7 +38,7 @@ struct MemoryState {
     pulled: BTreeSet<u64>,
     /// The addresses whose traffic is paused, in both directions.
     silent: BTreeSet<SocketAddr>,
-    /// Tasks to wake when any of this changes.
+    /// Tasks to wake when the network state changes.
     waiting: Vec<Waker>,
     /// The number of cuts so far. A connection to an address in `cut` is broken if it is older than
     /// that cut.
@@ -60,8 +60,8 @@ impl MemoryNetwork {
         MemoryNetwork { state: self.state.clone(), plug: state.last_plug }
     }
 
-    /// Permanently breaks all connections that this plug opened or accepted. Nothing that its owner
-    /// still sends arrives.
+    /// Permanently breaks all connections that this plug opened or accepted. Anything that its
+    /// owner sends afterwards is lost.
     pub fn pull(&self) {
         let mut state = self.state();
         state.pulled.insert(self.plug);

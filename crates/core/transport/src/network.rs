@@ -1,5 +1,5 @@
-//! The interface to the network: connecting and listening. [`Tcp`] is the real one; the simulator
-//! has its own.
+//! The network abstraction for connecting and listening. [`Tcp`] is the production implementation;
+//! the simulator provides its own.
 
 use futures_util::future::BoxFuture;
 use std::io;
@@ -16,7 +16,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub trait Network: Send + Sync + 'static {
     /// Connects to a listener. Dropping the future cancels the attempt.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Io>>>;
-    /// Starts to listen; port 0 selects any free port.
+    /// Starts listening. Port 0 selects any free port.
     fn listen(&self, on: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>>;
 }
 
@@ -24,11 +24,11 @@ pub trait Network: Send + Sync + 'static {
 pub trait Listener: Send {
     /// The local address.
     fn local_addr(&self) -> io::Result<SocketAddr>;
-    /// The next connection and its origin.
+    /// Accepts the next connection, and returns it with the remote address.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Io>, SocketAddr)>>;
 }
 
-/// TCP on this machine.
+/// The operating system's TCP stack.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tcp;
 

@@ -1,4 +1,4 @@
-//! The options of a [`Transport`](crate::Transport): identity, addresses and limits.
+//! [`Transport`](crate::Transport) options: identity, addresses and limits.
 
 use crate::api::Identity;
 use crate::network::{Network, Tcp};
@@ -14,7 +14,7 @@ pub const VERSION_MIN: u16 = 12;
 /// The newest wire version that this release supports.
 pub const VERSION_MAX: u16 = 12;
 
-/// The options of a transport. [`Options::new`] sets a default wherever there is one.
+/// Transport options. [`Options::new`] fills in the defaults.
 #[derive(Clone)]
 pub struct Options {
     /// The identity of this peer.
@@ -29,25 +29,26 @@ pub struct Options {
     pub network: Arc<dyn Network>,
     /// If set, every connection uses mutual TLS; otherwise none does.
     pub tls: Option<Tls>,
-    /// If set, both ends of a connection prove that they know this secret. With `tls` it is not
-    /// used.
+    /// If set, both ends of a connection must prove that they know this secret. Ignored if `tls` is
+    /// set.
     pub secret: Option<Secret>,
-    /// This build, for logs and status pages of other peers; at most
+    /// The build identifier shown in other peers' logs and status pages. At most
     /// [`BUILD_BYTES_MAX`](crate::hello::BUILD_BYTES_MAX) bytes.
     pub build: Arc<str>,
     /// The supported wire versions. A connection uses the newest one that both ends support.
     pub versions: RangeInclusive<u16>,
-    /// A random number that is new at each start of the process. Other peers use it to distinguish
-    /// this process from one that runs on a copy of its directory. It also seeds the jitter.
+    /// A random number generated each time the process starts. Other peers use it to distinguish
+    /// this process from another that runs on a copy of its data directory. It also seeds the
+    /// jitter.
     pub seed: u64,
-    /// Limits on memory.
+    /// Memory limits.
     pub limits: Limits,
     /// Timeouts and delays.
     pub timeouts: Timeouts,
 }
 
 impl Options {
-    /// Options with defaults for everything else.
+    /// Creates options with default values for all other fields.
     pub fn new(identity: Identity, listen: SocketAddr, seed: u64) -> Options {
         Options {
             identity,
@@ -69,24 +70,24 @@ impl Options {
 /// bodies, without the overhead of frames and tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest body of a request, a response, or a chunk of a stream; 64 KiB to 1 GiB.
+    /// The maximum size of a request body, response body or stream chunk; 64 KiB to 1 GiB.
     pub body_bytes_max: usize,
-    /// Largest ordered message; 1 KiB to 16 MiB.
+    /// The maximum size of an ordered message; 1 KiB to 16 MiB.
     pub ordered_message_bytes_max: usize,
-    /// Total size of the ordered messages that wait for one connection; at least one message.
-    /// Additional messages are dropped and reported as unreachable.
+    /// The maximum total size of queued ordered messages per connection. Must fit at least one
+    /// message. Excess messages are dropped, and the destination is reported as unreachable.
     pub ordered_queue_bytes_max: usize,
-    /// Total size of the one-way messages (`Transport::send`) that wait for one connection.
-    /// Additional messages are rejected, unless the queue is empty.
+    /// The maximum total size of queued one-way messages (`Transport::send`) per connection. Excess
+    /// messages are rejected, unless the queue is empty.
     pub one_way_queue_bytes_max: usize,
-    /// Concurrent requests and streams on one connection in one direction; 1 to 1,000,000.
-    /// Additional calls wait.
+    /// The maximum number of concurrent requests and streams per connection and direction; 1 to
+    /// 1,000,000. Additional calls wait.
     pub calls_max: usize,
-    /// Total size of pending incoming requests and incomplete responses on one connection; at least
-    /// one body. Additional requests are rejected.
+    /// The maximum total size of pending incoming requests and incomplete responses per connection.
+    /// Must fit at least one body. Excess requests are rejected.
     pub inbound_bytes_max: usize,
-    /// How far the callee of a stream may be ahead of the reader; 4 KiB to 64 MiB. The last chunk
-    /// may exceed it.
+    /// The flow-control window, which limits how far a stream's sender may run ahead of the reader;
+    /// 4 KiB to 64 MiB. The last chunk may exceed the window.
     pub stream_window_bytes: u32,
     /// The maximum number of connections with an incomplete handshake; 1 to 65,536. At the limit, a
     /// new connection evicts another.
@@ -114,20 +115,20 @@ impl Default for Limits {
 /// Timeouts and delays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
-    /// Timeout for opening a network connection; more than zero.
+    /// The timeout for opening a network connection. Must be non-zero.
     pub connect: Duration,
-    /// Timeout for the handshake, including TLS; more than zero.
+    /// The handshake timeout, including TLS. Must be non-zero.
     pub handshake: Duration,
-    /// A connection that has been silent for this long gets a ping; more than zero.
+    /// A keepalive ping is sent after nothing has been received for this long. Must be non-zero.
     pub ping: Duration,
-    /// A connection that has been silent for this long is dead; at least twice `ping`. It is
-    /// measured in ticks of half of `ping`, so that a process that was suspended does not mistake
-    /// its own pause for the silence of others.
+    /// A connection is considered dead after nothing has been received for this long. Must be at
+    /// least twice `ping`. Measured in ticks of `ping / 2`, so that a suspended process does not
+    /// mistake its own pause for unresponsive peers.
     pub dead: Duration,
     /// Delay after the first failure to connect. It doubles with each further failure, and up to
     /// 50% jitter is added.
     pub backoff_min: Duration,
-    /// Longest delay after a failure to connect; at least `backoff_min`.
+    /// The maximum delay after a failed connection attempt. Must be at least `backoff_min`.
     pub backoff_max: Duration,
     /// How long an unused connection stays open.
     pub linger: Duration,

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $code:literal, $label:literal;)*) => {
-        /// The kinds of rejection. The numbers are part of the wire format. The labels are those of
-        /// the metric `skein_peer_refused_total`.
+        /// The reason for rejecting a connection. The numeric codes are part of the wire format,
+        /// and the labels appear in the `skein_peer_refused_total` metric.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Reason {
@@ -22,17 +22,17 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &'static [Reason] = &[$(Reason::$name),*];
 
-            /// The number in the wire format.
+            /// The numeric code used in the wire format.
             pub fn code(self) -> u8 {
                 match self { $(Reason::$name => $code,)* }
             }
 
-            /// The label in metrics.
+            /// The metric label.
             pub fn label(self) -> &'static str {
                 match self { $(Reason::$name => $label,)* }
             }
 
-            /// The reason with this number; [`Reason::Other`] for one of a later release.
+            /// Decodes a reason code. Unknown codes from later releases map to [`Reason::Other`].
             pub fn from_code(code: u8) -> Reason {
                 match code { $($code => Reason::$name,)* _ => Reason::Other }
             }
@@ -57,7 +57,7 @@ reasons! {
     Oneself = 6, "self";
     /// The other end is not a Skein peer, or sent an invalid message.
     Malformed = 7, "malformed";
-    /// The peer did not introduce itself in time.
+    /// The peer did not identify itself before the handshake timeout.
     Slow = 8, "slow";
     /// Only one of the two ends uses TLS.
     Tls = 9, "tls";
@@ -82,18 +82,18 @@ pub(crate) enum By {
 
 const LOG_AT_MOST_EVERY: Duration = Duration::from_secs(60);
 
-/// Other peers report a connection to another process with this host's ID.
+/// Reports from other peers that they are connected to another process with this host's ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuplicateHost {
-    /// The first report.
+    /// The time of the first report.
     pub since: Instant,
-    /// The latest report.
+    /// The time of the latest report.
     pub last: Instant,
     /// The text of the latest report.
     pub why: String,
 }
 
-/// Counts rejections, and logs some of them.
+/// Counts rejections and logs them, subject to a rate limit.
 #[derive(Default)]
 pub(crate) struct Refusals {
     /// For each end and reason: when it was last logged, and how many rejections were not logged
@@ -142,7 +142,7 @@ impl Refusals {
         }
     }
 
-    /// Another peer has accepted this one.
+    /// Records that another peer has admitted this peer.
     pub(crate) fn admitted(&self) {
         *self.outside() = Outside::default();
     }

@@ -1,5 +1,5 @@
-//! HMAC-SHA256 authentication with a pre-shared key: the secret that the peers of a cell may share,
-//! and the proofs that are made with it.
+//! HMAC-SHA256 authentication with an optional pre-shared key (the secret) that is common to all
+//! peers in a cell.
 
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -7,17 +7,17 @@ use std::{fmt, io};
 
 /// A random number that is used once.
 pub type Nonce = [u8; 16];
-/// An HMAC-SHA256 with the secret.
+/// An HMAC-SHA256 tag computed with the secret.
 pub type Proof = [u8; 32];
 
-/// Proofs travel in clear text, so an eavesdropper can try to guess a short secret.
+/// Proofs are sent in cleartext, so an eavesdropper could brute-force a short secret.
 const BYTES_MIN: usize = 16;
 
 /// A secret that all peers of a cell share. It never leaves the process.
 #[derive(Clone)]
 pub struct Secret(hmac::Key);
 
-/// What a proof is for. A proof for one purpose is useless for another.
+/// Provides domain separation: a proof created for one purpose is invalid for any other.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
     Request = 1,
@@ -38,7 +38,7 @@ impl Secret {
         }
     }
 
-    /// The proof for a message. Its parts must have fixed lengths.
+    /// Computes the proof for a message. The message parts must have fixed lengths.
     pub(crate) fn prove(&self, purpose: Purpose, parts: &[&[u8]]) -> Proof {
         let mut proof = Proof::default();
         proof.copy_from_slice(hmac::sign(&self.0, &message(purpose, parts)).as_ref());

@@ -2,8 +2,8 @@
 //! progress on it. This module does no I/O and never waits: the connection's task takes the next
 //! bytes from [`SendQueues::gather`], and all other tasks add to the queues.
 //!
-//! Small messages go before large ones, and large bodies alternate chunk by chunk, so a heartbeat
-//! waits for at most one batch. Ordered messages are a single queue, in order.
+//! Small messages take priority over large messages, and large bodies are interleaved chunk by
+//! chunk, so a heartbeat waits for at most one batch. Ordered messages use a single FIFO queue.
 
 use crate::wire::{CHUNK_BYTES_MAX, Frame, HEAD_BYTES, Status};
 use bytes::{Bytes, BytesMut};
@@ -12,9 +12,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// Bodies up to this size go before larger ones.
+/// Bodies up to this size take priority over larger bodies.
 pub(crate) const SMALL_BYTES_MAX: usize = 4 << 10;
-/// The amount of data for one write.
+/// The target size of each write, in bytes.
 pub(crate) const BATCH_BYTES: usize = 128 << 10;
 
 /// The result of an outgoing call.
@@ -25,8 +25,8 @@ pub(crate) enum Answer {
     Failed(Bytes),
     /// The other end rejected the call.
     NotTaken(String),
-    /// The connection ended first. `sent` indicates whether the connection had taken the whole
-    /// request.
+    /// The connection closed before a response arrived. `sent` indicates whether the entire request
+    /// had been handed to the connection.
     Lost {
         sent: bool,
         why: String,
@@ -47,7 +47,8 @@ pub(crate) enum Arrival {
 /// The task that waits for an outgoing call.
 pub(crate) enum Waiter {
     Request(oneshot::Sender<Answer>),
-    /// `room` is how much the callee may still send, including credit that is on its way to it.
+    /// `room` is the callee's remaining flow-control credit, including grants that are still in
+    /// flight.
     Stream {
         arrivals: mpsc::UnboundedSender<Arrival>,
         room: i64,
@@ -64,7 +65,7 @@ struct Call {
 /// An incoming call.
 pub(crate) struct Serving {
     pub(crate) abort: AbortHandle,
-    /// The size of the caller's body.
+    /// The request body size in bytes.
     pub(crate) bytes: usize,
     /// How many bytes a stream may still send.
     pub(crate) credit: i64,
@@ -86,10 +87,10 @@ pub(crate) enum Kind {
 struct Message {
     kind: Kind,
     body: Bytes,
-    /// How many bytes are written. A small body is written at once.
+    /// The number of bytes written so far. A small body is written in one piece.
     at: usize,
     begun: bool,
-    /// Signals that the last byte is written.
+    /// Signalled when the last byte has been written.
     done: Option<oneshot::Sender<()>>,
 }
 
@@ -100,7 +101,7 @@ pub(crate) enum Control {
     Credit(u64, u32),
     /// The time of the ping in microseconds since the connection began.
     Ping(u64),
-    /// The time from the ping, and this machine's wall clock.
+    /// The timestamp echoed from the ping, and the local wall-clock time.
     Pong(u64, u64),
     Retired,
 }
@@ -120,8 +121,8 @@ pub(crate) struct SendQueues {
     ordered_bytes: usize,
     small: VecDeque<Message>,
     bulk: VecDeque<Message>,
-    /// One-way messages that must stay in order, by line. The lines take turns, and an empty one is
-    /// removed.
+    /// FIFO queues (lines) for one-way messages that must stay in order. Lines are served
+    /// round-robin and removed when empty.
     lines: BTreeMap<u64, VecDeque<Message>>,
     turns: VecDeque<u64>,
     /// Total size of the replies and items in `small` and `bulk`.
@@ -136,10 +137,10 @@ pub(crate) struct SendQueues {
     /// Total size of the requests being served.
     serving_bytes: usize,
     retiring: Retiring,
-    /// Whether there ever was an ordered message on this connection. Its successor then must wait
-    /// for `Retired`.
+    /// Whether any ordered message has been sent on this connection. If so, the replacement
+    /// connection must wait for `Retired`.
     pub(crate) sent_ordered: bool,
-    /// Counts everything except pings and pongs.
+    /// An activity counter that excludes pings and pongs.
     pub(crate) activity: u64,
 }
 
@@ -189,7 +190,7 @@ impl SendQueues {
         }
     }
 
-    /// The total size of the waiting ordered messages.
+    /// The total size of the queued ordered messages, in bytes.
     pub(crate) fn ordered_bytes(&self) -> usize {
         self.ordered_bytes
     }
@@ -205,8 +206,8 @@ impl SendQueues {
         Ok(())
     }
 
-    /// Queues a one-way message. Returns false if the queue is full or the connection accepts
-    /// nothing new.
+    /// Queues a one-way message. Returns false if the queue is full or the connection no longer
+    /// accepts messages.
     pub(crate) fn send(&mut self, service: u8, body: Bytes, line: Option<u64>, bytes_max: usize) -> bool {
         if !self.takes() || (0 < self.one_way_bytes && bytes_max < self.one_way_bytes + body.len()) {
             return false;
@@ -257,7 +258,7 @@ impl SendQueues {
         Some(call.sent)
     }
 
-    /// The reader of an incoming stream has consumed `bytes`.
+    /// Grants credit after the reader of an incoming stream has consumed `bytes`.
     pub(crate) fn grant(&mut self, id: u64, bytes: u32) {
         if let Some(Call { waiter: Waiter::Stream { room, .. }, .. }) = self.calls.get_mut(&id) {
             *room += i64::from(bytes);
@@ -265,7 +266,7 @@ impl SendQueues {
         }
     }
 
-    /// Whether a task still waits for the response to this call.
+    /// Whether a task is still waiting for this call's response.
     pub(crate) fn awaits(&self, id: u64) -> bool {
         self.calls.contains_key(&id)
     }
@@ -287,7 +288,7 @@ impl SendQueues {
     pub(crate) fn deliver(&mut self, id: u64, item: Bytes) {
         self.activity += 1;
         if let Some(Call { waiter: Waiter::Stream { arrivals, .. }, .. }) = self.calls.get(&id) {
-            // A reader that has gone away cancels its call itself.
+            // If the reader has been dropped, it cancels the call itself.
             let _ = arrivals.send(Arrival::Item(item));
         }
     }
@@ -336,8 +337,7 @@ impl SendQueues {
         self.answer_bytes -= unsent;
     }
 
-    /// Removes an incoming call that has its response. Returns false if the caller had cancelled
-    /// it.
+    /// Removes a completed incoming call. Returns false if the caller had cancelled it.
     pub(crate) fn finish(&mut self, id: u64) -> bool {
         self.forget(id, |_| {})
     }
@@ -378,9 +378,10 @@ impl SendQueues {
         if small { self.small.push_back(message) } else { self.bulk.push_back(message) }
     }
 
-    /// Whether more responses wait than there can be calls, which means that the other end violates
-    /// the protocol. The size of the responses must not count here: if both ends stopped reading
-    /// because of it, they would deadlock. New calls are rejected in that case.
+    /// Whether more responses are queued than the call limit allows, which indicates a protocol
+    /// violation by the remote end. Response sizes must not be considered here, because both ends
+    /// could stop reading and deadlock. When responses use too much memory, new calls are rejected
+    /// instead.
     pub(crate) fn clogged(&self, calls_max: usize) -> bool {
         8 * calls_max < self.small.len() + self.bulk.len() + self.control.len()
     }
@@ -437,8 +438,8 @@ impl SendQueues {
             };
             self.gather_message(message, out, checksummed, now);
         }
-        // Every batch contains at least one chunk of a large body and one of a line, however many
-        // small messages wait.
+        // To prevent starvation, every batch includes at least one chunk from a large body and one
+        // from a line, regardless of how many small messages are queued.
         loop {
             let (sent, message) = (self.gather_line(out, checksummed, now), self.bulk.pop_front());
             if !sent && message.is_none() {
@@ -459,8 +460,8 @@ impl SendQueues {
         }
     }
 
-    /// Appends the next part from the line whose turn it is. Returns false if no line has any
-    /// messages.
+    /// Appends a part from the next line in round-robin order. Returns false if all lines are
+    /// empty.
     fn gather_line(&mut self, out: &mut BytesMut, checksummed: bool, now: Instant) -> bool {
         let Some(line) = self.turns.pop_front() else { return false };
         let mut waiting = self.lines.remove(&line).unwrap_or_default();

@@ -13,10 +13,10 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The code of a [`Failure`] for a handler that panicked or returned a response that is too large.
+/// The [`Failure`] code used when a handler panics or returns an oversized response.
 pub const HANDLER_BROKE: u16 = u16::MAX;
 
-/// Total size of the small chunks of one stream that may wait to be written.
+/// The maximum total size of a stream's queued small chunks, in bytes.
 const UNWRITTEN_BYTES_MAX: usize = 64 << 10;
 
 /// The text and details of a failure are truncated to this total size in bytes.
@@ -34,7 +34,8 @@ impl Failure {
         bytes.freeze()
     }
 
-    /// Decodes any bytes: the other end has failed, even if its description is invalid.
+    /// Accepts any input, because the remote call has failed even if the error payload is
+    /// malformed.
     pub(crate) fn decode(mut bytes: Bytes) -> Failure {
         if bytes.len() < 6 {
             return Failure {
@@ -130,8 +131,9 @@ pub(crate) async fn stream(conn: Arc<Conn>, id: u64, mut chunks: Chunks<Failure>
             }
             None => return finish(&conn, id, Ok(Bytes::new())),
         };
-        // Small items stay in order among themselves. Large ones use another queue, so a large item
-        // must wait until the small ones are written, and the next item until the large one is.
+        // Small items stay in order relative to each other, but large items use a separate queue. A
+        // large item must therefore wait for earlier small items to be written, and the next item
+        // must wait for the large item.
         if SMALL_BYTES_MAX < item.len()
             && let Some(last) = last_small.take()
             && last.await.is_err()

@@ -1,5 +1,5 @@
-//! Peer discovery through DNS: looks up host names and SRV records. The system's resolver does not
-//! support SRV records, so this module asks the name servers of `/etc/resolv.conf` for them.
+//! DNS-based peer discovery using hostnames and SRV records. The system resolver does not support
+//! SRV records, so this module queries the name servers in `/etc/resolv.conf` directly.
 
 use crate::lan::any_like;
 use crate::secret::nonce;
@@ -17,10 +17,10 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 const DNS_PORT: u16 = 53;
 /// The timeout for one query to one name server.
 const WITHIN: Duration = Duration::from_millis(1500);
-/// The number of a service's targets whose addresses are looked up.
+/// The maximum number of SRV targets to resolve per service.
 const TARGETS_MAX: usize = 16;
 
-/// Whether the text names SRV records: a domain with a dot, and without a port.
+/// Whether the text is an SRV name: a domain name that contains a dot and has no port.
 pub fn is_service_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..64).contains(&label.len())
@@ -30,12 +30,12 @@ pub fn is_service_name(text: &str) -> bool {
     name.len() < 254 && name.contains('.') && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err()
 }
 
-/// The addresses of `host:port`, or those of the SRV records of a name without a port.
+/// Resolves `host:port` to addresses. A name without a port is resolved through its SRV records.
 pub async fn addresses_of(name: &str) -> Result<Vec<SocketAddr>, String> {
     if !is_service_name(name) {
         return Ok(lookup_host(name).await.map_err(|error| error.to_string())?.collect());
     }
-    // Without the file, the name server is on this machine.
+    // If the file is missing, default to a name server on localhost.
     let conf = tokio::task::spawn_blocking(|| std::fs::read_to_string(RESOLV_CONF)).await;
     Resolver::parse(&conf.ok().and_then(Result::ok).unwrap_or_default()).addresses(name).await
 }
@@ -48,12 +48,12 @@ struct SrvTarget {
     port: u16,
 }
 
-/// The settings of `resolv.conf`.
+/// The settings from `resolv.conf`.
 #[derive(Debug, PartialEq, Eq)]
 struct Resolver {
     servers: Vec<SocketAddr>,
     search: Vec<String>,
-    /// A name with fewer dots is first tried in the domains of `search`.
+    /// Names with fewer than this many dots are tried in the `search` domains first.
     ndots: usize,
 }
 
@@ -84,7 +84,7 @@ impl Resolver {
         resolver
     }
 
-    /// The full names that a name may stand for, in the order in which they are tried.
+    /// The fully qualified candidates for a name, in lookup order.
     fn candidates(&self, name: &str) -> Vec<String> {
         if let Some(full) = name.strip_suffix('.') {
             return vec![full.to_owned()];
@@ -110,7 +110,7 @@ impl Resolver {
         failure.filter(|_| addrs.is_empty()).map_or(Ok(addrs), Err)
     }
 
-    /// The records of the first candidate that has any.
+    /// Returns the SRV records for the first candidate name that has any.
     async fn targets(&self, name: &str) -> Result<Vec<SrvTarget>, String> {
         let (mut servers, mut failure) = (self.servers.clone(), None);
         for candidate in self.candidates(name) {

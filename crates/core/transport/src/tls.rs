@@ -29,7 +29,7 @@ struct Parts {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
     own: CertificateDer<'static>,
-    /// The validity of the certificate in this peer's chain that expires first.
+    /// The validity period of the earliest-expiring certificate in this peer's chain.
     valid: (SystemTime, SystemTime),
     verifier: Arc<Chain>,
 }
@@ -67,7 +67,7 @@ pub enum TlsError {
     /// The certificate is for a different name from the certificate that it would replace.
     #[error("the certificate does not name {name}")]
     OtherName {
-        /// The name under which clients reach the server.
+        /// The hostname that clients use to reach the server.
         name: String,
     },
 }
@@ -106,7 +106,7 @@ impl Tls {
             .with_custom_certificate_verifier(verifier.clone())
             .with_client_auth_cert(chain, key)
             .map_err(|error| unusable(&error))?;
-        // A resumed session would skip the check of the certificate.
+        // Session resumption would bypass certificate verification.
         client.resumption = rustls::client::Resumption::disabled();
         server.send_tls13_tickets = 0;
         Ok(Tls(Arc::new(RwLock::new(Parts {
@@ -128,7 +128,7 @@ impl Tls {
         Ok(())
     }
 
-    /// The validity of the certificate in this peer's chain that expires first.
+    /// The validity period of the earliest-expiring certificate in this peer's chain.
     pub fn valid(&self) -> (SystemTime, SystemTime) {
         read_locked(&self.0).valid
     }
@@ -173,14 +173,15 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// The key in a certificate. `None` if the certificate cannot be parsed; TLS rejects it then.
+/// Extracts the key from a certificate. Returns `None` if the certificate cannot be parsed, in
+/// which case TLS rejects it.
 pub(crate) fn key_in(certificate: &CertificateDer<'_>) -> Option<PeerKey> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let digest = ring::digest::digest(&ring::digest::SHA256, parsed.public_key().raw);
     Some(PeerKey(*digest.as_ref().first_chunk()?))
 }
 
-/// The CAs in a PEM text.
+/// Parses PEM-encoded CA certificates.
 pub(crate) fn roots(pem: &str) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
     for root in certificates("the CA's certificate", pem)? {
@@ -189,7 +190,7 @@ pub(crate) fn roots(pem: &str) -> Result<RootCertStore, TlsError> {
     Ok(roots)
 }
 
-/// The certificates in a PEM text. There is at least one.
+/// Parses PEM-encoded certificates. The result is never empty.
 pub(crate) fn certificates(what: &'static str, pem: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
         .collect::<Result<_, _>>()
@@ -258,7 +259,7 @@ pub(crate) fn check_date(certificate: &CertificateDer<'_>, now: SystemTime) -> R
     if (from..until).contains(&now) { Ok(()) } else { Err(TlsError::OutOfDate) }
 }
 
-/// The validity period of the certificate that expires first in a chain, which is not empty.
+/// The validity period of the earliest-expiring certificate in a non-empty chain.
 pub(crate) fn first_to_expire(chain: &[CertificateDer<'_>]) -> Result<(SystemTime, SystemTime), TlsError> {
     let issuers = chain[1..].iter().filter_map(|it| valid(it).ok());
     Ok(issuers.fold(valid(&chain[0])?, |a, b| if b.1 < a.1 { b } else { a }))

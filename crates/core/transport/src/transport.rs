@@ -19,13 +19,13 @@ use tokio::time::{Instant, timeout};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// An option is invalid; the text names it.
+    /// An option is invalid. The message identifies the option.
     #[error("the transport's options are invalid: {0}")]
     Options(String),
     /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The socket for multicast cannot be opened.
+    /// The multicast socket cannot be opened.
     #[error("cannot listen for multicast on UDP port {0}: {1}")]
     Multicast(u16, std::io::Error),
     /// The address is in use, or does not belong to this machine.
@@ -33,15 +33,15 @@ pub enum StartError {
     Listen {
         /// The requested address.
         addr: SocketAddr,
-        /// The error of the network.
+        /// The underlying network error.
         source: std::io::Error,
     },
 }
 
-/// The connections to the peers of a cell. Clones are handles to the same transport. It ends with
-/// the last handle or with [`Transport::close`].
+/// Manages the connections to a cell's peers. Clones are handles to the same transport, which shuts
+/// down when the last handle is dropped or [`Transport::close`] is called.
 ///
-/// If the handler holds a handle, only `close` ends the transport.
+/// If the handler holds a handle, the transport must be shut down explicitly with `close`.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -61,8 +61,8 @@ impl Drop for Shared {
 }
 
 impl Transport {
-    /// Starts to listen, and from then on calls the handler. Must be called within a tokio runtime;
-    /// all tasks run there.
+    /// Starts listening and dispatching events to the handler. Must be called within a tokio
+    /// runtime, which runs all transport tasks.
     pub async fn start(options: Options, handler: Arc<dyn Handler>) -> Result<Transport, StartError> {
         options.check().map_err(StartError::Options)?;
         if let Some(tls) = &options.tls {
@@ -104,9 +104,9 @@ impl Transport {
         self.shared.board.set_advertised(addr);
     }
 
-    /// Sets the address of a host; the newest one wins. A new address is tried at once, without the
-    /// backoff that earlier failures caused. The transport itself records the addresses that peers
-    /// advertise when they connect.
+    /// Sets a host's address, replacing any previous address. A new address is tried immediately,
+    /// ignoring any backoff from earlier failures. Addresses that peers advertise when they connect
+    /// are recorded automatically.
     pub fn learn(&self, host: HostId, addr: SocketAddr) {
         if host != self.shared.board.options.identity.host {
             self.shared.board.learn(host, addr);
@@ -118,7 +118,7 @@ impl Transport {
     ///
     /// # Errors
     ///
-    /// Describes why no peer of this cell responds at the address.
+    /// Fails with an explanation if no peer from this cell responds at the address.
     pub async fn identify(&self, addr: SocketAddr, deadline: Instant) -> Result<HostId, String> {
         self.shared.board.identify(addr, deadline).await
     }
@@ -142,17 +142,17 @@ impl Transport {
         self.shared.board.hang_up(addr);
     }
 
-    /// Sends a one-way message to a host, at most once; the other end receives it in
-    /// [`Handler::received`]. Messages with the same `line` arrive in order while the connection
-    /// lasts, and lines take turns. Among the other messages, small messages are sent first. `Ok`
-    /// only means that the message is queued on the connection.
+    /// Sends a one-way message to a host with at-most-once delivery; the remote end receives it in
+    /// [`Handler::received`]. Messages with the same `line` arrive in order for as long as the
+    /// connection stays open, and lines are served round-robin. Among messages without a line,
+    /// small messages are sent first. `Ok` means only that the message was queued.
     pub fn send(&self, to: HostId, service: u8, body: Bytes, line: Option<u64>) -> Result<(), SendError> {
         self.shared.board.send(to, service, body, line)
     }
 
-    /// Sends a request to a host, and opens a connection if there is none. Dropping the future
-    /// cancels the request: an unsent one is not sent, and the peer drops its handler's future
-    /// otherwise.
+    /// Sends a request to a host, opening a connection if necessary. Dropping the future cancels
+    /// the request: it is discarded if still unsent, and otherwise the peer drops its handler's
+    /// future.
     ///
     /// [`CallError::NotSent`] means that the peer's handler has not received the request and never
     /// will. After [`CallError::NoAnswer`] it may have received it, or may still do so.
@@ -178,14 +178,14 @@ impl Transport {
         self.shared.board.connected()
     }
 
-    /// The address of the last attempt to reach a host, and why it failed; `None` if the host is
-    /// connected or there was no attempt.
+    /// The address and error from the last attempt to reach a host. `None` if the host is connected
+    /// or no attempt has been made.
     pub fn failure(&self, host: HostId) -> Option<String> {
         self.shared.board.state().failure(host)
     }
 
-    /// The message of the last peer that did not admit this one ([`Handler::admit`]); `None` once a
-    /// peer has admitted it.
+    /// The most recent rejection message from another peer's [`Handler::admit`]. `None` once any
+    /// peer has admitted this peer.
     pub fn unwanted(&self) -> Option<String> {
         self.shared.board.refusals.unwanted()
     }
@@ -196,10 +196,10 @@ impl Transport {
         self.shared.board.refusals.duplicate_host().filter(|_| self.connected().is_empty())
     }
 
-    /// Closes the transport. Both ends reject new requests, and those in progress have until
-    /// `grace` is over. Then all connections are closed, the handler is released and the address is
-    /// free. Closing it again has no further effect. Dropping the future leaves the transport
-    /// closing.
+    /// Closes the transport. Both ends reject new requests, and in-flight requests are given
+    /// `grace` to finish. All connections are then closed, and the handler and listen address are
+    /// released. Closing is idempotent. If the future is dropped, the transport remains in the
+    /// closing state.
     pub async fn close(&self, grace: Duration) {
         let board = &self.shared.board;
         board.closing.send_replace(true);
@@ -218,8 +218,8 @@ impl Transport {
         // Calls that are still in progress after the timeout are cut off.
         let _ = timeout(grace, emptied).await;
         board.stop();
-        // Wait until the address is free, so that the owner can start again at once. An error is
-        // the signal.
+        // Wait for the address to be released, so that the owner can restart immediately. The
+        // channel signals this by closing, which returns an error.
         let _ = self.shared.listening.clone().changed().await;
     }
 }

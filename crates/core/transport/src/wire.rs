@@ -19,8 +19,8 @@
 //! 15 one-way | id: u64 | total: u32 | service: u8 | chunk
 //! ```
 //!
-//! A body longer than [`CHUNK_BYTES_MAX`] is sent in parts, with other frames between them. The
-//! caller assigns the IDs, and each end counts its own.
+//! A body longer than [`CHUNK_BYTES_MAX`] is split into parts, which are interleaved with other
+//! frames. IDs are assigned by the caller, and each end has its own ID sequence.
 
 use crate::hello::{TEXT_BYTES_MAX, encode_refusal};
 use crate::refusal::Reason;
@@ -29,7 +29,7 @@ use bytes::{BufMut, BytesMut};
 /// The maximum number of body bytes in one frame. A frame of this size delays others by about 0.3
 /// ms on a gigabit link.
 pub const CHUNK_BYTES_MAX: usize = 32 << 10;
-/// Largest `len` of a frame.
+/// The maximum value of a frame's `len` field.
 pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + 1024;
 /// The size of the frame header, which `len` does not include.
 pub const HEAD_BYTES: usize = 8;
@@ -66,7 +66,7 @@ pub enum Frame<'a> {
     OneWay { id: u64, total: u32, service: u8, chunk: &'a [u8] },
 }
 
-/// An error in decoding a frame. The connection is unusable afterwards.
+/// A frame decoding error. The connection is unusable afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is zero or too large.
@@ -75,10 +75,10 @@ pub enum FrameError {
     /// The bytes were corrupted in transit.
     #[error("a frame has a wrong checksum")]
     Checksum,
-    /// This wire version has no such kind.
+    /// The frame kind is not defined in this wire version.
     #[error("a frame has the unknown type {0}")]
     Kind(u8),
-    /// Fields are missing, left over, or out of range.
+    /// The frame has missing or out-of-range fields, or trailing bytes.
     #[error("a frame of type {0} is invalid")]
     Malformed(u8),
 }
@@ -311,8 +311,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The fuzz target: every frame that decodes must encode to the same bytes, except the reason of a
-/// rejection.
+/// Fuzz target: every valid frame must re-encode to the same bytes, apart from the rejection
+/// reason.
 pub fn fuzz(data: &[u8]) {
     for checksummed in [false, true] {
         let mut stream = data;
@@ -320,7 +320,7 @@ pub fn fuzz(data: &[u8]) {
             let mut again = BytesMut::new();
             frame.encode(&mut again, checksummed);
             if let Frame::Refusal { .. } = frame {
-                // A reason of a later release decodes as [`Reason::Other`].
+                // A reason code from a later release decodes as [`Reason::Other`].
                 let read = Frame::decode(&again, checksummed);
                 assert!(matches!(read, Ok(Some((back, _))) if back == frame), "{frame:?} became {read:?}");
             } else if checksummed {

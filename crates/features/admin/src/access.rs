@@ -1,4 +1,4 @@
-//! `/admin/access`: the access control list (ACL), and the tokens of its users.
+//! `/admin/access`: the access control list (ACL) and user tokens.
 
 use http::Response;
 use skein_api::access::{NewTokenBody, TokenBody, UserBody};
@@ -18,18 +18,18 @@ use skein_server::http::versions::{unless_known, version_wanted};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest body that describes a token, in bytes.
+/// The maximum size of a token request body, in bytes.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
-/// How long a change of users waits for peers that cannot be reached.
+/// How long a user update waits for unreachable peers.
 const SEEN_WITHIN: Duration = Duration::from_secs(3);
 
-/// GET of the list.
+/// Handles GET: returns the access list.
 pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
     let access = view.catalog().access.clone();
     unless_known(headers, access.list_version(), || whole(TEXT, access.text().to_owned()))
 }
 
-/// PUT of the whole list.
+/// Handles PUT: replaces the entire access list.
 pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
     let if_version = version_wanted(headers, "the access list", view.catalog().access.list_version())?;
     let limit = BodyLimit { what: "An access list", bytes_max: ACCESS_BYTES_MAX };
@@ -42,7 +42,7 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
     Ok(told(&change_access(view, AccessChange::PutList { text, if_version }).await?))
 }
 
-/// The response to a change.
+/// Builds the response to an access list update.
 fn told(changed: &AccessChanged) -> Response<Body> {
     let waits_for: Vec<String> = changed.waits_for.iter().map(ToString::to_string).collect();
     let body = serde_json::json!({ "version": changed.version, "waitsFor": waits_for });
@@ -51,7 +51,7 @@ fn told(changed: &AccessChanged) -> Response<Body> {
     response
 }
 
-/// GET of the users and their tokens.
+/// Handles GET: lists the users and their tokens.
 pub(crate) fn tokens(view: &View<'_>) -> Answer {
     let access = view.catalog().access.clone();
     let tokens_of = |number| {
@@ -66,12 +66,12 @@ pub(crate) fn tokens(view: &View<'_>) -> Answer {
         .users()
         .map(|(number, name)| UserBody { user: name.to_owned(), tokens: tokens_of(number).collect() });
     let users: Vec<UserBody> = users.collect();
-    // Strings, numbers and lists of them always have a JSON form.
+    // Serialising strings, numbers and lists to JSON cannot fail.
     let bytes = serde_json::to_vec(&users).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
     Ok(whole(JSON, bytes))
 }
 
-/// POST of a token.
+/// Handles POST: adds a token.
 pub(crate) async fn add_token(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
@@ -103,7 +103,7 @@ fn token_id(text: &str) -> Answer<TokenId> {
     })
 }
 
-/// DELETE of one token, or of all tokens of a user.
+/// Handles DELETE: revokes one token, or all of a user's tokens.
 pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> Answer {
     let find = |wanted: &str| -> Answer<Option<String>> {
         let raw = parameter(query, wanted);

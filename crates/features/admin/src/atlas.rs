@@ -52,7 +52,7 @@ pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Opt
     }
 }
 
-/// Lists the peers of a slice. `/peers` shows their host IDs, `/hosts` does not.
+/// Lists the peers that serve a slice. `/peers` includes their host IDs; `/hosts` does not.
 pub(crate) fn peers(view: &View<'_>, query: Option<&str>, with_ids: bool) -> Answer {
     let slice = RawParams::parse(query).slice()?;
     Ok(whole(JSON, peers_json(&view.cell()?.monitor().hosts(slice), with_ids)))
@@ -62,7 +62,7 @@ fn peers_json(hosts: &[HostWeight], with_ids: bool) -> bytes::Bytes {
     let mut out = BytesMut::from(&b"["[..]);
     let announced = hosts.iter().filter(|h| h.addr.is_some() || h.ssl_addr.is_some());
     for (i, host) in announced.enumerate() {
-        // Writing to a growing buffer cannot fail.
+        // Writing to a growable buffer cannot fail.
         let _ = write!(out, "{}{{\"weight\":{}", if i == 0 { "" } else { "," }, host.weight);
         if with_ids {
             let _ = write!(out, ",\"hostId\":\"{}\"", host.host);

@@ -10,7 +10,7 @@ pub(crate) async fn get(view: &View<'_>) -> Answer {
     let records = view.cell()?.catalog().audit(view.deadline()).await?.into_iter();
     let changes: Vec<ChangeBody> =
         records.map(|it| ChangeBody { time: it.time.0, user: it.user, change: it.change }).collect();
-    // Strings and numbers always have a JSON form.
+    // Serialising strings and numbers to JSON cannot fail.
     let bytes = serde_json::to_vec(&changes).map_err(|why| Problem::new(Kind::Internal, why.to_string()))?;
     Ok(whole(JSON, bytes))
 }

@@ -1,7 +1,7 @@
 //! Scheduled rebalancing of the atlas (shard map).
 //!
-//! One row holds the schedule and the time of the next run. Every server watches it. A server
-//! claims a run by advancing that time with a conditional write, so only one of them gets it.
+//! A single row, watched by every server, holds the schedule and the time of the next run. A server
+//! claims a run by advancing that time with a conditional write, so only one server succeeds.
 
 use bytes::Bytes;
 use skein_api::operating::{self, BalanceSchedule, Balanced, Balancing};
@@ -19,9 +19,10 @@ const KEY: Bytes = Bytes::from_static(b"balance");
 /// How often a server polls for a schedule that was set through another server.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The timeout of one step.
+/// The timeout for each step.
 const WITHIN: Duration = Duration::from_secs(10);
-/// The name under which `skein audit` lists the changes. No user can have it.
+/// The user name shown for scheduled changes in `skein audit`. It cannot collide with a real user
+/// name.
 const USER: &str = "(balance schedule)";
 
 fn step_deadline() -> Instant {
@@ -49,7 +50,7 @@ pub(crate) async fn schedule_balancing(
     Ok(changed?)
 }
 
-/// The job `balance-atlas`, which performs scheduled rebalancing.
+/// The `balance-atlas` job, which performs scheduled rebalancing.
 pub(crate) struct BalanceAtlas {
     rescheduled: Rescheduled,
     /// Whether the last poll found that a run is due soon. `None` before the first poll.
@@ -116,7 +117,8 @@ impl Balancer {
         Ok(matches!(self.cell.write(tx, deadline).await?, TxOutcome::Committed(_)))
     }
 
-    /// Changes the stored state, and returns the result. `change` also gets the cell's time.
+    /// Updates the stored state and returns the result. `change` also receives the cell's current
+    /// timestamp.
     async fn change_balancing(
         &self,
         change: impl Fn(&mut Balancing, TxClock),
@@ -165,7 +167,7 @@ impl Balancer {
         let nothing = |why: &dyn std::fmt::Display| format!("nothing moves, because {why}");
         self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;
         let (mut status, patience) = (self.cell.monitor().status(step_deadline()).await, step_deadline());
-        // A cohort that is changing its leader reports no size for a moment.
+        // A cohort briefly reports no size during a leader change.
         while status.cohorts.iter().any(|cohort| cohort.bytes.is_none()) && Instant::now() < patience {
             sleep(Duration::from_secs(1)).await;
             status = self.cell.monitor().status(step_deadline()).await;

@@ -1,5 +1,5 @@
-//! `/catalog`: the users' keys in the catalog. Reads are linearizable or, on request, local.
-//! Changes can have a condition, and clients can watch a key.
+//! `/catalog`: user-defined keys in the catalog. Reads are linearizable by default, or local on
+//! request. Writes can be conditional, and clients can watch a key.
 
 use bytes::BytesMut;
 use http::header::{CACHE_CONTROL, HeaderValue, LINK};
@@ -22,15 +22,15 @@ use skein_server::http::value::{checked_value, content_type, counted, put_value}
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The default and maximum timeout of a watch.
+/// The default and maximum watch timeouts.
 const WATCH_DEFAULT: Duration = Duration::from_secs(30);
 const WATCH_MAX: Duration = Duration::from_secs(60);
-/// Default and largest number of keys on a page.
+/// The default and maximum number of keys per page.
 const PAGE_KEYS_MAX: usize = 1000;
-/// A page ends after this many bytes, whatever its limit.
+/// A page ends after this many bytes, regardless of its key limit.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The query parameters, not decoded.
+/// The raw query parameters.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Params<'a> {
     local: Option<&'a str>,
@@ -59,7 +59,7 @@ impl<'a> Params<'a> {
         }
     }
 
-    /// The version that the client knows, and how long to wait for another.
+    /// The last version that the client has seen, and how long to wait for a change.
     fn watch(&self) -> Answer<Option<(u64, Duration)>> {
         let Some(known) = self.watch else {
             return match self.timeout {
@@ -100,7 +100,7 @@ fn span(text: &str) -> Answer<Duration> {
     })
 }
 
-/// The key in a segment of the path. Keys are text.
+/// Decodes a key from a path segment. Keys must be text.
 fn key_in_path(segment: &str) -> Answer<String> {
     text("the path", segment, Place::Path)
 }
@@ -134,7 +134,7 @@ fn said(freshness: Freshness) -> HeaderValue {
     })
 }
 
-/// GET and HEAD of a key. With `watch`, waits for another version first.
+/// Handles GET and HEAD for a key. With `watch`, first waits for the key's version to change.
 pub(crate) async fn get(
     view: &View<'_>,
     segment: &str,
@@ -198,7 +198,7 @@ fn stale(key: &str, version: u64) -> Box<Problem> {
     Problem::stale(detail, version)
 }
 
-/// The condition of a change.
+/// Parses the precondition for a write.
 fn expect(headers: &RequestHeaders<'_>) -> Answer<KeyExpect> {
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
@@ -213,7 +213,7 @@ fn expect(headers: &RequestHeaders<'_>) -> Answer<KeyExpect> {
     }
 }
 
-/// PUT of a key.
+/// Handles PUT for a key.
 pub(crate) async fn put(
     view: &View<'_>,
     segment: &str,
@@ -241,7 +241,7 @@ pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHead
     Ok(empty(StatusCode::OK))
 }
 
-/// GET of `/catalog`: one page of keys and values.
+/// Handles `GET /catalog`, which returns one page of keys and values.
 pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> Answer {
     let params = Params::parse(query);
     let freshness = params.freshness()?;
@@ -284,7 +284,7 @@ pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> An
     Ok(response)
 }
 
-/// The link to the page after the key `after`.
+/// Builds the link to the next page, which starts after the key `after`.
 fn next_link(path: &str, params: &Params<'_>, prefix: &str, after: &str, freshness: Freshness) -> String {
     let mut link = format!(
         "<{}?prefix={}&after={}",
@@ -307,7 +307,7 @@ async fn get_key(view: &View<'_>, key: &str, freshness: Freshness) -> Answer<Opt
     Ok(view.cell()?.catalog().get_key(key, freshness, view.deadline()).await?)
 }
 
-/// Waits for a key to have another version, for at most `wait`.
+/// Waits up to `wait` for a key's version to change.
 async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> Answer<Option<KeyEntry>> {
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
     let entry = view.cell()?.catalog().watch_key(key, version, wait).await?;
@@ -326,7 +326,7 @@ async fn delete_key(view: &View<'_>, key: &str, expect: KeyExpect) -> Answer<Out
     Ok(view.cell()?.catalog().delete_key(key, expect, view.deadline()).await?)
 }
 
-/// At most `max` keys with a prefix, in ascending order and after the key `after`.
+/// Lists up to `max` keys with the given prefix in ascending order, starting after the key `after`.
 async fn list_keys(
     view: &View<'_>,
     prefix: &str,

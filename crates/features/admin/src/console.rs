@@ -16,7 +16,7 @@ use skein_server::{ServerConfig, View};
 const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self'; \
      img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// A page for a browser: the console on the admin port, and the start page on the data port.
+/// Serves browser pages: the console on the admin port, and the landing page on the data port.
 pub(crate) fn page(view: &View<'_>, port: Port, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
     let is_start = path == "/" && welcome::is_wanted(headers);
     match port {
@@ -26,7 +26,8 @@ pub(crate) fn page(view: &View<'_>, port: Port, path: &str, headers: &HeaderMap)
     }
 }
 
-/// The response to a GET of this path, if it belongs to the console. `known` is `If-None-Match`.
+/// Handles a GET request if the path belongs to the console. `known` holds the `If-None-Match`
+/// values.
 fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Response<Body>> {
     let name = match path.strip_prefix("/console")? {
         "" => return Some(redirect()),
@@ -41,7 +42,7 @@ fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Resp
         if is_known { empty(StatusCode::NOT_MODIFIED) } else { whole(media_type(name), *bytes) };
     let headers = response.headers_mut();
     headers.insert(ETAG, HeaderValue::try_from(tag).ok()?);
-    // After an upgrade, a browser must not mix modules of two releases.
+    // After an upgrade, the browser must not mix modules from different releases.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -103,7 +103,7 @@ impl Tables {
                     _ => changed,
                 };
                 if changed.text() == schema.text() {
-                    // Requests through this peer should find the table at once.
+                    // Make the table immediately visible to requests through this peer.
                     self.spread_catalog(state.version, deadline).await;
                 } else if !self.replace_schema(&changed, state.schema_version, deadline).await? {
                     continue;
@@ -124,7 +124,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns false if another change came first.
+    /// Returns false if the schema was modified concurrently.
     pub(super) async fn replace_schema(
         &self,
         schema: &Schema,
@@ -152,7 +152,7 @@ impl Tables {
         Err(TableError::NoId)
     }
 
-    /// Whether any cohort has a version of any row of the table, including deletions.
+    /// Whether any cohort has any row versions for the table, including tombstones.
     async fn has_versions(&self, table: TableId, deadline: Instant) -> Result<bool, RequestError> {
         let window = ScanWindow { pick: Pick::Between, since: TxClock::ZERO, until: None };
         let (key, time, slice) = (Bytes::new(), TxClock::MAX, Slice::ALL);
@@ -179,23 +179,23 @@ impl Tables {
     }
 }
 
-/// Why a table was neither created nor changed.
+/// The reason that a table could not be created or altered.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TableError {
-    /// The name cannot be used.
+    /// The table name is invalid.
     #[error(
         "{name:?} cannot be a table's name: names have letters, digits, _ and $, begin with no digit, and are none of those that the \
          server uses itself"
     )]
     Name {
-        /// The name.
+        /// The invalid name.
         name: String,
     },
     /// The table already exists, but the request required a new table or a different ID.
     #[error("table {name} exists already, with ID {id}")]
     Exists {
-        /// The table.
+        /// The table name.
         name: String,
         /// The ID of the existing table.
         id: TableId,
@@ -203,29 +203,29 @@ pub enum TableError {
     /// The table does not exist.
     #[error("the schema has no table {name:?}")]
     Missing {
-        /// The name.
+        /// The table name.
         name: String,
     },
-    /// The ID belongs to another table of the schema.
+    /// The ID belongs to another table in the schema.
     #[error("ID {id} belongs to table {name}")]
     IdTaken {
-        /// The ID.
+        /// The requested ID.
         id: TableId,
-        /// The name of that table.
+        /// The name of the table that has this ID.
         name: String,
     },
-    /// The ID has no name, but is not free.
+    /// The ID is in use, although no table name maps to it.
     #[error("ID {id} belongs to {by}")]
     IdInUse {
-        /// The ID.
+        /// The requested ID.
         id: TableId,
         /// What is using the ID, and how to resolve the conflict.
         by: &'static str,
     },
-    /// Another request came first.
+    /// A concurrent request has restored or purged the table.
     #[error("another request has restored or purged table {id} meanwhile")]
     Overtaken {
-        /// The table.
+        /// The table ID.
         id: TableId,
     },
     /// There is no free ID.

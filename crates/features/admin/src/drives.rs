@@ -1,4 +1,4 @@
-//! `/admin/drives`: lists, attaches and drains the drives of a peer.
+//! `/admin/drives`: lists, attaches and drains a peer's drives.
 
 use crate::relay::{self, PeerRequest};
 use bytes::Bytes;
@@ -41,12 +41,12 @@ pub(crate) async fn post(
     Ok(response)
 }
 
-/// The errors of a request that [`change`] rejected, as a JSON list.
+/// Returns the errors for a request that [`change`] rejected, as a JSON array.
 pub(crate) fn errors(problem: &Problem) -> Option<Bytes> {
     problem.members.iter().find(|(name, _)| *name == "errors").map(|(_, errors)| errors.clone())
 }
 
-/// Changes the drives of this peer.
+/// Changes this peer's drive configuration.
 pub(crate) async fn change(view: &View<'_>, value: &Value) -> Answer<()> {
     let mut parser = DrivesParser::default();
     let change = parser.change(value);
@@ -70,8 +70,8 @@ pub(crate) async fn change(view: &View<'_>, value: &Value) -> Answer<()> {
     Err(problem)
 }
 
-/// Reads the valid parts of a request, and collects the errors of the others. `at` is the place of
-/// a value, such as `attach/0/path`.
+/// Parses the valid parts of a request and collects errors for the rest. `at` is the path to a
+/// value, such as `attach/0/path`.
 #[derive(Default)]
 struct DrivesParser {
     errors: Vec<String>,

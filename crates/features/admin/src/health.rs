@@ -35,7 +35,7 @@ pub(crate) fn ready(view: &View<'_>) -> Answer {
     }
     match view.readiness() {
         Readiness::Ready => {
-            // Load balancers need only the status. The text is for people.
+            // Load balancers use only the status code. The body is for operators.
             let lines = alerts.iter().map(|it| format!("{} {}: {}\n", it.kind.name(), it.subject, it.detail));
             Ok(whole(TEXT, format!("ready\n{}", lines.collect::<String>())))
         }
@@ -53,8 +53,8 @@ pub(crate) fn metrics(view: &View<'_>) -> Answer {
     Ok(whole("text/plain; version=0.0.4; charset=utf-8", all_metrics(view, &view.cell()?)))
 }
 
-/// All metrics of the process. Node attributes are appended separately, because they expire and the
-/// registry cannot remove metrics.
+/// Renders all metrics for this process. Node attributes are appended separately, because they
+/// expire and the registry cannot remove metrics.
 fn all_metrics(view: &View<'_>, cell: &Cell) -> String {
     let mut text = view.registered_metrics();
     let quoted = |text: &str| format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
@@ -77,7 +77,7 @@ fn all_metrics(view: &View<'_>, cell: &Cell) -> String {
         );
     }
     for line in lines {
-        // Writing to a String does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(text, "skein_fact{{{line}");
     }
     text

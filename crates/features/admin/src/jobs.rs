@@ -1,4 +1,4 @@
-//! `GET /admin/jobs`: the background jobs of the peers.
+//! `GET /admin/jobs`: the peers' background jobs.
 
 use crate::relay::{self, PeerRequest};
 use skein_api::jobs::{JobList, JobStatus};

@@ -1,8 +1,8 @@
 //! The HTTP interface for administration and monitoring: the atlas, the schema, tables, users,
 //! peers, drives, jobs, health, metrics and the OpenAPI document.
 //!
-//! `routes` lists the routes, and each other module has the handlers of one family. `relay` runs a
-//! request on the peer that its parameter `host` names.
+//! `routes` lists the routes, and each of the other modules handles one family of routes. `relay`
+//! runs a request on the peer specified by its `host` parameter.
 #![forbid(unsafe_code)]
 
 mod access;

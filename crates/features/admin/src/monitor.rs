@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A response with one line of JSON.
+/// Builds a single-line JSON response.
 pub(crate) fn line(value: Answer<Value>) -> Answer {
     Ok(whole(JSON, format!("{}\n", value?)))
 }
@@ -36,7 +36,7 @@ pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
     let [after, host] = parameters(query, ["after", "host"]);
     let after = after.map(|raw| params::time("after", raw)).transpose()?.map_or(0, |time| time.0);
     let host = relay::host_or_own(view, host)?;
-    // These lines name users, addresses and keys, as `/admin/audit` does.
+    // Like `/admin/audit`, audit log lines contain user names, addresses and keys.
     let with_audit = view.user().allows(&Action::Access);
     let lines: Value = relay::ask(view, host, PeerRequest::Log { after, with_audit }).await?;
     Ok(json!({ "host": host, "lines": lines }))
@@ -73,17 +73,17 @@ fn chosen(raw: &str, known: &[&str]) -> Answer<Vec<String>> {
     Ok(names)
 }
 
-/// An estimate for JSON, with five significant digits.
+/// Converts an estimate to a JSON number with five significant digits.
 fn estimate(value: f64) -> Value {
     crate::monitor::samples::number(format!("{value:.4e}").parse().unwrap_or(value))
 }
 
-/// The series of this peer.
+/// This peer's time series.
 #[derive(Clone, Default)]
 pub(crate) struct SharedHistory(Arc<Mutex<history::History>>);
 
-/// The job `record-series`. Windows end on wall-clock multiples of the step, so that the points of
-/// all peers can be summed.
+/// The `record-series` job. Windows are aligned to wall-clock multiples of the step, so that data
+/// points can be summed across peers.
 pub(crate) struct RecordSeries {
     server: Weak<State>,
     history: SharedHistory,
@@ -102,7 +102,7 @@ impl Job for RecordSeries {
 
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         const STEP: u64 = history::STEP_SECONDS * 1_000_000;
-        /// Rates over a shorter time would be noise.
+        /// Rates measured over a shorter window would be too noisy.
         const WINDOW_MICROS_MIN: u64 = 1_000_000;
         let Some(server) = self.server.upgrade() else { return Ok(Next::Done) };
         let user = Principal::internal("monitor");

@@ -5,7 +5,7 @@ use skein_server::http::problem::Kind;
 use skein_server::http::reply::JSON;
 use skein_server::route::{Description, Parameter, Port, Resource, Routes};
 
-/// The OpenAPI document of a port, as JSON text.
+/// Generates the OpenAPI document for a port, as JSON text.
 pub fn document(routes: &Routes, port: Port) -> String {
     let paths: Map<_, _> = routes.of(port).map(|it| (it.path.to_owned(), path_item(it))).collect();
     let title = match port {

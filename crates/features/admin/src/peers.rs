@@ -13,13 +13,14 @@ use skein_server::http::reply::{JSON, whole};
 /// Makes a peer transfer its leaderships, or allows it to lead again. Returns immediately;
 /// `/admin/status` shows the progress.
 pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Answer {
-    // If `hots=0xB` were ignored, this peer would be drained instead of the other one.
+    // Ignoring a typo such as `hots=0xB` would drain this peer instead of the intended peer.
     let host = relay::host_or_own(view, parameter(query, "host"))?;
     relay::ask::<()>(view, host, PeerRequest::Drain(on)).await?;
     Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"draining\":{on}}}\n")))
 }
 
-/// Makes the cell forget the directory of a host, so that the host can return with an empty one.
+/// Makes the cell forget a host's data directory, so that the host can rejoin with an empty
+/// directory.
 pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     let host = host(query)?.ok_or_else(|| {
         Problem::bad_request(
@@ -30,7 +31,7 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     if revokes && host == view.host() {
         return Err(Problem::bad_request("A peer cannot revoke itself. Ask another peer. Nothing changed."));
     }
-    // This checks that the cohorts can do without the host.
+    // This also checks that the cohorts can tolerate losing the host.
     let mut forgotten = cell.admin().forget(host, view.deadline()).await?;
     if revokes {
         forgotten |= cell.change_catalog(Command::Revoke(host), view.deadline()).await?.changed;
@@ -39,8 +40,8 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     Ok(whole(JSON, format!("{{\"host\":\"{host}\",\"forgotten\":{forgotten},\"revoked\":{revoked}}}\n")))
 }
 
-/// Returns the plan for a forced recovery. With `confirms`, carries out the plan that the request
-/// names.
+/// Returns the plan for a forced recovery. If `confirms` is set, executes the plan specified in the
+/// request.
 pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: bool) -> Answer {
     let [keep, confirmed] = match confirms {
         true => parameters(query, ["keep", "plan"]),
@@ -79,7 +80,7 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
     Ok(whole(JSON, body))
 }
 
-/// The parameter `host`, if there is one.
+/// Parses the optional `host` parameter.
 fn host(query: Option<&str>) -> Answer<Option<HostId>> {
     parameter(query, "host").map(relay::parse_host).transpose()
 }

@@ -11,11 +11,11 @@ use tracing::{Event, Level};
 
 /// The maximum number of lines kept. The limit applies separately to audit lines.
 const LINES_MAX: usize = 1000;
-/// The longest message or value, in bytes.
+/// The maximum length of a message or field value, in bytes.
 const TEXT_BYTES_MAX: usize = 1000;
-/// The target of the lines that name users and keys.
+/// The tracing target for log lines that contain user names and keys.
 const AUDIT: &str = "audit";
-/// The field with the text of a response. It was written for one user, and may name keys.
+/// The field that holds a response's text, which is intended for one user and may contain keys.
 const PRIVATE_FIELD: &str = "detail";
 
 /// One line of the log.
@@ -53,7 +53,7 @@ struct KeptLines {
     last_time: u64,
 }
 
-/// The last lines of the process's log. Clones share them.
+/// The process's most recent log lines. Clones share the same buffer.
 #[derive(Debug, Clone, Default)]
 pub struct RecentLog(Arc<Mutex<KeptLines>>);
 

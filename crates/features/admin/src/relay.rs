@@ -1,5 +1,5 @@
-//! Request forwarding for `?host=`: any peer accepts a request about one peer, and proxies it to
-//! that peer.
+//! Request forwarding for `?host=`: any peer can accept a peer-specific request and proxy it to the
+//! target peer.
 //!
 //! The receiving peer checks the client's permissions, and hides what the client may not see. It
 //! then runs the request locally, or forwards it as JSON.
@@ -21,9 +21,9 @@ use std::sync::Weak;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout of a read-only request to one peer.
+/// The timeout for a read-only request to one peer.
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
-/// How long a request for all peers waits for the slowest.
+/// How long a request sent to all peers waits for the slowest peer.
 const ALL_WITHIN: Duration = Duration::from_secs(1);
 
 /// A request to one peer.
@@ -97,7 +97,7 @@ pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> 
     )))
 }
 
-/// The value of the parameter `host`.
+/// Parses the value of the `host` parameter.
 pub(crate) fn parse_host(raw: &str) -> Answer<HostId> {
     let text = text("host", raw)?;
     text.parse().map_err(|why| {
@@ -190,7 +190,7 @@ async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
     request.run(&view).await
 }
 
-/// Sends a request to the server of another peer.
+/// Sends a request to another peer's server.
 async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instant) -> Answer<Bytes> {
     let cell = view.cell()?;
     let answer = tokio::time::timeout_at(deadline, cell.ask(Service::Relay, host, body, deadline)).await;

@@ -1,4 +1,4 @@
-//! The routes of administration and monitoring.
+//! The administration and monitoring routes.
 
 use crate::{
     access, atlas, audit, catalog_keys, drives, health, jobs, monitor, openapi, peers, schema, status, table,
@@ -53,7 +53,7 @@ const TOKEN_ID: Parameter = Parameter::query("id", "The ID of a token.");
 const USER: Parameter = Parameter::query("user", "The name of a user.");
 const PLAIN: &str = "text/plain";
 
-/// This crate's rows of the route table.
+/// This crate's entries in the route table.
 pub(crate) fn routes() -> Vec<Route> {
     let routes = [
         Route::new(BOTH, READ, &["/catalog/{catalogKey}"], Needs::User, |r| {

@@ -1,5 +1,5 @@
-//! `/admin/schema`: reads and replaces the schema. A replacement must not drop the name of a table
-//! with rows by mistake.
+//! `/admin/schema`: reads and replaces the schema, with a safeguard against accidentally removing a
+//! non-empty table's name.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -20,13 +20,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Tables that are checked for rows at the same time.
+/// The number of tables checked for rows concurrently.
 const SIDE_BY_SIDE: usize = 8;
 /// The check stops after it has found this many tables with rows.
 const NAMED_MAX: usize = 10;
 /// The maximum number of attempts when other clients change the schema concurrently.
 const TRIES: u32 = 5;
-/// How long a change waits for new indexes, so that those of small tables are ready.
+/// How long a schema change waits for new indexes to build, so that indexes on small tables are
+/// ready when it returns.
 const BUILT_WITHIN: Duration = Duration::from_secs(1);
 /// Paths under which a PUT replaces the schema unchecked, as the reference implementation does.
 const UNGUARDED: &str = "/admin/treode/";
@@ -111,7 +112,7 @@ async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> Answe
     .version(version))
 }
 
-/// Whether any cohort has a row of the table. Also true if the time runs out.
+/// Whether the table has rows in any cohort. Also returns true on timeout.
 async fn has_rows(view: &View<'_>, table: TableId, deadline: Instant) -> bool {
     let request = ScanRequest::keys(table, Bytes::new(), None);
     let first =

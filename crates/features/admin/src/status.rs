@@ -1,5 +1,5 @@
-//! `GET /admin/status`: the state of the cell as JSON. The commands of `skein` parse it with the
-//! same types.
+//! `GET /admin/status`: the cell's status as JSON. The `skein` commands parse it with the same
+//! types.
 
 use skein_api::operating::{Diagnosis, diagnose};
 use skein_api::status::CellStatus;
@@ -18,7 +18,7 @@ struct StatusBody {
 pub(crate) async fn status(view: &View<'_>) -> Answer {
     let status = view.cell()?.monitor().status(view.deadline()).await;
     let body = serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status });
-    // Strings, numbers and lists of them always have a JSON form.
+    // Serialising strings, numbers and lists to JSON cannot fail.
     let body = body.map_err(|error| Problem::new(Kind::Internal, format!("write the status: {error}")))?;
     Ok(whole(JSON, body))
 }

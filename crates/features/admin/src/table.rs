@@ -17,10 +17,11 @@ use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::strict::repeated;
 
-/// Longest body, in bytes.
+/// The maximum request body size in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A field of the body. Indexes have names, as in `"index": {"city": "/address/city"}`.
+/// A field in the request body. Indexes are keyed by name, as in `"index": {"city":
+/// "/address/city"}`.
 #[derive(serde::Deserialize)]
 #[serde(untagged, expecting = "a setting is a string, null, or an object of these")]
 enum Setting {
@@ -124,7 +125,7 @@ fn name(segment: &str) -> Answer<String> {
     Ok(String::from_utf8_lossy(&decoded("the path", segment, Place::Path)?).into_owned())
 }
 
-/// Drops the table and, with the parameter `now`, purges it.
+/// Drops the table, and also purges it if the `now` parameter is set.
 pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
     let now = flag("now", parameter(query, "now"))?;
     let dropped = match table_names::newest_id(view, table).await {
@@ -188,7 +189,7 @@ fn event(id: TableId, name: Option<&str>, time: TxClock) -> TableEventBody {
     TableEventBody { id: id.to_string(), name: name.map(str::to_owned), time: time.0, restorable_until: None }
 }
 
-/// The dropped table with this former name, or with this ID.
+/// Finds a dropped table by its former name or its ID.
 async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
     let name = name(segment)?;
     let mut found = Tables(view.cell()?.admin()).dropped_tables(view.deadline()).await?;

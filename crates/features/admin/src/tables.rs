@@ -1,5 +1,5 @@
-//! `/admin/tables` lists the tables, and `/admin/tables/{table}/reclaim` frees the disk space of a
-//! table's deleted data. `skein table` parses the responses with the same types.
+//! `/admin/tables` lists the tables, and `/admin/tables/{table}/reclaim` frees the disk space used
+//! by a table's deleted data. `skein table` parses the responses with the same types.
 
 use crate::Tables;
 use http::StatusCode;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a list waits for the cohorts. Small tables are counted in this time.
+/// How long a list request waits for the cohorts. This is enough to count the rows in small tables.
 const QUICKLY: Duration = Duration::from_secs(1);
 /// The time limit for counting the rows of all tables, when a count is requested.
 const COUNT_FOR: Duration = Duration::from_secs(30);
@@ -97,7 +97,7 @@ pub(crate) async fn reclaim(view: &View<'_>, table: TableId) -> Answer {
     Ok(response)
 }
 
-/// The progress of a reclaim. Changes nothing.
+/// Reports the progress of a reclaim, without side effects.
 pub(crate) async fn reclaim_progress(view: &View<'_>, table: TableId) -> Answer {
     let peers = view.cell()?.admin().reclaim_progress(table).await;
     json_answer(&body(table, view.schema().retain(table), peers))

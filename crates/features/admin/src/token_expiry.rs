@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// A token with at most this lifetime is a session, such as the console's, if its user has a token
-/// that expires later.
+/// A token whose TTL is at most this long is treated as a session token (such as the console's),
+/// provided that its user has another token that expires later.
 const SESSION_MAX: Duration = Duration::from_secs(86_400);
 
-/// The job `watch-tokens`.
+/// The `watch-tokens` job.
 pub(crate) struct WatchTokens;
 
 impl Job for WatchTokens {
@@ -32,14 +32,15 @@ impl Job for WatchTokens {
     }
 }
 
-/// The subjects and details of the alerts. They name no user, because `observe` sees them.
+/// Returns the alert subjects and details. User names are omitted, because alerts are visible to
+/// anyone with the `observe` permission.
 fn expiring(access: &AccessState, now: TxClock) -> BTreeMap<String, String> {
     let mut alerts = BTreeMap::new();
     for (id, token) in access.tokens() {
         let Some(ends) = token.ends else { continue };
         let left_at = |time: TxClock| Duration::from_micros(ends.0.saturating_sub(time.0));
         let lifetime = left_at(token.created);
-        // A token from before the warning may belong to another client of the same user.
+        // A token issued before the warning may be in use by another client with the same user.
         let is_successor = |other: &TokenRecord| {
             let is_later = other.user == token.user && other.ends.is_none_or(|other| ends < other);
             other.replaces == Some(id)

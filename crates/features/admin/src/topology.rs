@@ -23,40 +23,39 @@ const PATIENCE: Duration = Duration::from_millis(500);
 /// The maximum age of cached leader responses. Requests are frequent, and leaders seldom change.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
-/// Where the cell's rows and catalog are, as far as one peer knows.
+/// One peer's view of where the cell's rows and catalog are located.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TopologyBody {
-    /// The cell.
+    /// The cell ID.
     pub cell: CellId,
-    /// Version of the atlas, or 0 without one.
+    /// The atlas version, or 0 if there is no atlas.
     pub atlas_version: u64,
-    /// The group that keeps the catalog.
+    /// The Raft group that stores the catalog.
     pub catalog: CatalogStatus,
-    /// The cohorts in the order of the atlas. The hash of a row modulo their number gives its
-    /// cohort.
+    /// The cohorts in atlas order. A row's cohort index is its hash modulo the number of cohorts.
     pub cohorts: Vec<Led>,
-    /// Where the peers serve HTTP. Peers that have not announced an address are left out.
+    /// The peers' HTTP addresses. Peers that have not advertised an address are omitted.
     pub peers: Vec<Reach>,
     /// Table IDs by name, for the tables on which the user has a permission. The hash of a row uses
     /// the table's ID.
     pub tables: BTreeMap<String, TableId>,
 }
 
-/// One cohort.
+/// A cohort's leader and members.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Led {
     /// The cohort's index in the atlas.
     pub index: usize,
     /// The cohort's leader, if known.
     pub leader: Option<HostId>,
-    /// Raft's term, or 0 if not known.
+    /// The Raft term, or 0 if unknown.
     pub term: u64,
-    /// The hosts that hold its rows.
+    /// The hosts that store the cohort's rows.
     pub hosts: BTreeSet<HostId>,
 }
 
-/// One peer.
+/// A peer and its address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Reach {
@@ -114,7 +113,7 @@ pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> A
     let mut response = if known {
         empty(StatusCode::NOT_MODIFIED)
     } else {
-        // Strings, numbers and lists of them always have a JSON form.
+        // Serialising strings, numbers and lists to JSON cannot fail.
         let bytes = serde_json::to_vec(&body)
             .map_err(|error| Problem::new(Kind::Internal, format!("write the flock: {error}")))?;
         whole("application/json", bytes)

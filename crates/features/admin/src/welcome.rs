@@ -1,5 +1,5 @@
-//! The landing page at `/` of the data port: the server's health, its tables, and first steps.
-//! Programs get a 404, as at any unknown path.
+//! The landing page at `/` on the data port, which shows the server's health, its tables and how to
+//! get started. Non-browser clients receive a 404, as for any unknown path.
 
 use http::Response;
 use http::header::{
@@ -19,16 +19,16 @@ const TABLES_MAX: usize = 100;
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:46em;margin:2em auto;padding:0 1em}\
      pre{background:#8882;padding:1em;overflow-x:auto}:root{color-scheme:light dark}";
 
-/// Whether the client is a browser that wants a page.
+/// Whether the client is a browser requesting an HTML page.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     RequestHeaders::pick(headers).wants_pages()
 }
 
-/// The page. `host` is the name by which the browser knows this port.
+/// Renders the page. `host` is the address that the browser used to reach this port.
 pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body> {
     let (data, admin) = (view.server_config().http_addr.port(), view.server_config().admin_addr.port());
     let host = host.and_then(|host| host.to_str().ok()).unwrap_or("localhost");
-    // The name without its port. An IPv6 address has colons of its own.
+    // Strip the port, allowing for the colons in an IPv6 address.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -47,7 +47,7 @@ pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body
     };
     let mut list = String::new();
     for table in tables.iter().take(TABLES_MAX) {
-        // Names of tables hold only letters, digits, _ and $. Writing to a string cannot fail.
+        // Table names contain only letters, digits, _ and $. Writing to a string cannot fail.
         let _ = write!(list, "<li><a href=\"//{rows_at}/{table}?limit=20\">{table}</a></li>");
     }
     match tables.len().checked_sub(TABLES_MAX) {
@@ -77,7 +77,7 @@ pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body
     response
 }
 
-/// Escapes the characters with a meaning in HTML, which also covers the quotes of a shell.
+/// Escapes HTML special characters, which include shell quote characters.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! The HTTP routes of apps: `/APP@HANDLER`, `/admin/apps` and `/admin/work`.
+//! The HTTP routes for apps: `/APP@HANDLER`, `/admin/apps` and `/admin/work`.
 
 mod admin;
 mod calls;
@@ -23,9 +23,9 @@ const ANY: &str = "*/*";
 const CALLED: &[(u16, &str)] =
     &[(200, "Done."), (202, "Durable, and not over yet."), (204, "Done, without a reply.")];
 const SEE: Needs = Needs::OneOf(&[Observe]);
-/// An app acts as a user, and its code, log and events may show any of that user's rows.
+/// An app runs as a user, so its code, log and events may expose any of that user's rows.
 const ACCESS: Needs = Needs::OneOf(&[Access]);
-/// The permission names the app, so the handler checks it.
+/// The permission is app-specific, so the handler checks it.
 const OF_APP: Needs = Needs::User;
 
 const APP: Parameter = Parameter::path("app", "The app's name.");
@@ -43,7 +43,7 @@ const DEAD_ID: Parameter = Parameter::query("id", "Only this event.");
 const TRIGGER: Parameter = Parameter::query("handler", "The handler.").required();
 const TRIGGER_TABLE: Parameter = Parameter::query("table", "The table, if the handler is on several.");
 
-/// This crate's rows of the route table.
+/// This crate's entries in the route table.
 fn routes() -> Vec<Route> {
     vec![
         Route::new(DATA, READ, &["/{app}@{handler}", "/{app}@{handler}/{key}"], OF_APP, |r| {
@@ -178,10 +178,10 @@ fn routes() -> Vec<Route> {
     ]
 }
 
-/// Starts the runtime of apps, and adds its routes to a server.
+/// Starts the app runtime and adds its routes to a server.
 ///
-/// Built-in workers are this program with the argument `work`. An app gets more than one only while
-/// the memory limits of all workers stay below `worker_bytes`.
+/// Built-in workers run this executable with the `work` argument. An app gets additional workers
+/// only while the sum of all workers' memory limits stays below `worker_bytes`.
 pub fn install(cell: &Cell, server: &mut Extensions, worker_bytes: u64) {
     let apps = Apps::start(cell.clone(), Box::new(Machine::new("/proc/self/exe".into(), worker_bytes)));
     server.routes.extend(routes());

@@ -1,4 +1,4 @@
-//! Functions for fuzz targets. Not part of the interface.
+//! Entry points for fuzz targets. Not part of the public API.
 
 use crate::rules::manifest::AppDocument;
 use crate::rules::protocol::{Report, Request};

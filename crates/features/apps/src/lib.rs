@@ -3,9 +3,9 @@
 //!
 //! The modules form layers, from top to bottom:
 //!
-//! * `runtime`: calls, the dispatchers of events, workflows, runs and administration;
+//! * `runtime`: calls, event dispatchers, workflows, runs and administration;
 //! * `workers`: pools of built-in workers, external workers and workers borrowed from other peers;
-//! * `rules`: manifests, schedules, queues, stored rows and the protocol of workers, without IO.
+//! * `rules`: I/O-free logic for manifests, schedules, queues, stored rows and the worker protocol.
 //!
 //! Everything is built on ordinary [`Cell`](skein_cell::Cell) transactions, so any peer may run any
 //! call or event, even concurrently with another peer. Running on the leader is only an

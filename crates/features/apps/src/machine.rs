@@ -1,4 +1,4 @@
-//! The operating-system resources of apps: worker processes, and connections to other servers.
+//! Operating system resources used by apps: worker processes and outbound connections.
 
 mod fetch;
 
@@ -35,7 +35,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(program: PathBuf, budget: u64) -> Machine {
-        // A worker spends half of its time waiting for its peer, for rows and for steps to commit.
+        // A worker spends half its time waiting for its peer to read rows and commit steps.
         let workers_max = 2 * std::thread::available_parallelism().map_or(1, |cores| cores.get());
         Machine { program, reserved: Arc::default(), budget, workers_max, client: fetch::Fetcher::default() }
     }
@@ -102,7 +102,7 @@ impl Platform for Machine {
     }
 }
 
-/// A built-in worker. Dropping it kills it.
+/// A built-in worker process, which is killed on drop.
 struct Process {
     child: Child,
     socket: BufReader<UnixStream>,

@@ -1,4 +1,4 @@
-//! Decisions, errors and formats, without IO.
+//! I/O-free decision logic, error types and data formats.
 
 pub(crate) mod error;
 pub(crate) mod manifest;

@@ -1,4 +1,4 @@
-//! The runtime of apps on one peer.
+//! The per-peer app runtime.
 
 mod admin;
 mod ages;
@@ -38,14 +38,14 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// The deadline of one step of background work.
+/// The deadline for one step of background work.
 fn step_deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-/// A handle on the apps of a cell, as one peer runs them. Clones share it.
+/// A handle to one peer's app runtime. Clones share the same runtime.
 ///
-/// Callers must check the permissions of clients. The runtime checks the permissions of apps.
+/// Callers must check client permissions. The runtime checks app permissions.
 #[derive(Clone)]
 pub struct Apps(Arc<Runtime>);
 
@@ -75,8 +75,9 @@ impl WeakApps {
 }
 
 impl Apps {
-    /// Dispatches the events of the cohorts that this peer leads, until [`Apps::stop`]. Requires a
-    /// tokio runtime. In a cell without apps, it is idle until the first deployment.
+    /// Dispatches events for the cohorts that this peer leads until [`Apps::stop`] is called.
+    /// Requires a tokio runtime. In a cell without apps, the runtime stays idle until the first
+    /// deployment.
     pub fn start(cell: Cell, platform: Box<dyn Platform>) -> Apps {
         let (pools, pending_attempts, borrowed_workers, lanes, watchers, stats) = Default::default();
         let (catalog, stopping) = (cell.catalog().state(), watch::channel(false).0);
@@ -123,7 +124,7 @@ impl Apps {
         })
     }
 
-    /// Waits for the next call of an external worker, for at most `within`.
+    /// Waits up to `within` for a call to hand to an external worker.
     pub fn take_call<'a>(
         &'a self,
         app: &'a str,
@@ -175,7 +176,7 @@ impl Apps {
         })
     }
 
-    // The futures of the cell are large, so each of them is boxed in one place.
+    // The futures returned by `Cell` are large, so each is boxed in a single place.
 
     fn refresh(&self, deadline: Instant) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(self.0.cell.refresh(deadline))

@@ -1,4 +1,4 @@
-//! The workers of one peer.
+//! The workers on one peer.
 
 mod external;
 mod pool;
@@ -18,11 +18,11 @@ pub trait Worker: Send {
     /// Sends a message, and waits for the next report.
     fn exchange(&mut self, message: ToWorker) -> BoxFuture<'_, Result<Bytes, WorkerError>>;
 
-    /// Whether the worker is believed to be able to accept a call.
+    /// A best-effort check that the worker can accept a call.
     fn is_usable(&mut self) -> bool;
 }
 
-/// Why a worker has sent no report.
+/// The reason that a worker did not send a report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerError {
     /// The worker was gone before it received the call.
@@ -31,10 +31,10 @@ pub enum WorkerError {
     Died(String),
 }
 
-/// What apps need from the machine: processes and connections.
+/// The operating system services that apps need: processes and connections.
 pub trait Platform: Send + Sync + 'static {
-    /// Starts a built-in worker, which loads the code. Also returns the code's manifest. The error
-    /// is for the author of the code.
+    /// Starts a built-in worker that loads the code, and returns it with the code's manifest. The
+    /// error message is intended for the code's author.
     fn launch<'a>(
         &'a self,
         app: &'a str,
@@ -42,10 +42,10 @@ pub trait Platform: Send + Sync + 'static {
         limits: AppLimits,
     ) -> BoxFuture<'a, Result<Launched, String>>;
 
-    /// Whether an app that has this many built-in workers may get another one.
+    /// Whether an app that already has this many built-in workers may start another.
     fn has_room(&self, workers: usize, limits: AppLimits) -> bool;
 
-    /// Sends a request of a workflow, if its host is allowed.
+    /// Sends a workflow's HTTP request if the target host is allowed.
     fn fetch(&self, request: Fetch) -> BoxFuture<'_, Result<Fetched, String>>;
 }
 

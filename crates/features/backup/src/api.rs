@@ -1,5 +1,5 @@
-//! The HTTP routes of backups: `/admin/backups`, `/admin/backup-schedule`, and the routes that
-//! restore a table's earlier rows.
+//! The HTTP routes for backups: `/admin/backups`, `/admin/backup-schedule`, and the routes that
+//! restore a table to an earlier state.
 
 mod rewind;
 
@@ -24,7 +24,7 @@ use skein_server::route::Verb::{Delete, Post, Put};
 use skein_server::route::{ADMIN, Needs, Parameter, READ, Route, SCAN_KEY, TABLE};
 use skein_server::{Extensions, View};
 
-/// The amount that a backup page is charged against the memory budget.
+/// The number of bytes reserved from the memory budget for each backup page.
 const PAGE_RESERVED_BYTES: usize = 8 << 20;
 
 const SEE: Needs = Needs::OneOf(&[Observe, Backup]);
@@ -37,7 +37,7 @@ const DRY_RUN: Parameter = Parameter::query("dry-run", "Only count the changes. 
 const SKIP_TRIGGERS: Parameter = Parameter::query("skip-triggers", "Fire no triggers. Needs no value.");
 const TARGET: Parameter = Parameter::query("target", "The address of the target.").required();
 
-/// This crate's rows of the route table.
+/// This crate's entries in the route table.
 fn routes() -> Vec<Route> {
     vec![
         Route::new(ADMIN, READ, &["/admin/backups"], SEE, |r| Box::pin(status(r.view)))
@@ -83,7 +83,7 @@ fn routes() -> Vec<Route> {
     ]
 }
 
-/// Adds the routes to a server. With a target, also starts the job that backs the cell up to it.
+/// Adds the routes to a server. If a target is given, also starts the backup job for that target.
 pub fn install(cell: &Cell, server: &mut Extensions, target: Option<Target>) {
     server.routes.extend(routes());
     let reports = Reports::default();
@@ -129,7 +129,7 @@ async fn source(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut Reques
     Ok(whole("application/octet-stream", permit.hold(response.into())))
 }
 
-/// Reads a body that only `skein` writes.
+/// Reads a request body in the internal format that the `skein` command uses.
 async fn message<T: DeserializeOwned>(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,

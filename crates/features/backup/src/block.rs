@@ -1,10 +1,10 @@
-//! Blocks: versions of rows of one table, by key and then newest first, compressed with zstd.
+//! Blocks: zstd-compressed row versions from one table, sorted by key and then newest first.
 //!
 //! ```text
 //! | { key length u16 | value length u32 | time u64 | header | key | value } … |
 //! ```
 //!
-//! Integers are little-endian. The header is that of a stored version.
+//! Integers are little-endian. The header uses the same format as a stored row version.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -14,19 +14,19 @@ use skein_storage::rows::{ScanRow, VersionHeader, put_header};
 use std::io;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A block ends when it has this many bytes before compression.
+/// The target block size in bytes, before compression.
 const BLOCK_BYTES: usize = 128 << 10;
-/// The largest block: a full one whose last version has the largest value.
+/// The maximum block size in bytes: a full block that ends with a maximum-size value.
 pub const BLOCK_BYTES_MAX: usize = VALUE_BYTES_MAX + 4 * BLOCK_BYTES;
 
-/// A fingerprint of a set of versions. It does not depend on their order.
+/// An order-independent fingerprint of a set of versions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// The number of versions.
     pub versions: u64,
-    /// Their size before compression.
+    /// The total uncompressed size in bytes.
     pub bytes: u64,
-    /// The sum of their hashes.
+    /// The sum of the version hashes.
     pub hash: u64,
 }
 
@@ -59,14 +59,14 @@ fn put(out: &mut BytesMut, row: &ScanRow) -> Digest {
     out.put_slice(&row.key);
     out.put_slice(value);
     if let Some(ttl) = row.info.ttl.filter(|ttl| ttl.sliding && *ttl != ttl.restarted()) {
-        // Reads move this deadline, so two backups of one version may differ in it.
+        // Reads advance this deadline, so it may differ between two backups of the same version.
         let info = VersionInfo { ttl: Some(ttl.restarted()), ..row.info };
         return put(&mut BytesMut::new(), &ScanRow { info, ..row.clone() });
     }
     Digest { versions: 1, bytes: (out.len() - start) as u64, hash: xxh3_64(&out[start..]) }
 }
 
-/// Encodes versions as blocks. Fails only if there is no memory.
+/// Encodes versions as blocks. Fails only if memory allocation fails.
 pub fn encode(rows: &[ScanRow]) -> io::Result<(Vec<Bytes>, Digest)> {
     let (mut blocks, mut digest, mut out) = (Vec::new(), Digest::default(), BytesMut::new());
     let mut compressor = zstd::bulk::Compressor::new(1)?;

@@ -1,4 +1,4 @@
-//! The cell as the source of backups. `docs/internals/backups.md` describes how they work.
+//! The backup source implementation for a cell. See `docs/internals/backups.md` for the design.
 
 use crate::block;
 use crate::source::{Cut, Page, Request, Response, Settings, Source, SourceError};
@@ -17,16 +17,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A page ends when it has this many bytes before compression.
+/// The target page size in bytes, before compression.
 const PAGE_BYTES: u64 = 2 << 20;
-/// A page of outcomes ends after this time. Its scan may pass many records that backups leave out.
+/// The time limit for a page of transaction outcomes. The scan may need to skip many records that
+/// are excluded from backups.
 const PAGE_WITHIN: Duration = Duration::from_secs(1);
-/// How many bytes are read while the previous ones are compressed.
+/// The number of bytes read ahead while the previous chunk is being compressed.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 /// The maximum TTL of a history pin.
 pub(crate) const PIN_LASTS_MAX: Duration = Duration::from_secs(3 * 86_400);
 
-/// A [`Cell`] as the [`Source`] of backups.
+/// A backup [`Source`] that reads from a [`Cell`].
 pub struct CellSource {
     cell: Cell,
 }
@@ -63,12 +64,12 @@ impl Source for CellSource {
 }
 
 impl CellSource {
-    /// Wraps a handle on a cell.
+    /// Wraps a cell handle.
     pub fn new(cell: Cell) -> CellSource {
         CellSource { cell }
     }
 
-    /// Replaces the schedule of backups.
+    /// Replaces the backup schedule.
     pub fn put_backup_schedule(
         &self,
         schedule: BackupSchedule,
@@ -117,7 +118,8 @@ impl CellSource {
         })
     }
 
-    /// Writes a row of [`BACKUPS`]. Returns whether its condition held; `None` on a full disk.
+    /// Writes a row to [`BACKUPS`]. Returns whether the condition held, or `None` if the disk is
+    /// full.
     pub(crate) async fn note(
         &self,
         key: Bytes,

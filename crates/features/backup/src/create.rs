@@ -15,26 +15,26 @@ use skein_model::system_tables::{CATALOG_KEYS, OUTCOMES};
 use skein_model::{Pick, TableId, TxClock, Window};
 use std::time::Duration;
 
-/// A run ends when it has this many bytes.
+/// The target size of a run file, in bytes.
 const RUN_BYTES: usize = 4 << 20;
-/// A new full backup follows after this many increments.
+/// A new full backup is taken after this many incremental backups.
 const CHAIN_MAX: usize = 64;
-/// How long the history stays pinned for a job that has died.
+/// How long history stays pinned after a job dies.
 const PIN_LASTS: Duration = Duration::from_secs(3600);
 
-/// Receives the number of versions that were handled since the last call.
+/// A progress callback, which receives the number of versions processed since its last call.
 pub type Progress<'a> = &'a (dyn Fn(u64) + Sync);
 
 /// Writes backups of a cell to a target.
 #[derive(Clone, Copy)]
 pub struct Job<'a> {
-    /// The cell.
+    /// The cell to back up.
     pub source: &'a dyn Source,
-    /// The target.
+    /// The backup destination.
     pub target: &'a Target,
-    /// Generates numbers that never repeat.
+    /// Generates unique numbers.
     pub random: &'a (dyn Fn() -> u64 + Sync),
-    /// How long a running backup waits for a cell or a target that does not respond.
+    /// How long a running backup waits for an unresponsive cell or target.
     pub patience: Duration,
     /// See [`Progress`].
     pub progress: Progress<'a>,
@@ -43,9 +43,9 @@ pub struct Job<'a> {
 /// The parent of the next backup, and whether a full backup is due.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// The backup on which an increment is based; `None` if there is no intact backup.
+    /// The base for an incremental backup, or `None` if there is no intact backup.
     pub parent: Option<Manifest>,
-    /// Whether a full backup is written, too.
+    /// Whether to also write a full backup.
     pub full: bool,
 }
 
@@ -53,14 +53,14 @@ impl Job<'_> {
     /// Backs up the current state, keeping its history pinned while doing so. See [`Job::back_up`].
     pub async fn run(&self, full: bool) -> Result<Vec<Manifest>, BackupError> {
         let holder = (self.random)();
-        // An increment needs whatever history there still is.
+        // An incremental backup needs all the history that is still available.
         let pin = |lasting| self.source.request(Request::Pin { holder, time: TxClock::ZERO, lasting });
         pin(PIN_LASTS).await?;
         let mut work = Box::pin(async { self.back_up(&self.cut().await?, full).await });
         let done = loop {
             match tokio::time::timeout(PIN_LASTS / 6, &mut work).await {
                 Ok(done) => break done,
-                // If the pin ends too early, the job notices that history is gone.
+                // If the pin expires too early, the job detects the missing history.
                 Err(_) => _ = pin(PIN_LASTS).await,
             }
         };
@@ -156,8 +156,8 @@ impl Job<'_> {
         Ok(backup)
     }
 
-    /// Completes an interrupted backup, if there is one that is still of use. `newest` is the
-    /// newest sound backup up to the cut.
+    /// Completes an interrupted backup if it is still usable. `newest` is the newest intact backup
+    /// up to the cut.
     async fn complete_interrupted(
         &self,
         cut: &Cut,
@@ -190,7 +190,7 @@ impl Job<'_> {
         Ok(None)
     }
 
-    /// The backup that the archive of a cell can continue, if there is a sound one.
+    /// Returns an intact backup from which the cell's archiving can resume, if there is one.
     pub async fn resume(&self, cell: &str) -> Result<Option<Manifest>, BackupError> {
         let repository = self.target.of(cell);
         let timeline = repository.timeline().await?;
@@ -211,8 +211,8 @@ impl Job<'_> {
         self.check_is_ours(&newest).await.map(|()| Some(newest))
     }
 
-    /// Archives the changes after `parent` and up to a cut. If there are none, it writes nothing,
-    /// unless `always`.
+    /// Archives the changes after `parent`, up to a cut. If there are no changes, nothing is
+    /// written unless `always` is set.
     pub async fn archive(
         &self,
         parent: &Manifest,
@@ -230,7 +230,7 @@ impl Job<'_> {
         if !is_news && !always {
             return Ok(None);
         }
-        // A copy of this cell may continue the same backups.
+        // A clone of this cell may be extending the same backup chain.
         let repository = self.target.of(&cut.cell);
         let after = if parent.id.kind == Kind::Archive { parent.id.since } else { parent.id.until };
         for id in repository.ending_after(after).await? {
@@ -257,7 +257,7 @@ impl Job<'_> {
         let latest = Window { pick: Pick::Latest, since: TxClock::ZERO, until };
         let (mut tables, mut without_history, mut has_gap) = (Vec::new(), 0, false);
         for table in &cut.tables {
-            // The chunks of a dropped table are left out with its rows.
+            // A dropped table's chunks are omitted along with its rows.
             if table
                 .owner_of_chunks()
                 .is_some_and(|owner| tables.iter().all(|it: &TableBackup| it.id != owner))
@@ -278,7 +278,7 @@ impl Job<'_> {
                 (saved.clone(), pick)
                 && since < dropped
             {
-                // The moment before a drop is a likely one to restore.
+                // The point just before a table was dropped is a likely recovery target.
                 saved = runs.add(*table, Window { pick, since, until: dropped.prev() }).await;
                 saved = saved.map(|saved| TableBackup { dropped: Some(dropped), ..saved });
             }
@@ -311,7 +311,7 @@ impl Job<'_> {
         if kind != Kind::Archive {
             tables.push(runs.add(CATALOG_KEYS, latest).await?);
         }
-        // Outcomes never change, so those that the cell has forgotten leave no gap that matters.
+        // Outcomes are immutable, so any gap left by garbage-collected outcomes is harmless.
         let continues = !is_full && parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());
         tables.push(runs.add(OUTCOMES, if continues { Window { since, ..latest } } else { latest }).await?);
         tables.sort_by_key(|table| table.id);
@@ -367,7 +367,7 @@ struct Checkpoint {
     cut: Cut,
     kind: Kind,
     parent: Option<BackupId>,
-    /// The number of this attempt.
+    /// The number that identifies this attempt.
     number: u64,
     attempts: Attempts,
     /// The sizes of the runs in the target.
@@ -380,7 +380,7 @@ struct Checkpoint {
 struct TableCopy {
     window: Window,
     saved: TableBackup,
-    /// Where its next page begins; `None` at the end.
+    /// The start of the next page, or `None` when the copy is complete.
     next: Option<(Bytes, TxClock)>,
 }
 
@@ -436,7 +436,7 @@ impl Runs<'_> {
                 let (run, start) = (self.state.sizes.len(), self.open.len() as u64);
                 let framing = self.repository.run(self.state.number, run);
                 blocks.into_iter().for_each(|block| framing.put(&mut self.open, &block));
-                // Small segments are joined, which keeps the manifest small.
+                // Merge small segments to keep the manifest small.
                 let is_small = |it: &mut Segment| {
                     (it.run, it.bytes.end) == (run, start) && start - it.bytes.start < RUN_BYTES as u64 / 2
                 };
@@ -452,7 +452,7 @@ impl Runs<'_> {
         Ok(self.state.tables[at].saved.clone())
     }
 
-    /// Writes the open run if it has at least this many bytes, and then perhaps a checkpoint.
+    /// Writes the open run if it has reached `bytes` bytes, followed by a checkpoint if one is due.
     async fn close_from(&mut self, bytes: usize) -> Result<(), BackupError> {
         if self.open.len() < bytes {
             return Ok(());
@@ -461,12 +461,12 @@ impl Runs<'_> {
         let file = self.repository.run(number, self.state.sizes.len()).file;
         patiently(self.job.patience, || self.repository.put(&file, run.clone())).await?;
         self.state.sizes.push(run.len() as u64);
-        // Checkpoints grow with the backup, so they become rarer. At most a sixteenth of the work
-        // is redone.
+        // Checkpoints grow with the backup, so they are written progressively less often. At most a
+        // sixteenth of the work is redone.
         let runs = self.state.sizes.len();
         if self.state.kind != Kind::Archive && RUN_BYTES <= run.len() && self.checkpointed + runs / 16 <= runs
         {
-            // A copy of the cell must not continue this backup.
+            // A clone of the cell must not resume this backup.
             self.job.ask(Request::Remember(number, true)).await?;
             let file = format!("{}/unfinished/{number:016x}-{runs}", self.repository.cell());
             patiently(self.job.patience, || self.repository.put_document(&file, &self.state)).await?;

@@ -1,4 +1,4 @@
-//! The error type of backups.
+//! The error type for backup operations.
 
 use crate::source::SourceError;
 
@@ -8,33 +8,33 @@ pub enum BackupError {
     /// The key, the format or the choice of cell is wrong. The message includes the remedy.
     #[error("{0}")]
     Config(String),
-    /// The address of the target, or a setting for it, is wrong.
+    /// The target's address or configuration is invalid.
     #[error("cannot use {target} for backups: {why}")]
     WrongTarget {
-        /// Its address, unless that may hold a secret.
+        /// The target address, omitted if it may contain a secret.
         target: String,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
-    /// The target has no backups, or none of the requested cell.
+    /// The target contains no backups, or none for the requested cell.
     #[error("{0}")]
     NoBackups(String),
     /// The target did not respond, or rejected the request.
     #[error("the target {target} failed: {why}")]
     Target {
-        /// Its address.
+        /// The target address.
         target: String,
         /// The error from the target.
         why: String,
-        /// Whether the same request may succeed soon.
+        /// Whether the error is transient, so that a retry may succeed.
         passing: bool,
     },
     /// A backup file is missing or corrupt.
     #[error("{file} is damaged: {why}")]
     Damaged {
-        /// Its name within the target.
+        /// The file name within the target.
         file: String,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
     /// No backup covers the requested point in time.
@@ -43,7 +43,8 @@ pub enum BackupError {
     /// The cell did not respond, or rejected the request.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// The target had backups of this cell, and has none now. Nothing was written.
+    /// The target previously contained backups of this cell, but no longer does. Nothing was
+    /// written.
     #[error(
         "{0} had backups of this cell and is empty now; mount its disk or, if they were deleted on purpose, \
          start again with skein backup create {0} --full"

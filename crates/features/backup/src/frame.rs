@@ -5,8 +5,9 @@
 //! | length u32 le | xxh3-64 of the payload, seeded by the file's name and the offset | payload |
 //! ```
 //!
-//! With a key, the payload is encrypted with AES-256-GCM. Each file has a key of its own, derived
-//! from its name by HKDF, and the frame's offset is the nonce. So no name may be used twice.
+//! If a key is configured, the payload is encrypted with AES-256-GCM. Each file has its own key,
+//! derived from the file name with HKDF, and the frame offset is the nonce. File names must
+//! therefore never be reused.
 
 use crate::BackupError;
 use base64::Engine;
@@ -19,7 +20,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 const HEADER_BYTES: usize = 12;
 const KEY_PREFIX: &str = "skein-backup-key ";
 
-/// The secret with which backups are encrypted: 32 random bytes.
+/// The backup encryption key: 32 random bytes.
 #[derive(Clone)]
 pub struct Key(pub [u8; 32]);
 
@@ -29,7 +30,7 @@ impl Key {
         Some(Key(BASE64_STANDARD.decode(text.trim().strip_prefix(KEY_PREFIX)?).ok()?.try_into().ok()?))
     }
 
-    /// The text of a key file.
+    /// Formats the key as the contents of a key file.
     pub fn text(&self) -> String {
         format!("{KEY_PREFIX}{}\n", BASE64_STANDARD.encode(self.0))
     }
@@ -56,7 +57,7 @@ impl Framing {
         Framing { file, cipher }
     }
 
-    /// Appends a frame to `out`, which is the file so far.
+    /// Appends a frame to `out`, which holds the file contents so far.
     pub(crate) fn put(&self, out: &mut Vec<u8>, payload: &[u8]) {
         let (offset, mut payload) = (out.len() as u64, payload.to_vec());
         if let Some(cipher) = &self.cipher {
@@ -75,7 +76,7 @@ impl Framing {
         HEADER_BYTES + bytes.try_get_u32_le().unwrap_or(0) as usize
     }
 
-    /// The payload of a frame that lies at `offset`.
+    /// Verifies the frame at `offset` and returns its payload.
     pub(crate) fn open(&self, offset: u64, mut frame: Bytes) -> Result<Bytes, BackupError> {
         let damaged = |why| BackupError::damaged(&self.file, format!("the frame at byte {offset} {why}"));
         if frame.len() != Framing::length(&frame) {

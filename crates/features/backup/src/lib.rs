@@ -2,9 +2,10 @@
 //! them, and the jobs that write, read, verify and prune them. `docs/internals/backups.md`
 //! describes how they work.
 //!
-//! The pure modules come first: [`block`], `frame`, `manifest`, `timeline`. Then `target` and
-//! [`source`], which are the two ends of a job. Then the jobs: `create`, `snapshot`, `verify`,
-//! `prune`. Last, what runs on a cell: `cell_source`, `watchdog`, `scheduler`, `restore` and `api`.
+//! Start with the I/O-free modules: [`block`], `frame`, `manifest` and `timeline`. Next, read
+//! `target` and [`source`], the two ends of a job, followed by the jobs themselves: `create`,
+//! `snapshot`, `verify` and `prune`. The remaining modules run on a cell: `cell_source`,
+//! `watchdog`, `scheduler`, `restore` and `api`.
 #![forbid(unsafe_code)]
 
 mod api;

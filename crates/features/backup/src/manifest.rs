@@ -13,7 +13,7 @@ use skein_model::{TableId, TxClock};
 use std::fmt;
 use std::time::UNIX_EPOCH;
 
-/// The format of manifests, and of the files that they name.
+/// The format version of manifests and the files that they reference.
 const FORMAT: u32 = 2;
 const MANIFEST_BYTES_MAX: usize = 1 << 30;
 
@@ -22,7 +22,8 @@ skein_model::named! {
     /// later variant.
     #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     Kind {
-        /// An increment over a few seconds, which a longer one replaces later.
+        /// An incremental backup that covers a few seconds, and is later superseded by a longer
+        /// incremental backup.
         Archive = "archive",
         /// All versions since an earlier backup.
         Increment = "increment",
@@ -37,14 +38,15 @@ skein_model::named! {
     Coverage {
         /// Any point in time since the parent backup.
         Exact = "exact",
-        /// The rows at any such point, but the schema changed at an unknown time.
+        /// The rows at any point since the parent backup, but the schema changed at an unknown
+        /// time.
         Rows = "rows",
         /// Only the backup's end timestamp.
         End = "end",
     }
 }
 
-/// The name of a backup. IDs are ordered by their end.
+/// A backup's name. IDs are ordered by end timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct BackupId {
@@ -56,7 +58,7 @@ pub struct BackupId {
     pub since: TxClock,
     /// The points in time that the backup can restore.
     pub coverage: Coverage,
-    /// A random number, which also names its runs.
+    /// A random number, which also appears in the names of the backup's runs.
     pub number: u64,
 }
 
@@ -69,7 +71,7 @@ impl fmt::Display for BackupId {
 }
 
 impl BackupId {
-    /// Parses a name; `None` if it is not that of a backup.
+    /// Parses a backup name. Returns `None` if it is invalid.
     pub fn parse(name: &str) -> Option<BackupId> {
         let [until, kind, micros, coverage, number] = name.split('_').collect::<Vec<_>>()[..] else {
             return None;
@@ -100,24 +102,24 @@ impl TryFrom<String> for BackupId {
 /// The description of one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Its name.
+    /// The backup ID.
     pub id: BackupId,
     /// The cell's metadata at the backup's timestamp.
     pub cut: Cut,
-    /// The tables that existed then, in ascending order.
+    /// The tables that existed at the backup's timestamp, in ascending order.
     pub tables: Vec<TableBackup>,
-    /// The size of each of its runs, the files with its blocks.
+    /// The size in bytes of each run (a file that contains the backup's blocks).
     pub runs: Vec<u64>,
-    /// The interrupted attempts that wrote its first runs.
+    /// The interrupted attempts that wrote the backup's first runs.
     #[serde(default)]
     pub(crate) attempts: Attempts,
-    /// Whether the cell has recorded that it wrote this backup. It cannot on a full disk.
+    /// Whether the cell has recorded that it wrote this backup. Recording fails if the disk is
+    /// full.
     pub remembered: bool,
 }
 
-/// For each interrupted attempt at a backup: its number, and how many runs there were at its end.
-/// Each attempt writes under a number of its own, because a file name must never be encrypted
-/// twice.
+/// The number and final run count of each interrupted attempt at a backup. Each attempt uses its
+/// own number in file names, because encryption requires that a file name is never reused.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attempts(pub(crate) Vec<(u64, usize)>);
 
@@ -126,7 +128,7 @@ impl Attempts {
     /// backup's runs without reading its manifest.
     pub(crate) const SHARED_BITS: u64 = (1 << 40) - 1;
 
-    /// The number in the name of a run. `last` is that of the last attempt.
+    /// The attempt number in a run's file name. `last` is the number of the final attempt.
     pub(crate) fn number_of(&self, run: usize, last: u64) -> u64 {
         self.0.iter().find(|(_, end)| run < *end).map_or(last, |(number, _)| *number)
     }
@@ -135,11 +137,11 @@ impl Attempts {
 /// One table's data in one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableBackup {
-    /// The table.
+    /// The table ID.
     pub id: TableId,
-    /// Whether a restore of the table needs no earlier backup.
+    /// Whether the table can be restored without any earlier backup.
     pub whole: bool,
-    /// When it was dropped, if that was within the span of this backup.
+    /// When the table was dropped, if that happened in the period that this backup covers.
     pub dropped: Option<TxClock>,
     /// The digest of the versions.
     pub digest: Digest,
@@ -155,7 +157,7 @@ pub(crate) struct Segment {
 }
 
 impl Manifest {
-    /// The total size of the backup's runs.
+    /// The total size of the backup's runs, in bytes.
     pub fn stored_bytes(&self) -> u64 {
         self.runs.iter().sum()
     }
@@ -165,7 +167,7 @@ impl Manifest {
         self.tables.binary_search_by_key(&id, |table| table.id).ok().map(|position| &self.tables[position])
     }
 
-    /// Decodes the file of this name.
+    /// Decodes the contents of the manifest file named `file`.
     pub fn decode(file: &str, bytes: Bytes, key: Option<&Key>) -> Result<Manifest, BackupError> {
         decode(file, bytes, key)
     }

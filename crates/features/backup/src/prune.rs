@@ -15,21 +15,21 @@ use std::collections::BTreeSet;
 
 const GRACE_MICROS: u64 = 86_400_000_000;
 
-/// What a prune did.
+/// The result of a prune.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Pruned {
     /// The number of deleted files.
     pub deleted: usize,
-    /// Their size in bytes, without that of manifests.
+    /// The total size of the deleted files in bytes, excluding manifests.
     pub freed_bytes: u64,
-    /// The number of unneeded files that a later prune deletes.
+    /// The number of unneeded files left for a later prune to delete.
     pub waiting: usize,
 }
 
 impl Repository {
-    /// Deletes the manifests of the backups that are damaged or incomplete, and returns their
-    /// number. Later prunes delete their runs. Deletes nothing unless the newest backup is sound.
+    /// Deletes the manifests of damaged or incomplete backups, and returns the number deleted.
+    /// Later prunes delete their runs. Nothing is deleted unless the newest backup is intact.
     pub async fn delete_damaged(&self) -> Result<usize, BackupError> {
         let timeline = self.timeline().await?;
         if let Some(newest) = timeline.newest() {
@@ -45,9 +45,10 @@ impl Repository {
     /// Prunes the backups. With `at_once`, unneeded backups are deleted without the one-day grace
     /// period.
     ///
-    /// Deletes nothing while files of the newest backup's chain are missing.
+    /// Nothing is deleted while any file in the newest backup's chain is missing.
     pub async fn prune(&self, keep: Keep, now: TxClock, at_once: bool) -> Result<Pruned, BackupError> {
-        // The runs are listed first, so a backup that ends meanwhile does not look abandoned.
+        // List the runs first, so that a backup that finishes concurrently does not appear
+        // abandoned.
         let runs = self.list("runs").await?;
         let (damaged, timeline) = (self.ids_in("damaged").await?, self.timeline().await?);
         let Some(newest) = timeline.newest() else { return Ok(Pruned::default()) };

@@ -1,8 +1,8 @@
-//! Restores a backup as a new cell of one host.
+//! Restores a backup into a new single-host cell.
 //!
-//! The cell is bootstrapped as usual, and stopped. Then a store with the restored rows takes the
-//! place of each empty one, so the rows never pass through a log. The load stores checkpoints in
-//! the directory, from which the same restore resumes after an interruption.
+//! The cell is bootstrapped as usual and then stopped. Each empty store is replaced by a store that
+//! contains the restored rows, so the rows bypass the log. The restore writes checkpoints to the
+//! data directory, so that it can resume after an interruption.
 
 use crate::block::Digest;
 use crate::{BackupError, Progress, Snapshot};
@@ -37,14 +37,14 @@ pub const CHECKPOINT_FILE: &str = "restore.checkpoint";
 const CHECKPOINT_KIND: skein_files::Kind =
     skein_files::Kind { name: "skein-restore", format: 1, bytes_max: 1 << 20 };
 
-/// Why a restore failed. The directory cannot be served then. If the backup or its target is the
-/// cause, this is a [`BackupError`].
+/// The reason that a restore failed. The data directory cannot be served after a failure. If the
+/// cause is the backup or its target, this is a [`BackupError`].
 pub type RestoreError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The options for a restored cell.
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreOptions {
-    /// The number of its cohorts, a power of two.
+    /// The number of cohorts, which must be a power of two.
     pub cohorts: usize,
     /// Whether to restore superseded versions as well.
     pub history: bool,
@@ -59,7 +59,7 @@ pub struct RestoreOptions {
 struct Checkpoint {
     /// Identifies the directory, the snapshot, the users and the options.
     task: String,
-    /// When the new cell begins.
+    /// The new cell's initial timestamp.
     start: TxClock,
     groups: Vec<RaftGroupId>,
     /// Whether the cell has triggers or unique indexes.
@@ -94,15 +94,15 @@ impl Checkpoint {
     }
 }
 
-/// Whether the directory has an interrupted restore that [`restore`] continues when it is called
+/// Whether the directory contains an interrupted restore that [`restore`] would resume if called
 /// with the same arguments.
 pub fn can_resume(options: &CellOptions, snapshot: &Snapshot, shape: RestoreOptions) -> bool {
     let task = Checkpoint::task(options, snapshot, shape);
     Checkpoint::read(options).is_some_and(|it| it.task == task)
 }
 
-/// Restores a snapshot into the directory that `options` name. It must be new, unless the restore
-/// [can resume](can_resume). The apps of the new cell are paused.
+/// Restores a snapshot into the directory specified in `options`. The directory must be new, unless
+/// the restore [can resume](can_resume). Apps in the new cell are paused.
 pub fn restore<'a>(
     options: CellOptions,
     snapshot: &'a Snapshot,
@@ -148,7 +148,7 @@ async fn fill(
         let mut reader = snapshot.read(table, KeyRange { start: checkpoint.key.clone(), end: None });
         let mut next = reader.next_versions().await?;
         while let Some(versions) = next {
-            // A checkpoint lies between two rows.
+            // Checkpoints are taken only at row boundaries.
             if durable + CHECKPOINT_BYTES.max(durable / 16) <= checkpoint.bytes
                 && let Some((first, None)) = versions.first()
             {
@@ -242,8 +242,8 @@ async fn set_up(options: CellOptions) -> Result<(), RestoreError> {
     marked
 }
 
-/// Opens a restored directory, and compares the digest of each table, and that of the outcomes,
-/// with the snapshot's.
+/// Opens a restored directory, and compares the digests of each table and of the transaction
+/// outcomes with the snapshot.
 pub fn compare_restored(
     options: CellOptions,
     snapshot: &Snapshot,
@@ -290,7 +290,7 @@ async fn open(options: CellOptions) -> Result<Cell, RestoreError> {
 /// Which versions a pass over a table loads.
 #[derive(Clone, Copy)]
 enum Pass {
-    /// The outcomes of transactions, each into the store of its anchor.
+    /// Transaction outcomes, each loaded into its anchor cohort's store.
     Outcomes,
     /// The rows that have a value at this timestamp.
     Rows(TxClock),
@@ -335,7 +335,7 @@ fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizo
     Ok(Horizons { default: snapshot.history_since(None), tables, ..Horizons::default() })
 }
 
-/// Bootstraps the cell and fills its catalog. Returns the stores of the cohorts, in their order.
+/// Bootstraps the cell and populates its catalog. Returns the stores in cohort order.
 async fn found(
     cell: &Cell,
     snapshot: &Snapshot,
@@ -392,7 +392,7 @@ async fn found(
 }
 
 impl Snapshot {
-    /// The apps, if the cell has ever had one.
+    /// The app state, if the cell has ever had an app.
     pub async fn apps(&self) -> Result<Option<AppState>, RestoreError> {
         let rows = self.read(APP_CODE, KeyRange::of_prefix(STATE_KEY)).next().await?.unwrap_or_default();
         let value = rows.first().and_then(|row| row.value.as_ref());

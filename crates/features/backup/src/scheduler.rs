@@ -1,9 +1,9 @@
 //! Continuous archiving and scheduled backups: writes the archive to a target every few seconds,
 //! and an incremental backup on the schedule.
 //!
-//! Several peers may have the same target. The one that holds its lease works, and another one
-//! takes over when the lease is no longer renewed, or when its holder cannot use the target. If two
-//! work at once, both write valid backups.
+//! Several peers may share a target. Only the lease holder writes backups. Another peer takes over
+//! when the lease is no longer renewed, or when the holder cannot use the target. If two peers run
+//! concurrently, both still write valid backups.
 
 use crate::cell_source::{CellSource, PIN_LASTS_MAX};
 use crate::source::{Request, Source};
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const ARCHIVE_EVERY: Duration = Duration::from_secs(5);
-/// An idle cell still writes to its target this often, which shows that the target works.
+/// How often an idle cell writes to its target, to confirm that the target is working.
 const IDLE_EVERY: Duration = Duration::from_secs(60);
 const RENEW_EVERY: Duration = Duration::from_secs(2);
 const READ_EVERY: Duration = Duration::from_secs(7 * 86_400);
@@ -35,17 +35,17 @@ const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
 
-/// The job `back-up`, which backs the cell up to a target by the schedule.
+/// The `back-up` job, which writes scheduled backups of the cell to a target.
 pub(crate) struct BackUp(pub(crate) Target, pub(crate) Reports);
 
 impl skein_cell::Job for BackUp {
     const NAME: &str = "back-up";
 
-    /// Works for as long as this peer has the lease.
+    /// Runs for as long as this peer holds the lease.
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
         let cell = &CellSource::new(cell.clone());
         let (target, random) = (&self.0, || cell.random_u64());
-        // The same path on two hosts names two targets.
+        // The same local path on two hosts refers to two different targets.
         let host = Some(cell.host()).filter(|_| !target.is_remote());
         let Ok(name) = cell.name() else { return Ok(Next::Idle(Duration::MAX)) };
         let Some(expected) = cell.state().backups.registered(target.address(), host).cloned() else {
@@ -90,11 +90,11 @@ struct Scheduler<'a> {
     repository: Repository,
     expected: ExpectedTarget,
     reports: &'a Reports,
-    /// Whether the records of damage in the target have changed since the last check.
+    /// Whether the target's damage records have changed since the last check.
     is_check_due: AtomicBool,
     status: Mutex<BackupStatus>,
-    /// The backup that the archive continues; `None` until a backup has shown the target to be
-    /// sound.
+    /// The backup that archiving continues from. `None` until a backup has confirmed that the
+    /// target is healthy.
     newest: Mutex<Option<Manifest>>,
 }
 
@@ -125,7 +125,7 @@ impl Scheduler<'_> {
             *locked(&self.status) = BackupStatus { host, running: false, yields: false, ..before };
         }
         let status = BackupStatus { reported: self.cell.now().0, ..locked(&self.status).clone() };
-        // A holder that yields goes on renewing its lease, which must not stop its successor.
+        // A holder that is yielding keeps renewing its lease, which must not block its successor.
         let condition = Some(read.read_time).filter(|_| !is_held);
         let has_lease =
             self.cell.note(key.clone(), WriteOp::Update(codec::to_value(&status)), condition).await?
@@ -140,7 +140,8 @@ impl Scheduler<'_> {
         matches!(timeout(INSPECT_EVERY, self.repository.probe()).await, Ok(Ok(())))
     }
 
-    /// Notices damage that another check has recorded, and whether this peer has lost the target.
+    /// Detects damage recorded by other checks, and whether this peer has lost access to the
+    /// target.
     async fn inspect(&self) {
         let mut known = None;
         loop {
@@ -176,7 +177,7 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Keeps the history since the last backup, which the next increment needs.
+    /// Pins the history since the last backup, which the next incremental backup needs.
     async fn pin(&self, since: Option<u64>) -> Result<(), BackupError> {
         let (holder, time) = (
             skein_model::row_hash(BACKUPS, &BackupStatus::key(&self.expected)).into(),
@@ -258,7 +259,7 @@ impl Scheduler<'_> {
             {
                 locked(&self.status).running = true;
                 let done = self.back_up_once(newest).await;
-                // Looking at an empty target costs nothing, and its disk may be mounted soon.
+                // Checking an empty target is cheap, and its disk may be mounted soon.
                 let is_emptied = matches!(done, Err(BackupError::Emptied(_)));
                 let trouble = trouble("backup", done);
                 let mut status = locked(&self.status);
@@ -280,13 +281,13 @@ impl Scheduler<'_> {
             let checked = self.job.check_not_empty(self.repository.cell()).await;
             checked.inspect_err(|_| *locked(&self.newest) = None)?;
         }
-        // A backup that ends where a part of the archive ends makes the earlier parts unneeded.
+        // A backup that ends on an archive part boundary supersedes the earlier parts.
         let cut = match newest {
             Some(newest) => newest.cut,
             None => {
                 self.pin(backed_up).await?;
                 let cut = self.job.cut().await?;
-                // After a restart, the archive continues at once if it can.
+                // After a restart, resume archiving immediately if possible.
                 if let Some(newest) = self.job.resume(&cut.cell).await? {
                     *locked(&self.newest) = Some(newest);
                     return Ok(());
@@ -345,7 +346,7 @@ impl Scheduler<'_> {
     }
 }
 
-/// Counts a failed step, and returns its text.
+/// Counts a failed step and returns its error message.
 fn trouble(step: &'static str, result: Result<(), BackupError>) -> Option<String> {
     let error = result.err()?;
     counter!("skein_backup_failures_total", "step" => step).increment(1);

@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How much the readers of all backups of a chain fetch ahead, together.
+/// The total read-ahead budget for all backups in a chain, in bytes.
 const FETCHED_BYTES: usize = 8 << 20;
 /// How long a reader waits for a target that does not respond.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -24,19 +24,20 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// A cell's state at one point in time.
 pub struct Snapshot {
     pub(crate) repository: Repository,
-    /// The newest backup first. The last one is full.
+    /// The backup chain, newest first. The last element is a full backup.
     pub(crate) chain: Vec<Manifest>,
     /// The snapshot's timestamp.
     pub at: TxClock,
     /// The latest timestamp of any of the cell's backups.
     pub newest: TxClock,
-    /// The users and the schedule of the newest readable backup, so that going back in time revives
-    /// no revoked token.
+    /// The users and schedule from the newest readable backup, so that restoring an earlier state
+    /// does not reinstate revoked tokens.
     pub settings: Settings,
 }
 
 impl Repository {
-    /// The cell at a timestamp, or as of its newest backup. Checks that all files are present.
+    /// Opens a snapshot at the given timestamp, or as of the newest backup. Checks that all files
+    /// are present.
     pub async fn snapshot(&self, at: Option<TxClock>) -> Result<Snapshot, BackupError> {
         let timeline = self.timeline().await?;
         let newest = timeline.all().last().map_or(TxClock::ZERO, |id| id.until);
@@ -54,7 +55,7 @@ impl Repository {
         Ok(Snapshot { repository: self.clone(), chain, at, newest, settings })
     }
 
-    /// The settings in the newest readable backup from this one on.
+    /// The settings from the newest readable backup at or after `from`.
     async fn newest_settings(&self, timeline: &Timeline, from: &Manifest) -> Result<Settings, BackupError> {
         for id in timeline.all().iter().rev().take_while(|id| from.id.until < id.until) {
             match self.manifest(*id).await {
@@ -72,7 +73,7 @@ impl Snapshot {
         &self.chain[0].cut
     }
 
-    /// The tables, with those of apps and of chunks, in ascending order.
+    /// The tables in ascending order, including app and chunk tables.
     pub fn tables(&self) -> Vec<TableId> {
         let exists = |table: &&TableBackup| {
             (!table.id.is_reserved() || APP_TABLES.contains(&table.id))
@@ -106,7 +107,7 @@ impl Snapshot {
             if !schema.has(table.id) {
                 let settings =
                     settings.remove(name).into_iter().flatten().map(|(field, value)| (field, Some(value)));
-                // If its name is taken, the table keeps its rows under its ID.
+                // If the name is taken, the table's rows remain accessible by table ID.
                 schema = schema.with_table(name, table.id, &settings.collect()).unwrap_or(schema);
             }
         }
@@ -131,8 +132,8 @@ impl Snapshot {
         }))
     }
 
-    /// The timestamp from which the chain has every version of a table. `None` stands for a table
-    /// that every backup in the chain continues.
+    /// The timestamp from which the chain holds a table's complete history. Pass `None` for a table
+    /// whose history is continuous across every backup in the chain.
     pub fn history_since(&self, table: Option<TableId>) -> TxClock {
         let begins = |backup: &Manifest| match backup.id.coverage {
             Coverage::End => Some(backup.id.until),
@@ -141,7 +142,7 @@ impl Snapshot {
         self.chain.iter().find_map(begins).unwrap_or(self.at)
     }
 
-    /// Reads a range of a table, of [`CATALOG_KEYS`], or of the outcomes of transactions.
+    /// Reads a key range from a table, from [`CATALOG_KEYS`], or from the transaction outcomes.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
         // The keys have no history, so they come from the last backup up to the snapshot's
         // timestamp.
@@ -175,7 +176,7 @@ pub struct TableReader {
 }
 
 impl TableReader {
-    /// The next rows, each with a value; `None` at the end.
+    /// Returns the next batch of live rows, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<ScanRow>>, BackupError> {
         while let Some(versions) = self.next_versions().await? {
             let newest = versions
@@ -209,7 +210,7 @@ impl TableReader {
                 }
             }
             self.layers.retain(|(_, versions)| !versions.is_empty());
-            // Up to this version, the content of each layer is known.
+            // Every layer has been read at least up to this version.
             let known = self.layers.iter().filter_map(|(_, versions)| versions.back()).map(place).min();
             let Some((key, time)) = known.map(|(key, time)| (key.clone(), time)) else { return Ok(None) };
             let mut rows = Vec::new();
@@ -241,10 +242,10 @@ pub(crate) struct TableBackupReader {
     attempts: Attempts,
     /// The frames that are not decoded yet.
     segments: VecDeque<Segment>,
-    /// The beginning of the first segment.
+    /// The prefetched start of the first segment.
     fetched: Bytes,
     digest: Digest,
-    /// The digest at the end, unless segments were skipped.
+    /// The expected final digest, or `None` if segments were skipped.
     expected: Option<Digest>,
 }
 
@@ -269,7 +270,7 @@ impl TableBackupReader {
         }
     }
 
-    /// The versions of the next block. Fetches up to `ahead` bytes more.
+    /// Returns the versions in the next block, reading ahead by up to `ahead` bytes.
     pub(crate) async fn next(&mut self, ahead: usize) -> Result<Option<Vec<ScanRow>>, BackupError> {
         let Some(Segment { run, bytes: left, .. }) = self.segments.front_mut() else {
             return match self.expected.is_none_or(|expected| expected == self.digest) {
@@ -303,7 +304,7 @@ impl TableBackupReader {
             || BackupError::damaged(&framing.file, format!("the block at byte {offset} is malformed"));
         let rows = block::decode(&framing.open(offset, frame)?).ok_or_else(malformed)?;
         self.digest += Digest::of(&rows);
-        // A server that verifies its backups has other work, too.
+        // Yield, so that backup verification does not starve the server's other tasks.
         tokio::task::yield_now().await;
         Ok(Some(rows))
     }

@@ -23,27 +23,28 @@ pub trait Source: Sync {
 pub enum Request {
     /// Finds a consistent cut of the current state.
     Cut,
-    /// Reads the next versions of a table.
+    /// Reads the next page of row versions from a table.
     Rows {
-        /// The table.
+        /// The table to read.
         table: TableId,
-        /// The versions.
+        /// The versions to select.
         window: Window,
-        /// The first key, and the latest timestamp of its versions.
+        /// The start key, and an upper bound on that key's version timestamps.
         from: (Bytes, TxClock),
         /// Whether to read at full speed, even if that slows writers down.
         urgent: bool,
     },
     /// Keeps history readable. Replaces the holder's earlier pin.
     Pin {
-        /// Who needs the history.
+        /// Identifies the holder of the pin.
         holder: u64,
         /// The oldest timestamp to keep readable.
         time: TxClock,
         /// The TTL of the pin. Zero removes the pin.
         lasting: Duration,
     },
-    /// Records that this cell writes the backup with this number, or with `false` forgets it.
+    /// Records that this cell is the writer of the backup with this number. `false` removes the
+    /// record.
     Remember(u64, bool),
     /// Asks whether this cell wrote the backup with this number.
     Remembers(u64),
@@ -65,7 +66,7 @@ pub enum Response {
 pub struct Cut {
     /// The name of the cell's folder in a target.
     pub cell: String,
-    /// The timestamp. Every write acknowledged before the request is at or before it.
+    /// The cut's timestamp, which covers every write acknowledged before the request.
     pub time: TxClock,
     /// The text of the schema.
     pub schema: String,
@@ -73,68 +74,69 @@ pub struct Cut {
     pub schema_version: u64,
     /// The tables to back up, in ascending order.
     pub tables: Vec<TableId>,
-    /// The names of all users that may be authors of versions, in the order of their numbers.
+    /// The names of all users that may have written row versions, ordered by user number.
     pub authors: Vec<String>,
     /// The number of cohorts.
     pub cohorts: usize,
     /// The cell from which this one was restored, and when.
     pub restored: Option<(String, TxClock)>,
-    /// The names of its groups, with their tables.
+    /// The cell's replication groups by name, with their tables.
     #[serde(default)]
     pub groups: BTreeMap<String, BTreeSet<TableId>>,
-    /// Its users and its backup settings.
+    /// The cell's users and backup settings.
     #[serde(default)]
     pub settings: Settings,
 }
 
-/// What a restore takes from the newest backup, whichever timestamp it restores.
+/// Settings that a restore always takes from the newest backup, regardless of the timestamp being
+/// restored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// The access list and the hashes of the tokens, as the catalog encodes them, in base64.
-    /// `None` if the cell has no users.
+    /// The access list and token hashes in the catalog's encoding, as base64. `None` if the cell
+    /// has no users.
     pub users: Option<String>,
-    /// The schedule of backups.
+    /// The backup schedule.
     pub schedule: BackupSchedule,
     /// The addresses of the targets that are expected to get backups.
     pub targets: BTreeSet<String>,
 }
 
-/// A page of a few megabytes of versions.
+/// A page of row versions, a few megabytes in size.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// The versions; see [`crate::block`].
     pub blocks: Vec<Bytes>,
-    /// Their digest.
+    /// The digest of the versions.
     pub digest: Digest,
-    /// The key of the last one.
+    /// The key of the last version.
     pub last_key: Bytes,
     /// Where the next page begins; `None` at the end.
     pub next: Option<(Bytes, TxClock)>,
 }
 
-/// The desired rows of a key range, for a restore into a running cell.
+/// The desired contents of a key range, used when restoring into a running cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replacement {
     /// The first key.
     pub start: Bytes,
-    /// The key after the range, if it has an end.
+    /// The exclusive end key, or `None` if the range is unbounded.
     pub end: Option<Bytes>,
     /// The rows; see [`crate::block`].
     pub blocks: Vec<Bytes>,
-    /// A chunk that the large value of a later request needs.
+    /// A chunk of a large value that a later request will restore.
     pub chunk: Option<SavedChunk>,
 }
 
 /// Why a request to a cell failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SourceError {
-    /// The table no longer has that history.
+    /// The requested history is no longer retained.
     #[error("a table was purged, or lost its history, while the backup ran; run it again")]
     Gone,
     /// The table was dropped at this timestamp. Its earlier history can be read.
     #[error("a table is dropped")]
     Dropped(TxClock),
-    /// The request may succeed soon.
+    /// A transient failure; a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
     /// Retrying the request would not help.
@@ -142,16 +144,18 @@ pub enum SourceError {
     Refused(String),
 }
 
-/// The first byte of each message. It changes with their layout.
+/// The protocol version, sent as the first byte of each message. It changes whenever the message
+/// layout does.
 const VERSION: u8 = 3;
 
 /// Encodes a message between `skein` and a server.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    // These types have nothing that postcard cannot encode.
+    // Encoding these types cannot fail.
     postcard::to_extend(message, vec![VERSION]).unwrap_or_default()
 }
 
-/// Decodes such a message; `None` if it is malformed, or from another release.
+/// Decodes a message produced by `encode`. Returns `None` if it is malformed or comes from another
+/// release.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[VERSION])?).ok()
 }

@@ -1,4 +1,4 @@
-//! Where backups are kept: a directory, or S3-compatible storage.
+//! Backup targets: a directory or S3-compatible storage.
 //!
 //! ```text
 //! CELL/backups/ID       a manifest
@@ -28,10 +28,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How many small requests run at the same time.
+/// The maximum number of concurrent small requests.
 pub(crate) const AT_ONCE: usize = 16;
 
-/// A place for the backups of any number of cells.
+/// A storage location that can hold backups for any number of cells.
 #[derive(Clone)]
 pub struct Target {
     store: Arc<dyn ObjectStore>,
@@ -42,8 +42,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// The target at a path or at `s3://BUCKET/PREFIX`. With `create`, a missing directory is
-    /// created.
+    /// Opens the target at a path or at `s3://BUCKET/PREFIX`. If `create` is set, a missing
+    /// directory is created.
     ///
     /// S3 takes its endpoint, region and credentials from the `AWS_*` variables or the machine's
     /// role.
@@ -104,12 +104,12 @@ impl Target {
         }
     }
 
-    /// Its absolute path, or its URL.
+    /// The target's absolute path or URL.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Whether other machines reach the same target under its address.
+    /// Whether the address refers to the same target on other machines.
     pub fn is_remote(&self) -> bool {
         self.address.contains("://")
     }
@@ -136,8 +136,8 @@ impl Target {
         Ok(false)
     }
 
-    /// The backups of the one cell whose name begins with `wanted`. A cell that was restored from
-    /// another one takes its place, unless that one wrote backups afterwards.
+    /// Finds the backups of the single cell whose name starts with `wanted`. A restored cell
+    /// supersedes the original cell, unless the original wrote backups after the restore.
     pub async fn find(&self, wanted: &str) -> Result<Repository, BackupError> {
         let mut cells = BTreeMap::new();
         for cell in self.cells().await?.into_iter().filter(|cell| cell.starts_with(wanted)) {
@@ -224,7 +224,7 @@ fn check_s3(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> 
 pub struct Repository {
     target: Target,
     cell: String,
-    /// The cells in the same target whose place this one has taken.
+    /// The cells in the same target that this cell has superseded.
     earlier: Vec<String>,
 }
 
@@ -239,7 +239,7 @@ impl Repository {
         Ok(Timeline::with_damage(self.ids_in("backups").await?, self.ids_in("damaged").await?))
     }
 
-    /// The backup IDs in the names of a folder's files.
+    /// Parses backup IDs from the file names in a folder.
     pub(crate) async fn ids_in(&self, folder: &str) -> Result<BTreeSet<BackupId>, BackupError> {
         Ok(self
             .list(folder)
@@ -249,12 +249,12 @@ impl Repository {
             .collect())
     }
 
-    /// The name of the file that records the damage of a backup.
+    /// The name of the file that marks a backup as damaged.
     pub(crate) fn damage_file(&self, id: BackupId) -> String {
         format!("{}/damaged/{id}", self.cell)
     }
 
-    /// The error for a backup whose damage is recorded.
+    /// The error for a backup that is marked as damaged.
     pub(crate) fn known_damage(&self, id: BackupId) -> BackupError {
         let why = format!("a check has recorded the details in {}", self.damage_file(id));
         BackupError::damaged(&self.manifest_file(id), why)
@@ -265,7 +265,8 @@ impl Repository {
         self.put(&format!("{}/probe", self.cell), Bytes::new()).await
     }
 
-    /// The backups that end after a time. S3 lists only these.
+    /// Lists the backups that end after the given timestamp. On S3, the listing is filtered by the
+    /// server.
     pub(crate) async fn ending_after(
         &self,
         time: skein_model::TxClock,
@@ -286,7 +287,8 @@ impl Repository {
             .collect())
     }
 
-    /// A line for each cell from which this one was restored, if the target has their backups, too.
+    /// Returns one line for each cell that this cell was restored from, if the target also holds
+    /// that cell's backups.
     pub fn about_earlier_cells(&self) -> String {
         self.earlier
             .iter()
@@ -304,7 +306,7 @@ impl Repository {
         manifest::decode(file, self.get(file).await?, self.target.key.as_ref())
     }
 
-    /// Reads manifests, in the same order.
+    /// Reads several manifests, and returns them in the order of `ids`.
     pub async fn manifests(&self, ids: Vec<BackupId>) -> Vec<Result<Manifest, BackupError>> {
         stream::iter(ids).map(|id| self.manifest(id)).buffered(AT_ONCE).collect().await
     }
@@ -327,7 +329,7 @@ impl Repository {
         format!("{}/backups/{id}", self.cell)
     }
 
-    /// A run of the backup with this number.
+    /// The framing for one run of the backup with the given number.
     pub(crate) fn run(&self, number: u64, run: usize) -> Framing {
         Framing::new(format!("{}/runs/{number:016x}-{run}", self.cell), self.target.key.as_ref())
     }
@@ -337,7 +339,7 @@ impl Repository {
         u64::from_str_radix(file.rsplit('/').next()?.split_once('-')?.0, 16).ok()
     }
 
-    /// The files of a folder, with their sizes.
+    /// Lists the files in a folder, with their sizes.
     pub(crate) async fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
         let files = self.target.store.list(Some(&format!("{}/{folder}", self.cell).into()));
         files

@@ -23,7 +23,7 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// The timeline of these backups.
+    /// Builds a timeline from the given backups.
     pub fn of(all: BTreeSet<BackupId>) -> Timeline {
         Timeline::with_damage(all, BTreeSet::new())
     }
@@ -45,7 +45,7 @@ impl Timeline {
         &self.all
     }
 
-    /// The full backups and the increments, oldest first.
+    /// The full and incremental backups, oldest first.
     pub fn without_archive(&self) -> impl DoubleEndedIterator<Item = BackupId> {
         self.all.iter().copied().filter(|id| id.kind != Kind::Archive)
     }
@@ -55,7 +55,7 @@ impl Timeline {
         &self.damaged
     }
 
-    /// The newest backup. Of several with the same timestamp, a complete one.
+    /// The newest backup. If several have the same timestamp, a complete backup is preferred.
     pub(crate) fn newest(&self) -> Option<BackupId> {
         self.all.last().map(|last| *self.ends.get(&last.until).unwrap_or(last))
     }
@@ -72,19 +72,20 @@ impl Timeline {
         })
     }
 
-    /// These backups with their chains.
+    /// Returns the given backups and all their ancestors.
     pub(crate) fn with_chains(&self, ids: impl IntoIterator<Item = BackupId>) -> BTreeSet<BackupId> {
         let mut found = BTreeSet::new();
         for id in ids {
-            // The rest of a chain is known once one of its backups is.
+            // Stop at the first backup already seen, because its ancestors have been added too.
             self.chain(id).all(|id| found.insert(id));
         }
         found
     }
 
-    /// All backups but the parts of the archive that an increment has replaced.
+    /// All backups except archive parts that an incremental backup has superseded.
     pub(crate) fn in_use(&self) -> Vec<BackupId> {
-        // Where the archive saw a table come or go, an increment may have missed it.
+        // An incremental backup may have missed a table whose creation or removal was captured in
+        // the archive.
         let eventful: Vec<_> =
             self.all.iter().filter(|id| id.kind == Kind::Archive && id.coverage != Coverage::Exact).collect();
         let is_calm =
@@ -141,7 +142,7 @@ impl Timeline {
     }
 }
 
-/// Joins spans that touch or overlap.
+/// Merges adjacent or overlapping spans.
 fn joined(mut spans: Vec<(TxClock, TxClock)>) -> Vec<(TxClock, TxClock)> {
     spans.sort_unstable();
     spans.dedup_by(|next, kept| {
@@ -173,7 +174,7 @@ mod tests {
         let kept = Timeline::of(daily).kept(Keep::default());
         assert!((492..500).all(|day| kept.contains(&id(Kind::Full, 0, 24 * day))));
         assert!((20..=23).contains(&kept.len()), "{kept:?}");
-        // A leap of a year counts as one day, one week and one month.
+        // A one-year clock jump counts as just one day, one week and one month.
         let leap = kept.iter().copied().chain([id(Kind::Full, 0, 24 * 865)]).collect();
         assert!(kept.len() - 2 <= Timeline::of(leap).kept(Keep::default()).len());
     }

@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How thoroughly backups are checked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Depth {
-    /// The manifests, the chains, and the size of each file.
+    /// Checks the manifests, chains and file sizes.
     Sizes,
     /// Like [`Depth::Read`] from the newest full backup onwards, and like [`Depth::Sizes`] before
     /// it.
     ReadNewest,
-    /// Every byte. Increments are also compared with the full backup that follows them, which was
-    /// read from the cell independently.
+    /// Reads every byte. Incremental backups are also compared with the following full backup,
+    /// which was read from the cell independently.
     Read,
 }
 
@@ -25,9 +25,9 @@ pub enum Depth {
 pub struct Verified {
     /// The number of backups that were checked.
     pub backups: usize,
-    /// The first fault of each damaged backup.
+    /// The first error found in each damaged backup.
     pub faults: BTreeMap<BackupId, BackupError>,
-    /// The other backups.
+    /// The undamaged backups.
     pub sound: Timeline,
     /// Whether the newest timestamp can be restored.
     pub is_newest_sound: bool,
@@ -36,8 +36,9 @@ pub struct Verified {
 }
 
 impl Repository {
-    /// Checks the backups, and records damage in the target. A record stays until a check has read
-    /// every byte of that backup without a fault. An error means that the check did not finish.
+    /// Verifies the backups and records any damage in the target. A damage record is cleared only
+    /// after a check has read every byte of that backup successfully. An error means that
+    /// verification did not finish.
     pub async fn verify(&self, depth: Depth, progress: Progress<'_>) -> Result<Verified, BackupError> {
         let recorded = self.timeline().await?;
         let timeline = Timeline::of(recorded.all().clone());
@@ -61,7 +62,7 @@ impl Repository {
             };
             match check.await {
                 Err(fault @ BackupError::Damaged { .. }) => _ = faults.insert(*id, fault),
-                // The key decrypts the other backups.
+                // The key decrypts other backups, so this backup must be at fault.
                 Err(fault @ BackupError::Config(_)) if any_readable => _ = faults.insert(*id, fault),
                 checked => checked?,
             }
@@ -69,7 +70,8 @@ impl Repository {
         let mut unrecorded = None;
         for id in &ids {
             let file = self.damage_file(*id);
-            // Of a chain whose beginning is missing, only the first remaining backup is recorded.
+            // If the start of a chain is missing, only the first remaining backup is marked as
+            // damaged.
             let is_cause =
                 || timeline.is_complete(id) || timeline.all().iter().all(|it| it.until != id.since);
             let changed = match (faults.get(id), recorded.damaged().contains(id)) {
@@ -87,7 +89,8 @@ impl Repository {
         Ok(Verified { backups: ids.len(), faults, sound, is_newest_sound, unrecorded })
     }
 
-    /// The manifests of a backup's chain, newest first, if all their files are there.
+    /// Returns the manifests in a backup's chain, newest first, provided that all their files
+    /// exist.
     pub(crate) async fn sound_chain(
         &self,
         timeline: &Timeline,
@@ -153,7 +156,7 @@ impl Repository {
             timeline.all().range(id..).take_while(|it| it.until == id.until).find(|it| it.kind == Kind::Full);
         let compares = id.kind == Kind::Increment && timeline.chain(id).all(|id| !faults.contains_key(&id));
         let Some(full) = full.filter(|_| compares) else { return Ok(()) };
-        // A damaged manifest is reported in its own turn.
+        // A damaged manifest is reported when its own backup is checked.
         let Ok(full) = self.manifest(*full).await else { return Ok(()) };
         let chain = self.sound_chain(timeline, id).await?;
         let snapshot = Snapshot {

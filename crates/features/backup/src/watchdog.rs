@@ -1,7 +1,8 @@
 //! A dead man's switch for scheduled backups.
 //!
-//! The catalog lists the targets that are expected to get backups. The peer that writes to one
-//! reports in a row. Every peer reads these reports, so the alert does not depend on that peer.
+//! The catalog lists the targets that are expected to receive backups. The peer that writes to a
+//! target publishes its status in a row. Every peer reads these reports, so the alert does not
+//! depend on the writing peer.
 
 use bytes::Bytes;
 use metrics::gauge;
@@ -15,45 +16,47 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Backups count as late when they are this far behind.
+/// Backups are considered late when they lag by this much.
 const LATE_AFTER: Duration = Duration::from_secs(60);
-/// A peer whose last report is older has lost the target's lease.
+/// A peer loses the target's lease once its last report is older than this.
 pub(crate) const LEASE: Duration = Duration::from_secs(10);
 const PERIOD: Duration = Duration::from_secs(1);
 /// Larger cells poll less often, so that all peers together make at most 100 reads a second.
 const PERIOD_PER_PEER: Duration = Duration::from_millis(10);
 
-/// The report of the peer that writes to a target. Timestamps are microseconds since 1970.
+/// The status reported by the peer that writes to a target. Timestamps are in microseconds since
+/// the Unix epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupStatus {
     /// The address of the target.
     pub target: String,
-    /// The peer. Empty if none has reported.
+    /// The reporting peer, or empty if no peer has reported.
     pub host: String,
-    /// When it last reported.
+    /// The timestamp of the last report.
     pub reported: u64,
     /// The target has all writes up to this timestamp.
     pub restorable: Option<u64>,
-    /// The time of the last increment or full backup.
+    /// The timestamp of the last incremental or full backup.
     pub backed_up: Option<u64>,
-    /// When the newest backups were last read back and found sound.
+    /// When the newest backups were last read back and verified successfully.
     pub verified: Option<u64>,
-    /// Whether an increment or a full backup is running.
+    /// Whether an incremental or full backup is running.
     pub running: bool,
     /// Whether the newest backups are damaged, so that the next one will be full.
     pub needs_full: bool,
-    /// Why the archive fails.
+    /// The current archiving error, if any.
     pub archive_trouble: Option<String>,
     /// Why the last backup failed.
     pub backup_trouble: Option<String>,
-    /// What the last check found, or why it or the pruning failed.
+    /// The problem found by the last verification, or the reason that verification or pruning
+    /// failed.
     pub verify_trouble: Option<String>,
     /// When the cell began to expect backups in the target.
     pub expected_since: u64,
-    /// Whether the peer cannot use the target, so that any peer that can may take over.
+    /// Whether the peer cannot use the target, in which case any peer with access may take over.
     pub yields: bool,
-    /// Why the backups count as late. The peer that responds computes it.
+    /// The reason that the backups are considered late. Computed by the responding peer.
     pub late: Option<String>,
 }
 
@@ -64,7 +67,7 @@ impl BackupStatus {
         format!("target/{host}{}", target.address).into()
     }
 
-    /// The report in the value of that row, or an empty one.
+    /// Decodes the report from a target's status row, falling back to an empty report.
     pub(crate) fn decode(target: &ExpectedTarget, value: Option<Value>) -> BackupStatus {
         let stored =
             value.and_then(|value| codec::decode::<BackupStatus>("backup report", &value.bytes).ok());
@@ -75,7 +78,7 @@ impl BackupStatus {
         })
     }
 
-    /// The age of the oldest write that may be missing in the target.
+    /// The age of the oldest write that may be missing from the target.
     pub(crate) fn lag(&self, now: TxClock) -> Duration {
         Duration::from_micros(now.0.saturating_sub(self.restorable.unwrap_or(self.expected_since)))
     }
@@ -97,8 +100,8 @@ impl BackupStatus {
     }
 }
 
-/// The newest report that this peer knows of each target. It has its own one even while a full disk
-/// rejects the row. Clones share them.
+/// The latest known report for each target. This peer's own report is available even if a full disk
+/// prevents the row from being written. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Reports(Arc<Mutex<BTreeMap<Bytes, BackupStatus>>>);
 
@@ -137,14 +140,14 @@ impl Reports {
     }
 }
 
-/// The job `watch-backups`.
+/// The `watch-backups` job.
 pub(crate) struct WatchBackups(pub(crate) Reports);
 
 impl Job for WatchBackups {
     const NAME: &str = "watch-backups";
 
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
-        // Reports that cannot be refreshed grow old, which raises the alert, too.
+        // Reports that cannot be refreshed become stale, which also raises the alert.
         self.0.refresh(cell).await.unwrap_or_else(|error| report.error(error));
         let (targets, state) = (self.0.list(cell), cell.state());
         let alerts = |detail: fn(&BackupStatus) -> Option<String>| {

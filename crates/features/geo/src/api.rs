@@ -1,4 +1,4 @@
-//! The HTTP routes of replication between cells: `/admin/groups` and `/flock/groups`. `skein group`
+//! The HTTP routes for cross-cell replication: `/admin/groups` and `/flock/groups`. `skein group`
 //! parses the responses with the same types.
 
 mod checks;
@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The amount that a link's request is charged against the memory budget until the size of its
-/// response is known.
+/// The number of bytes reserved from the memory budget for a link request until its response size
+/// is known.
 const LINK_RESERVED_BYTES: usize = 256 << 10;
 
 /// The minimum timeout for a request that waits for other cells or for all cohorts.
@@ -40,8 +40,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const BINARY: &str = "application/octet-stream";
 
 const SEE: Needs = Needs::OneOf(&[Observe, Operate]);
-/// A document lets other machines read and write tables, as a new user would. Plans, checks and
-/// lists show or change rows of all tables of the group.
+/// A group document lets other machines read and write tables, which is equivalent to adding a
+/// user. Plans, checks and listings expose or modify rows in all of the group's tables.
 const ACCESS: Needs = Needs::OneOf(&[Access]);
 
 const GROUP: Parameter = Parameter::path("group", "The group's name.");
@@ -55,7 +55,7 @@ const LOST: Parameter =
 const SUMS_AT: Parameter =
     Parameter::query("at", "The time of the rows. Without it, the answer only names a time.");
 
-/// This crate's rows of the route table.
+/// This crate's entries in the route table.
 fn routes() -> Vec<Route> {
     let routes = [
         Route::new(ADMIN, READ, &["/admin/groups"], SEE, |r| {
@@ -156,7 +156,7 @@ fn routes() -> Vec<Route> {
         .parameters(&[GROUP])
         .body(JSON, "Value"),
     ];
-    // The permission names the group, so the handler checks it.
+    // The permission is group-specific, so the handler checks it.
     let link = Route::new(DATA, &[Post], &["/flock/groups/{group}/link"], Needs::User, |r| {
         Box::pin(link(r.view, r.name, r.headers, r.body))
     })
@@ -175,8 +175,8 @@ fn routes() -> Vec<Route> {
     routes.into_iter().map(|route| route.label("groups")).chain([link, latest]).collect()
 }
 
-/// Starts replication, and adds its routes and its headers for rows to a server. `links` reaches
-/// the other cells.
+/// Starts replication, and adds its routes and row request headers to a server. `links` provides
+/// the connections to other cells.
 pub fn install(cell: &Cell, server: &mut Extensions, links: Arc<dyn Links>) {
     let geo = Geo::start(cell.clone(), links);
     server.routes.extend(routes());
@@ -188,7 +188,7 @@ fn geo<'a>(view: &View<'a>) -> Answer<&'a Geo> {
     view.shared()
 }
 
-/// The handle for changes that the audit trail records under the user's name.
+/// Returns a handle whose changes are attributed to the user in the audit log.
 fn for_user(view: &View<'_>) -> Answer<Geo> {
     Ok(geo(view)?.with(view.cell()?))
 }
@@ -229,7 +229,7 @@ async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &
     let answer = for_user(view)?.answer_link(name, request).await;
     // The user may have lost the permission while the request waited for changes.
     view.check(&Action::Copy(name))?;
-    // A response cannot split a transaction, so the largest ones must fit, too.
+    // A transaction cannot be split across responses, so even the largest responses must fit.
     let counted = answer.len().min(memory.limit() / 4);
     if !permit.try_grow(counted.saturating_sub(LINK_RESERVED_BYTES)) {
         return Err(Problem::no_memory_for_answer());
@@ -290,7 +290,7 @@ async fn take_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
     json_answer(&for_user(view)?.take_over(name, lost, table_of(&group, table)?, group_deadline(view)).await?)
 }
 
-/// The value of a parameter that names cells.
+/// Returns the value of a required parameter that specifies cell names.
 fn required(name: &str, raw: Option<&str>) -> Answer<String> {
     match raw.filter(|raw| !raw.is_empty()) {
         Some(raw) => Ok(text(name, raw)?.into_owned()),
@@ -300,7 +300,7 @@ fn required(name: &str, raw: Option<&str>) -> Answer<String> {
     }
 }
 
-/// The table of a group that the parameter `table` names.
+/// Resolves the `table` parameter to a table in the group.
 fn table_of(group: &GeoGroup, raw: Option<&str>) -> Answer<Option<TableId>> {
     let Some(name) = raw.map(|raw| text("table", raw)).transpose()? else { return Ok(None) };
     match group.ranges.iter().find(|range| range.share.name == name) {

@@ -1,9 +1,9 @@
 //! Asynchronous replication of tables between cells, with last-writer-wins, full sync and
 //! anti-entropy. `docs/internals/groups.md` describes how it works.
 //!
-//! `rules` has the decisions and messages, without I/O. `runtime` runs them on a cell, and `api`
-//! serves them over HTTP. The
-//! replicated state of a group is in the catalog, which admits or rejects each write by it.
+//! `rules` contains the I/O-free decision logic and messages. `runtime` runs that logic on a cell,
+//! and `api` exposes it over HTTP. A group's replicated state is stored in the catalog, and
+//! determines whether each write is accepted or rejected.
 #![forbid(unsafe_code)]
 
 mod api;

@@ -1,5 +1,5 @@
-//! The runtime of replication between cells, which runs this cell as a member of its groups.
-//! `docs/internals/groups.md` describes how they work.
+//! The cross-cell replication runtime, which operates this cell as a member of its replication
+//! groups. See `docs/internals/groups.md` for the design.
 
 mod checking;
 mod copies;
@@ -46,7 +46,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 /// Why an operation on a replication group failed.
 #[derive(Debug, thiserror::Error)]
 pub enum GeoError {
-    /// This cell is in no such group.
+    /// This cell is not a member of the named group.
     #[error("this cell is in no group {0}; skein group apply adds it to one")]
     NoGroup(String),
     /// The request is not valid in the group's current state. Nothing changed.
@@ -58,18 +58,18 @@ pub enum GeoError {
     /// Another cell did not respond, or rejected the request.
     #[error("{cell}: {why}")]
     Link {
-        /// Its name.
+        /// The cell name.
         cell: String,
         /// The reason.
         why: String,
     },
-    /// The group or its progress changed meanwhile. The step can be retried at once.
+    /// The group or its progress was modified concurrently. The step can be retried immediately.
     #[error("the group changed meanwhile; try again")]
     Changed,
-    /// Rows of this cell could not be read or written.
+    /// A local read or write failed.
     #[error(transparent)]
     Rows(#[from] RequestError),
-    /// The catalog could not be read or changed, or has rejected the change.
+    /// The catalog could not be read or updated, or it rejected the update.
     #[error(transparent)]
     Catalog(#[from] CatalogError),
 }
@@ -84,7 +84,7 @@ impl GeoError {
     }
 }
 
-/// A [`Cell`] that replicates tables to and from other cells. Clones share it.
+/// A [`Cell`] that replicates tables to and from other cells. Clones share the same state.
 #[derive(Clone)]
 pub struct Geo {
     values: Values,
@@ -102,7 +102,8 @@ impl std::ops::Deref for Geo {
 }
 
 impl Geo {
-    /// Starts the job that runs the links of this cell's groups. `links` reaches the other cells.
+    /// Starts the job that runs this cell's replication links. `links` is the transport to the
+    /// other cells.
     pub fn start(cell: Cell, links: Arc<dyn Links>) -> Geo {
         let (receipts, history) =
             (Arc::<ReceiptBooks>::default(), Arc::new(ProcessHistory::new(cell.wall())));
@@ -116,18 +117,18 @@ impl Geo {
         Geo { values: Values::new(cell), ..self.clone() }
     }
 
-    /// The groups of this cell, as far as this peer knows.
+    /// Returns this peer's view of the groups that the cell belongs to.
     pub fn groups(&self) -> Vec<Arc<GeoGroup>> {
         self.state().geo.groups.values().cloned().collect()
     }
 
-    /// A group, as far as this peer knows.
+    /// Returns this peer's view of the named group.
     pub fn group(&self, name: &str) -> Result<Arc<GeoGroup>, GeoError> {
         let group = self.state().geo.groups.get(name).cloned();
         group.ok_or_else(|| GeoError::NoGroup(name.to_owned()))
     }
 
-    /// The sites of this cell, which complete the origins of its versions.
+    /// Returns this cell's sites, which are needed to determine the full origin of a local version.
     pub fn home(&self) -> Home {
         self.state().home()
     }
@@ -151,8 +152,8 @@ impl Geo {
     }
 
     /// Removes this cell from a replication group. The cell keeps its rows and accepts writes to
-    /// all of them. Returns the group, or `None` if only the cell from whose backup this one was
-    /// restored was a member.
+    /// all of them. Returns the group, or `None` if this cell was restored from a backup and only
+    /// the original cell was a member.
     pub fn remove_group<'a>(
         &'a self,
         name: &'a str,
@@ -181,13 +182,14 @@ impl Geo {
         let command = Command::Geo { group: name.to_owned(), change };
         match self.user() {
             Some(_) => self.change_catalog(command, deadline).await?,
-            // Links do not wait until the other peers know, because one of them may be down.
+            // Links do not wait for the change to reach the other peers, because a peer may be
+            // down.
             None => self.catalog().change(command, deadline).await?,
         };
         Ok(self.refresh(deadline).await?)
     }
 
-    /// Waits until a group fulfils a condition. `None` at the deadline.
+    /// Waits until a group satisfies a condition. Returns `None` if the deadline passes first.
     async fn group_when(
         &self,
         name: &str,
@@ -216,7 +218,8 @@ impl Geo {
         })
     }
 
-    /// Asks another cell of a group. `seen` is the digest of a lineage that this cell has merged.
+    /// Sends a request to another cell in the group. `seen` is the digest of a lineage that this
+    /// cell has already merged.
     ///
     /// Fails with [`GeoError::Changed`] if the response contained new information about sites or
     /// writers.
@@ -270,7 +273,8 @@ impl Geo {
         Ok(self.scan(ScanRequest::keys(GEO_PROGRESS, Bytes::new(), None), step_deadline()).await?.until())
     }
 
-    /// Like [`Geo::commit`], for versions of another cell. First fetches their chunks.
+    /// Like [`Geo::commit`], but for versions replicated from another cell. Fetches their chunks
+    /// first.
     async fn commit_copies(
         &self,
         group: &GeoGroup,
@@ -284,7 +288,7 @@ impl Geo {
         self.commit(ops).await
     }
 
-    /// Asks another cell for a chunk of a large value, at the group's rate.
+    /// Fetches a chunk of a large value from another cell, subject to the group's rate limit.
     async fn fetch_chunk(
         &self,
         group: &GeoGroup,
@@ -308,8 +312,8 @@ impl Geo {
         Ok(chunk)
     }
 
-    /// Runs a transaction of a link. Fails with [`GeoError::Changed`] if a condition or a fence
-    /// stops it.
+    /// Commits a replication transaction. Fails with [`GeoError::Changed`] if a condition fails or
+    /// the transaction is fenced off.
     pub(super) async fn commit(&self, ops: Vec<RowOp>) -> Result<TxClock, GeoError> {
         self.try_commit(ops).await?.map_err(|_| GeoError::Changed)
     }
@@ -337,7 +341,7 @@ impl From<UploadError> for GeoError {
     }
 }
 
-/// A scan of the newest versions of some keys, as a group copies them.
+/// Builds a scan that returns the newest versions in a key range, in the form used for replication.
 fn copied_scan(table: TableId, keys: KeyRange, at: Option<TxClock>, keys_only: bool) -> ScanRequest {
     let window = ScanWindow { pick: Pick::Copied, since: TxClock::ZERO, until: at };
     ScanRequest { window, keys_only, ..ScanRequest::keys(table, keys.start, keys.end) }

@@ -1,4 +1,4 @@
-//! The HTTP interface of large values and of parts of values: streamed PUTs, range requests,
+//! The HTTP API for large values and partial reads and writes: streamed PUTs, range requests,
 //! appends, and resumable uploads.
 
 mod download;
@@ -81,22 +81,22 @@ impl ValueRequests for Handlers {
 
 /// A body that has been received.
 enum Received {
-    /// It fits into a row.
+    /// The body fits in a row.
     Whole(Bytes),
-    /// Its chunks are stored.
+    /// The body was stored as chunks.
     Stored(Box<Upload>, StoredBytes),
 }
 
-/// How much of an upload is stored.
+/// The portion of an upload that has been stored so far.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct StoredBytes {
     size: u64,
-    /// The hashes of its chunks, combined by exclusive or.
+    /// The XOR of the chunk hashes.
     digest: u64,
 }
 
 impl StoredBytes {
-    /// The number of the chunk with the next byte.
+    /// The index of the chunk that will hold the next byte.
     fn next_number(self) -> u32 {
         (self.size / CHUNK_BYTES as u64) as u32
     }
@@ -118,7 +118,7 @@ impl StoredBytes {
     }
 }
 
-/// Writes a value that is not JSON, and may be too long for its row.
+/// Writes a non-JSON value, which may be too large to store inline in its row.
 pub(crate) async fn put(
     view: &View<'_>,
     row: RowName,
@@ -179,14 +179,14 @@ async fn store<'a>(
     let _memory = transfer_memory(view)?;
     let mut chunk = next_chunk(&mut first, pieces.as_deref_mut()).await?;
     while !chunk.is_empty() {
-        // The user may have been revoked while the chunk arrived.
+        // The user's access may have been revoked while the chunk was being received.
         view.check(&upload.permission())?;
         let number = stored.next_number();
         stored = stored.with(&chunk);
         if LARGE_BYTES_MAX < stored.size {
             return Err(too_large());
         }
-        // The next chunk arrives while this one is written.
+        // Receive the next chunk while this one is being written.
         let writing = upload.put(Some((number, chunk)), session(stored)?);
         let (written, next) = join(writing, next_chunk(&mut first, pieces.as_deref_mut())).await;
         written?;
@@ -204,7 +204,7 @@ async fn next_chunk(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> Answe
     }
 }
 
-/// Encodes a session, or a request for its digest.
+/// Encodes a session for storage, or a request for hashing.
 fn encode(value: &impl Serialize) -> Vec<u8> {
     [&[FORMAT][..], &codec::encode(value).unwrap_or_default()].concat()
 }

@@ -1,8 +1,8 @@
-//! Chunked storage of large values: writes and reads their chunks. See
-//! `docs/internals/large-values.md`.
+//! Chunked storage for large values. See `docs/internals/large-values.md`.
 //!
-//! A manifest may be written only together with a condition on the version of a row that has the
-//! same chunks, or with the [closing](Upload::closing) of the uploads that have them.
+//! A transaction that writes a manifest must either be conditional on a row version that references
+//! the same chunks, or include the [closing](Upload::closing) operation for the uploads that own
+//! the chunks.
 
 pub(crate) mod records;
 pub(crate) mod sweep;
@@ -23,23 +23,23 @@ use tokio::time::{Instant, sleep};
 
 /// How long a resumable upload is retained after its last chunk.
 const RESUMABLE_SECONDS: u32 = 86_400;
-/// How long other uploads are retained, in case their peer cannot cancel them.
+/// How long a non-resumable upload is retained, in case its peer fails to cancel it.
 const PLAIN_SECONDS: u32 = 600;
-/// How long a chunk waits for a cohort that is too busy, and the pause between two attempts.
+/// How long to retry a chunk write when the cohort is overloaded, and the delay between retries.
 const BUSY_MAX: Duration = Duration::from_secs(60);
 const BUSY_PAUSE: Duration = Duration::from_millis(200);
-/// How many chunks are fetched at the same time for a copy.
+/// The number of chunks fetched concurrently when copying a value.
 pub const FETCHED_AT_ONCE: usize = 4;
 
-/// An upload of chunks for one row. Each change requires that no other handle has changed it.
+/// A chunked upload for one row. An update fails if another handle has modified the upload.
 pub struct Upload {
     cell: Values,
     row: LargeRow,
     id: UploadId,
     record: UploadRecord,
-    /// The version of the record; `None` if there is none.
+    /// The version of the upload record, or `None` if the record does not exist.
     version: Option<TxClock>,
-    /// Whether the chunks stay for a day when this handle is dropped.
+    /// Whether the chunks are retained for a day after this handle is dropped.
     is_resumable: bool,
 }
 
@@ -49,13 +49,13 @@ pub enum UploadError {
     /// The upload's chunks have changed since this handle last saw them.
     #[error("the upload has expired, or another request has continued or cancelled it")]
     Overtaken,
-    /// A request to its cohort has failed.
+    /// A request to the upload's cohort failed.
     #[error(transparent)]
     Rows(#[from] RequestError),
 }
 
 impl Values {
-    /// Begins an upload. It writes nothing yet.
+    /// Begins an upload without writing anything yet.
     pub fn begin_upload(
         &self,
         table: TableId,
@@ -67,8 +67,8 @@ impl Values {
         Ok(Upload { cell: self.clone(), row, id, record, version: None, is_resumable })
     }
 
-    /// The session with this name, and its upload while that is open.
-    /// `upload_of` finds the upload's ID in it.
+    /// Returns the named session, along with its upload if the upload is still open. `upload_of`
+    /// extracts the upload ID from the session.
     pub async fn resume_upload(
         &self,
         (table, key): (TableId, Bytes),
@@ -82,7 +82,7 @@ impl Values {
             let Some(value) = session.value else { return Ok(None) };
             let Some(id) = upload_of(&value) else { return Ok(Some((value, None))) };
             let upload = self.find_upload(row.clone(), id).await?;
-            // Both change together while the upload is open.
+            // While the upload is open, the session and the upload record are updated together.
             if upload.record.open_seconds == 0 {
                 let again = self.read_boxed(row.chunks, row.session_key(name), None, deadline).await?;
                 if again.time == session.time {
@@ -148,7 +148,8 @@ impl Values {
         })
     }
 
-    /// Reads a chunk of a row's value, even a deleted chunk if it is still in the history.
+    /// Reads a chunk of a row's value. A deleted chunk can be read as long as it remains in the
+    /// history.
     pub async fn stored_chunk(
         &self,
         row: &LargeRow,
@@ -212,8 +213,8 @@ impl Values {
         Ok(())
     }
 
-    /// Stores a chunk from a backup, unless the cell has it. [`Values::recover_chunks`] finds it
-    /// for a day.
+    /// Stores a chunk from a backup, unless the cell already has it. The chunk remains available to
+    /// [`Values::recover_chunks`] for a day.
     pub async fn restore_chunk(&self, table: TableId, chunk: SavedChunk) -> Result<(), UploadError> {
         let SavedChunk { key, upload, number, bytes } = chunk;
         let row = LargeRow::new(table, key)?;
@@ -250,13 +251,13 @@ impl Upload {
         Action::Write(TableRef::Table(self.row.table), &self.row.key)
     }
 
-    /// Its ID.
+    /// The upload ID.
     pub fn id(&self) -> UploadId {
         self.id
     }
 
-    /// Writes a numbered chunk, replacing any earlier one, and the value of the named session. Then
-    /// throttles as needed to leave capacity for other writers.
+    /// Writes a numbered chunk (replacing any earlier version) together with the named session.
+    /// Then throttles as needed to leave capacity for other writers.
     pub fn put(
         &mut self,
         chunk: Option<(u32, Bytes)>,
@@ -282,7 +283,7 @@ impl Upload {
         })
     }
 
-    /// Reads one of its chunks.
+    /// Reads a chunk of this upload.
     pub async fn chunk(&self, number: u32) -> Result<Bytes, RequestError> {
         self.cell.stored_chunk(&self.row, self.id, number).await
     }
@@ -324,7 +325,7 @@ impl Upload {
         self.guarded(if is_over { WriteOp::Delete } else { WriteOp::Update(codec::to_value(record)) })
     }
 
-    /// Replaces the record atomically with other operations. Adds a hold on the row unless they
+    /// Replaces the upload record atomically with `ops`. Adds a hold on the row unless `ops`
     /// already hold it.
     async fn commit(&mut self, record: UploadRecord, mut ops: Vec<RowOp>) -> Result<(), UploadError> {
         ops.insert(0, self.record_op(&record));
@@ -334,7 +335,8 @@ impl Upload {
         let gives_up = Instant::now() + BUSY_MAX;
         let written = loop {
             match self.cell.write_ops(ops.clone(), step_deadline()).await.map(TxOutcome::committed) {
-                // Nothing was written. An error would cost the client all its earlier chunks.
+                // Nothing was written, so retry. Failing here would force the client to resend all
+                // earlier chunks.
                 Err(RequestError::Overloaded { .. } | RequestError::Waited { .. })
                     if Instant::now() < gives_up =>
                 {
@@ -367,19 +369,19 @@ impl Drop for Upload {
     }
 }
 
-/// Reads a large value chunk by chunk. Like a scan, it keeps the history that it needs.
+/// Reads a large value chunk by chunk. Like a scan, it pins the history that it needs.
 pub struct Download {
     cell: Values,
     row: LargeRow,
     at: TxClock,
-    /// The bytes that are not read yet.
+    /// The extents that remain to be read.
     extents: VecDeque<Extent>,
-    /// The scan of the chunks of the first extent.
+    /// The scan over the first extent's chunks.
     scan: Option<Scan>,
 }
 
 impl Download {
-    /// The next bytes, at most [`CHUNK_BYTES`]; `None` at the end.
+    /// Returns up to [`CHUNK_BYTES`] more bytes, or `None` at the end of the value.
     pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
         let (row, at) = (&self.row, self.at);
         let Some(extent) = self.extents.front_mut() else { return Ok(None) };
@@ -414,7 +416,7 @@ impl Download {
     }
 }
 
-/// The hidden table with the chunks of an extent of a row's value, and their keys there.
+/// Returns the hidden table and the key range that store an extent's chunks.
 pub fn keys_of_chunks(
     table: TableId,
     key: Bytes,

@@ -1,4 +1,4 @@
-//! Large values, and the building and querying of secondary indexes.
+//! Large values, and secondary index builds and queries.
 //!
 //! `docs/internals/large-values.md` and `docs/internals/indexes.md` describe how they work. Index
 //! entries are written by the sequencer, in the same log entry as their row.

@@ -1,6 +1,7 @@
-//! A worker without the rest of Skein, for the tests of this crate.
+//! A standalone worker, used by this crate's tests.
 //!
-//! With the argument `escape` it enters the sandbox, tries to get out, and prints the errors.
+//! When run with the `escape` argument, it enters the sandbox, attempts to escape, and prints the
+//! resulting errors.
 
 use std::process::ExitCode;
 

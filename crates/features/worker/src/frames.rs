@@ -1,4 +1,4 @@
-//! Length-prefixed framing: a length as `u32` in little-endian order, then that many bytes.
+//! Length-prefixed framing: a little-endian `u32` length, followed by that many bytes.
 
 use std::io::{self, Read, Write};
 

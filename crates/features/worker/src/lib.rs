@@ -1,8 +1,8 @@
-//! The built-in worker: a process that runs the JavaScript or WebAssembly of one app.
+//! The built-in worker: a process that runs one app's JavaScript or WebAssembly code.
 //!
-//! A peer, the *host*, starts it and exchanges frames with it over stdin and stdout.
-//! `docs/WORKERS.md` describes the messages, `docs/internals/workers.md` the frames, the sandbox
-//! and the interface for WebAssembly.
+//! A peer (the *host*) starts the worker and exchanges frames with it over stdin and stdout. See
+//! `docs/WORKERS.md` for the messages, and `docs/internals/workers.md` for the framing, the sandbox
+//! and the WebAssembly interface.
 //!
 //! | module | task |
 //! | --- | --- |
@@ -26,8 +26,8 @@ pub use linux::enter_sandbox;
 
 /// Turns this process into a worker, and serves the host until stdin closes.
 ///
-/// The process stays in the sandbox, so the caller can only exit afterwards. The caller must not
-/// have started threads, or have opened files that an app may not see.
+/// The process remains sandboxed, so the caller must exit afterwards. The caller must not have
+/// started any threads or opened any files that an app should not access.
 pub fn run() -> ExitCode {
     let error = cfg_select! {
         all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")) => linux::work(),

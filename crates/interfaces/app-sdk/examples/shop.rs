@@ -1,4 +1,4 @@
-//! A shop. This builds `shop.wasm`:
+//! An example shop app. To build `shop.wasm`:
 //!
 //! ```sh
 //! cargo build --release -p skein-app-sdk --example shop --target wasm32-unknown-unknown
@@ -27,7 +27,7 @@ fn order(want: Want, db: &mut Db) -> Result<Left, Refused> {
     Ok(Left { left })
 }
 
-/// Keeps the picture of an article for a day, and lets another handler shrink it.
+/// Stores a product image for a day, and has another handler shrink it.
 fn picture(picture: Bytes, db: &mut Db) -> Result<(), Refused> {
     let sku = db.key().expect("the call has a key").to_vec();
     db.put_expiring("pictures", &sku, &picture, "1d")?;

@@ -1,4 +1,4 @@
-//! The transaction that a handler works in.
+//! The transaction in which a handler runs.
 
 use std::fmt::Display;
 
@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::values::{key_of, with_key};
 use crate::{Pack, Refused, Unpack, imports};
 
-/// A transaction. It sees its own writes, and commits when the handler returns `Ok`. If rows have
-/// changed meanwhile, the handler runs again.
+/// A transaction. It reads its own writes, and commits when the handler returns `Ok`. If rows were
+/// modified concurrently, the handler is retried.
 pub struct Db {
     time: u64,
     key: Option<Vec<u8>>,
@@ -18,7 +18,7 @@ pub struct Db {
     report: Value,
 }
 
-/// A row that [`Db::scan`] has found.
+/// A row returned by [`Db::scan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row<T> {
     /// The row's key.
@@ -27,7 +27,7 @@ pub struct Row<T> {
     pub value: T,
 }
 
-/// The options of [`Db::scan`].
+/// Options for [`Db::scan`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scan<'a> {
     /// The start of the range.
@@ -40,10 +40,10 @@ pub struct Scan<'a> {
     pub allow_phantoms: bool,
 }
 
-/// The options of [`Db::emit_with`].
+/// Options for [`Db::emit_with`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Emit<'a> {
-    /// The event runs at the leader of this row.
+    /// Runs the event on the leader for this row key.
     pub key: Option<&'a [u8]>,
     /// Delays the event by a duration such as `"10m"`.
     pub delay: Option<&'a str>,
@@ -95,7 +95,7 @@ impl Db {
         rows.map(|row| Ok(Row { key: key_of(row).unwrap_or_default(), value: T::unpack(row)? })).collect()
     }
 
-    /// A new key for the table, in the cohort of the call.
+    /// Generates a new key for the table, located in the same cohort as the call.
     pub fn id(&mut self, table: &str) -> Result<String, Refused> {
         let answer = self.ask("id", json!(table))?;
         answer["key"].as_str().map(str::to_owned).ok_or_else(|| Refused::error("the new key is not text"))
@@ -171,7 +171,8 @@ impl Db {
         Ok(())
     }
 
-    /// Adds a line to `skein app log`. A panic loses the lines since the last read.
+    /// Adds a line to `skein app log`. If the handler panics, lines logged since the last read are
+    /// lost.
     pub fn log(&mut self, line: impl Display) {
         self.add("log", json!(line.to_string()));
     }

@@ -8,7 +8,7 @@ pub use serde_json::json;
 
 use crate::{Db, Pack, Refused, Unpack, imports, refuse};
 
-/// A handler that takes the message of the call, and returns its packed result.
+/// A handler that takes the call message and returns a packed result.
 pub type Handler = fn(&Value, &mut Db) -> Result<Value, Refused>;
 
 /// Reports the manifest.
@@ -35,7 +35,7 @@ fn describe(handlers: &[&str], mut settings: Value) -> Result<Value, String> {
     Ok(settings)
 }
 
-/// Runs the call whose message has this length.
+/// Runs a call. `length` is the size of the call message in bytes.
 pub fn call(length: usize, handlers: &[(&str, Handler)]) {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -50,7 +50,7 @@ pub fn call(length: usize, handlers: &[(&str, Handler)]) {
     imports::finish(&db.conclude(outcome));
 }
 
-/// Runs a handler on the message of a call.
+/// Runs a handler on a call message.
 pub fn run<D: Unpack, R: Pack>(
     handler: fn(D, &mut Db) -> Result<R, Refused>,
     call: &Value,

@@ -1,4 +1,4 @@
-//! An SDK for writing the handlers of a Skein app in Rust. Each handler is a transaction.
+//! An SDK for writing Skein app handlers in Rust. Each handler runs as a transaction.
 //!
 //! ```
 //! use skein_app_sdk::{Db, Refused, refuse};
@@ -31,11 +31,11 @@ use std::fmt;
 pub use db::{Db, Emit, Row, Scan};
 pub use values::{Bytes, Pack, Unpack};
 
-/// The reason why a call writes nothing: a rejection from [`refuse`], or a [`Db`] error. Propagate
-/// it with `?`. After an error, a caller receives status 500, and an event is retried.
+/// The reason that a call was aborted: a rejection from [`refuse`], or a [`Db`] error. Propagate it
+/// with `?`. On an error, a direct call returns status 500, while an event is retried.
 #[derive(Debug)]
 pub struct Refused {
-    /// `None` for an error.
+    /// The HTTP status for a rejection, or `None` for an error.
     status: Option<u16>,
     detail: String,
 }
@@ -63,7 +63,7 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Exports functions as the handlers of an app. Use it once in a crate.
+/// Exports functions as app handlers. Invoke this macro once per crate.
 ///
 /// The optional settings `table`, `on`, `allow` and `limits` follow a semicolon, each as JSON:
 ///

@@ -10,16 +10,16 @@ use crate::Refused;
 /// A value that is not JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bytes {
-    /// The bytes themselves.
+    /// The raw bytes.
     pub data: Vec<u8>,
-    /// Their media type, such as `image/png`.
+    /// The media type, such as `image/png`.
     pub content_type: Option<String>,
 }
 
 /// Types that a handler can write, emit and return: [`Bytes`], and anything that serde can
 /// serialise as JSON.
 pub trait Pack {
-    /// A JSON object with `value`, or with `base64`.
+    /// Encodes the value as a JSON object with either a `value` or a `base64` field.
     fn pack(&self) -> Result<Value, Refused>;
 }
 
@@ -44,7 +44,7 @@ impl Pack for Bytes {
 /// Types that a handler can read or accept as input: [`Bytes`], and anything that serde can
 /// deserialise from JSON.
 pub trait Unpack: Sized {
-    /// Reads `value` or `base64` of a JSON object.
+    /// Decodes the `value` or `base64` field of a JSON object.
     fn unpack(message: &Value) -> Result<Self, Refused>;
 }
 

@@ -1,18 +1,18 @@
-//! Collects faulty lines of a file by reason, so that a thousand lines with the same fault take one
-//! line of the report.
+//! Groups invalid input lines by reason, so that a thousand lines with the same error produce a
+//! single line in the report.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Number of reasons that are kept. Lines with further reasons are only counted.
+/// The maximum number of distinct reasons to keep. Lines with any other reason are only counted.
 const REASONS_MAX: usize = 20;
-/// Number of line numbers that are kept per reason.
+/// The maximum number of line numbers to keep per reason.
 const LINES_MAX: usize = 5;
 
-/// Faulty lines, grouped by reason.
+/// Invalid lines, grouped by reason.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Complaints {
-    /// Number of faulty lines.
+    /// The total number of invalid lines.
     pub total: u64,
     reasons: Vec<Reason>,
 }
@@ -21,7 +21,7 @@ pub struct Complaints {
 struct Reason {
     reason: String,
     count: u64,
-    /// Numbers of the first such lines, in ascending order.
+    /// The first few line numbers with this reason, in ascending order.
     lines: Vec<u64>,
 }
 
@@ -31,7 +31,7 @@ impl Complaints {
         self.add_all(Reason { reason: bad.reason, count: 1, lines: vec![bad.line] });
     }
 
-    /// Adds all lines of another collection.
+    /// Adds all lines from another collection.
     pub fn merge(&mut self, others: &Complaints) {
         let named: u64 = others.reasons.iter().map(|reason| reason.count).sum();
         self.total += others.total - named;
@@ -54,7 +54,7 @@ impl Complaints {
     }
 }
 
-/// Writes one indented line per reason, in the order of the file.
+/// Writes one indented line per reason, in file order.
 impl fmt::Display for Complaints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut reasons: Vec<&Reason> = self.reasons.iter().collect();
@@ -79,9 +79,9 @@ impl fmt::Display for Complaints {
 /// A line that is not a valid row and is skipped.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BadLine {
-    /// Line number, from 1. For CSV, the line on which the record starts.
+    /// The 1-based line number. For CSV, this is the line on which the record starts.
     pub line: u64,
-    /// Why it is not a valid row.
+    /// The reason that the line is invalid.
     pub reason: String,
 }
 

@@ -1,4 +1,4 @@
-//! A reader that counts its bytes, for the progress bar.
+//! A byte-counting reader, used for the progress bar.
 
 use std::io::{self, Read};
 use std::sync::Arc;

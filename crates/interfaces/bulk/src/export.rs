@@ -1,4 +1,4 @@
-//! An incremental parser that turns the response to a scan, a JSON array, into JSON Lines.
+//! An incremental parser that converts a scan response (a JSON array) into JSON Lines.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,26 +11,26 @@ pub enum LinesError {
     /// The stream ended inside a row, or contains something that is not a row.
     #[error("the response is invalid at row {row}: {detail}")]
     Malformed {
-        /// The number of the row, from 1.
+        /// The 1-based row number.
         row: u64,
-        /// What is wrong.
+        /// A description of the error.
         detail: String,
     },
     /// A row has a large value.
     #[error("row {row} has a large value, which does not fit into a line")]
     Large {
-        /// The number of the row, from 1.
+        /// The 1-based row number.
         row: u64,
     },
 }
 
-/// Parser state within the response to a scan, which is a JSON array of rows.
+/// The parser's position within a scan response, which is a JSON array of rows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Place {
     #[default]
     Start,
     Between,
-    /// Within a row, at this depth of braces and brackets.
+    /// Inside a row, at the given nesting depth.
     Row(usize),
     Text(usize),
     /// After a backslash.
@@ -38,7 +38,7 @@ enum Place {
     End,
 }
 
-/// Converts the response to a scan, which may arrive in arbitrary pieces, and checks that it is
+/// Converts a scan response, which may be split at arbitrary points, and checks that it is
 /// complete.
 #[derive(Default)]
 pub struct JsonLines {
@@ -50,7 +50,7 @@ pub struct JsonLines {
 }
 
 impl JsonLines {
-    /// With `values_only`, a line has only the value of its row.
+    /// Creates a converter. If `values_only` is set, each line contains only the row's value.
     pub fn new(values_only: bool) -> JsonLines {
         JsonLines { values_only, ..JsonLines::default() }
     }
@@ -129,7 +129,7 @@ impl JsonLines {
     }
 }
 
-/// A row in the response to a scan.
+/// A row in a scan response.
 #[derive(Deserialize)]
 struct ScanRow<'a> {
     #[serde(borrow)]
@@ -148,8 +148,8 @@ struct ExportedRow<'a> {
 }
 
 impl ExportedRow<'_> {
-    /// Writes one line. If the line cannot contain the value byte for byte, `valueBase64` has the
-    /// exact bytes.
+    /// Writes one line. If the value cannot be reproduced byte for byte on one line, `valueBase64`
+    /// holds the exact bytes.
     fn write(&self, out: &mut Vec<u8>) {
         if self.exact.len() == self.value.len() && !self.value.contains(['\n', '\r']) {
             out.extend_from_slice(self.text.as_bytes());

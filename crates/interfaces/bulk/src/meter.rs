@@ -1,4 +1,4 @@
-//! State shared by the lanes, the reader and the display of an import: the progress and the faulty
+//! Import state shared by the lanes, the reader and the display: the progress and the invalid
 //! lines.
 
 use crate::complaints::{BadLine, Complaints};
@@ -8,7 +8,7 @@ use crate::source::clip;
 use skein_model::locked;
 use std::sync::Mutex;
 
-/// Longest key that is saved for later checks, in bytes.
+/// The maximum length of a key that is saved for later verification, in bytes.
 const WITNESS_KEY_MAX: usize = 1024;
 
 /// The result of an import.
@@ -25,13 +25,13 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Whether every line of the file is now a row of the table.
+    /// Whether every line in the file became a row in the table.
     pub fn is_complete(&self) -> bool {
         self.bad.total == 0 && self.repeated.total == 0
     }
 }
 
-/// The result of a written batch.
+/// The result of writing a batch.
 #[derive(Debug, Default)]
 pub struct BatchEnd {
     /// Rows that the server rejected.
@@ -47,7 +47,7 @@ pub struct BatchEnd {
 pub struct Meter {
     /// Progress of this run and earlier ones.
     reached: Mutex<Reached>,
-    /// Faulty lines of the file. A later run finds them again, so they are not saved.
+    /// Invalid lines in the file. They are not saved, because a resumed run detects them again.
     file: Mutex<Complaints>,
     rows_before: u64,
 }

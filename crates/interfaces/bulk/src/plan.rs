@@ -1,33 +1,33 @@
-//! Hash partitioning of rows into batches, which is deterministic for each file and preserves the
-//! order of each key's rows.
+//! Hash partitioning of rows into batches. Partitioning is deterministic for a given file and
+//! preserves the order of rows with the same key.
 //!
-//! The hash of a row's key determines its lane, and each lane sends its batches one after the
-//! other. So batches are sent in parallel, but no row overtakes an earlier one with the same key. A
-//! batch keeps all rows of a key, because an earlier one counts if the server rejects the later.
+//! A row's key hash determines its lane, and each lane sends its batches sequentially. Lanes run in
+//! parallel, but rows with the same key are never reordered. A batch keeps every row for a key,
+//! because an earlier row takes effect if the server rejects a later one.
 //!
-//! The same hash determines the row's cohort, and a batch within one cohort costs much less than
-//! one over several. So each lane fills a separate batch for each of its cohorts. If the number of
-//! cohorts changes during the import, the batches remain correct but cost more.
+//! The same hash determines the row's cohort, and a single-cohort batch is much cheaper than a
+//! multi-cohort batch. Each lane therefore fills a separate batch for each of its cohorts. If the
+//! number of cohorts changes during the import, the batches remain correct but are more expensive.
 
 use crate::seen::SeenKeys;
 use crate::source::Row;
 use skein_model::{TableId, TxId, row_hash};
 use std::collections::HashMap;
 
-/// Size of the open batches of a lane, in bytes. It is far below the limit for a request, so that
-/// servers with a small memory budget accept the batches, too. A larger row is sent alone.
+/// The size limit for a lane's open batches, in bytes. It is well below the request size limit, so
+/// that even servers with a small memory budget accept the batches. A row that exceeds the limit is
+/// sent on its own.
 const LANE_BYTES: usize = 1 << 20;
-/// Upper limit for the number of cohorts that are distinguished. With more, the batches would be
-/// too small.
+/// The maximum number of cohorts to partition by. Any more would make the batches too small.
 const COHORTS_MAX: u32 = 256;
-/// Approximate overhead of an operation besides key and value, in bytes.
+/// The approximate per-operation overhead in bytes, excluding the key and value.
 const ROW_BYTES: usize = 64;
 
-/// How rows are distributed to batches. A resumed run uses the parameters of the first one, even if
-/// the cell has changed.
+/// The parameters for partitioning rows into batches. A resumed run reuses the original parameters,
+/// even if the cell has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Deal {
-    /// The table ID for the hash. Irrelevant with a single cohort.
+    /// The table ID used for hashing. Irrelevant if there is only one cohort.
     pub table: TableId,
     /// Number of cohorts at the start of the import; a power of two.
     pub cohorts: u32,
@@ -42,16 +42,16 @@ pub struct Deal {
 pub struct Batch {
     /// The lane that sends the batch.
     pub lane: usize,
-    /// Number of the batch within its lane, from 0.
+    /// The batch's 0-based sequence number within its lane.
     pub number: u64,
-    /// The rows, in the order of the file.
+    /// The rows, in file order.
     pub rows: Vec<Row>,
     /// Indices of the rows whose key may also occur earlier, in this batch or in another.
     pub repeated: Vec<usize>,
 }
 
 impl Batch {
-    /// The last row of each key. A transaction can write a key only once.
+    /// Returns the last row for each key, because a transaction can write a key only once.
     pub fn last_rows(&self) -> Vec<&Row> {
         let last: HashMap<_, _> = self.repeated.iter().map(|at| (&self.rows[*at].key, *at)).collect();
         let is_last = |(at, row): &(usize, &Row)| last.get(&row.key).is_none_or(|last| last == at);
@@ -59,14 +59,14 @@ impl Batch {
     }
 }
 
-/// Distributes rows to batches.
+/// Partitions rows into batches.
 #[derive(Debug)]
 pub struct Planner {
     table: TableId,
     /// Number of closed batches per lane.
     closed: Vec<u64>,
-    /// The open batches. Their number is a common multiple of lanes and cohorts, so that the rows
-    /// of each belong to one cohort and one lane.
+    /// The open batches. The length is a common multiple of the lane and cohort counts, so that
+    /// each batch maps to exactly one cohort and one lane.
     open: Vec<Open>,
     rows_max: usize,
     bytes_max: usize,
@@ -85,7 +85,7 @@ fn size(row: &Row) -> usize {
 }
 
 impl Planner {
-    /// Starts without open batches.
+    /// Creates a planner with no open batches.
     pub fn new(deal: Deal, seen: SeenKeys) -> Planner {
         let lanes = usize::from(deal.lanes.max(1));
         let cohorts = deal.cohorts.clamp(1, COHORTS_MAX) as usize;
@@ -102,7 +102,7 @@ impl Planner {
         }
     }
 
-    /// Adds a row. Returns the previous batch if that has no room for it.
+    /// Adds a row. If the row does not fit in its open batch, closes and returns that batch.
     pub fn push(&mut self, row: Row) -> Option<Batch> {
         let at = row_hash(self.table, &row.key) as usize % self.open.len();
         let bytes = size(&row);
@@ -136,7 +136,7 @@ impl Planner {
     }
 }
 
-/// The common part of all transaction IDs of an import. It is random, and a resumed run keeps it.
+/// A random ID from which all of an import's transaction IDs are derived. A resumed run reuses it.
 ///
 /// It is not derived from the file: a deliberate second import of the same file must write the rows
 /// again, but the server would treat the same IDs as retries.
@@ -144,10 +144,10 @@ impl Planner {
 pub struct RunId(pub u128);
 
 impl RunId {
-    /// The transaction ID of a batch, or of one of its rows sent alone. It is deterministic, so
-    /// that a batch that is sent twice is applied once. `aborted` is the number of previous IDs of
-    /// this batch that were aborted. The cohort of the first row is the anchor, which saves a round
-    /// trip if all rows are there.
+    /// Returns the transaction ID for a batch, or for one of its rows sent individually. The ID is
+    /// deterministic, so a batch that is sent twice is applied once. `aborted` is the number of
+    /// times that the batch has been aborted. The first row's cohort is the anchor, which saves a
+    /// round trip if all rows are in that cohort.
     pub fn transaction(self, deal: Deal, batch: &Batch, alone: Option<usize>, aborted: u8) -> TxId {
         let mut bytes = [0u8; 32];
         bytes[..16].copy_from_slice(&self.0.to_be_bytes());

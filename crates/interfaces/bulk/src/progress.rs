@@ -1,4 +1,4 @@
-//! Checkpointing of an import: its progress is saved in a small file beside its input, so that an
+//! Import checkpointing: progress is saved in a small file next to the input, so that an
 //! interrupted import can resume.
 
 use crate::complaints::Complaints;
@@ -12,15 +12,15 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The body is JSON. The size limit leaves room for the longest lists of faulty lines.
+/// The body is JSON. The size limit leaves room for the longest possible lists of invalid lines.
 const PROGRESS_KIND: Kind = Kind { name: "skein-import", format: 2, bytes_max: 64 << 20 };
 /// The minimum time for which a cell remembers the outcome of a transaction.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
-/// Number of bytes at the start and at the end of a file that identify it.
+/// The number of bytes sampled from each end of a file to fingerprint it.
 const SAMPLE_BYTES: u64 = 1 << 20;
 
-/// The parameters that must be equal for an import to resume. Whether the table still has the
-/// written rows is checked separately.
+/// The parameters that must match for an import to resume. A separate check verifies that the table
+/// still contains the imported rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The table.
@@ -29,14 +29,14 @@ pub struct Job {
     pub key: Option<String>,
     /// The format of the file.
     pub format: Format,
-    /// Whether CSV fields that are JSON numbers become numbers.
+    /// Whether CSV fields that are valid JSON numbers are imported as numbers.
     pub numbers: bool,
     /// Identifies the input file.
     pub file: FileFacts,
 }
 
 impl Job {
-    /// Names a parameter that differs from an earlier import.
+    /// Returns the name of a parameter that differs from the earlier import, if any.
     pub fn difference(&self, earlier: &Job) -> Option<&'static str> {
         [
             ("the table", self.table != earlier.table),
@@ -56,13 +56,13 @@ pub struct FileFacts {
     pub bytes: u64,
     /// Checksum of the first and the last MiB, or of the whole file.
     checksum: u32,
-    /// Time of the last modification, in nanoseconds since 1970. It detects a small change in the
-    /// middle of the file. 0 if the checksum covers the whole file.
+    /// The modification time in nanoseconds since the Unix epoch, used to detect changes in the
+    /// middle of the file. Zero if the checksum covers the whole file.
     modified: u64,
 }
 
 impl FileFacts {
-    /// Identifies a regular file on this machine. Afterwards the file is positioned at its start.
+    /// Fingerprints a local regular file, and rewinds it to the start.
     pub fn of(file: &mut File) -> io::Result<FileFacts> {
         let about = file.metadata()?;
         let bytes = about.len();
@@ -101,15 +101,15 @@ impl FileFacts {
 /// The contents of the progress file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The common part of all transaction IDs.
+    /// The ID from which all transaction IDs are derived.
     pub run: RunId,
     /// The parameters of the import.
     pub job: Job,
-    /// How rows are distributed to batches.
+    /// How rows are partitioned into batches.
     pub deal: Deal,
-    /// Start of the import. All its rows are written after this time.
+    /// The timestamp at which the import began. All imported rows have later timestamps.
     pub began: TxClock,
-    /// When the progress was saved, in seconds since 1970.
+    /// When the progress was saved, in seconds since the Unix epoch.
     saved: u64,
     /// The progress.
     pub reached: Reached,
@@ -120,7 +120,7 @@ pub struct Progress {
 pub struct Reached {
     /// The progress of each lane.
     pub lanes: Vec<Lane>,
-    /// Number of written rows.
+    /// The number of rows written.
     pub rows: u64,
     /// Rows that the server rejected.
     pub refused: Complaints,
@@ -131,9 +131,9 @@ pub struct Reached {
 /// The progress of one lane.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lane {
-    /// Number of written batches.
+    /// The number of batches written.
     pub done: u64,
-    /// A row of the last written batch. A later run checks whether it still exists.
+    /// A row from the last batch written. A resumed run checks that it still exists.
     pub last: Option<Witness>,
 }
 
@@ -152,12 +152,12 @@ pub enum ProgressError {
     /// The file cannot be read, written or removed, or is damaged.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The file does not contain the progress of an import.
+    /// The file is not a valid import progress file.
     #[error("{path} does not contain the progress of an import: {detail}")]
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the error.
         detail: String,
     },
     /// The progress could not be saved in the catalog.
@@ -183,7 +183,7 @@ impl Progress {
         Reached { lanes: vec![Lane::default(); usize::from(deal.lanes)], ..Reached::default() }
     }
 
-    /// The same import with newer progress.
+    /// Returns a copy with updated progress.
     pub fn at(&self, reached: Reached) -> Progress {
         Progress { reached, saved: now(), ..self.clone() }
     }
@@ -193,7 +193,7 @@ impl Progress {
         self.saved.saturating_add(REMEMBERED.as_secs()) < now()
     }
 
-    /// Reads the progress of an earlier run. `None` if there is none.
+    /// Loads the progress saved by an earlier run, if any.
     pub fn load(path: &Path) -> Result<Option<Progress>, ProgressError> {
         let Some(body) = skein_files::read(path, PROGRESS_KIND)? else { return Ok(None) };
         let malformed = |detail| ProgressError::Malformed { path: path.to_owned(), detail };
@@ -204,7 +204,7 @@ impl Progress {
         Ok(Some(found))
     }
 
-    /// Replaces the progress file, durably.
+    /// Durably replaces the progress file.
     pub fn save(&self, path: &Path) -> Result<(), ProgressError> {
         let body = serde_json::to_vec(self)
             .map_err(|e| ProgressError::Malformed { path: path.to_owned(), detail: e.to_string() })?;

@@ -1,6 +1,6 @@
-//! Checks the quotes of a CSV file before the CSV parser sees them. The parser reads an unclosed
-//! quote as a field that extends to the end of the file, and treats a surplus quote as text. Rows
-//! would be lost or merged without an error.
+//! Validates quoting in a CSV file before it reaches the CSV parser. The parser reads an unclosed
+//! quote as a field that extends to the end of the file, and treats an extra quote as text. Without
+//! this check, rows could be silently lost or merged.
 
 use std::io::{self, Read};
 
@@ -24,7 +24,7 @@ enum QuotePlace {
     /// At the start of a field.
     Begin,
     Plain,
-    /// In a quoted field that started on `line`, after this many bytes.
+    /// Inside a quoted field. Tracks the line on which the field started and its length so far.
     Quoted {
         line: u64,
         bytes: usize,

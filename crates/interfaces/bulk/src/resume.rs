@@ -1,11 +1,12 @@
-//! Decides whether an import may resume an earlier run. It may if the table still has the rows that
-//! the earlier run wrote.
+//! Decides whether an import can resume an earlier run, which requires that the table still
+//! contains the rows written by that run.
 //!
-//! The saved progress has the key and time of the last row that each lane wrote. A lane writes its
-//! batches in order, so if its last row exists, all earlier ones were written. If that row was
-//! never written here, this is another database or an older copy. If it was deleted, other rows may
-//! have been deleted, too, even if it was written again later: another import may have loaded some
-//! of them. Then the user must decide.
+//! The saved progress records the key and timestamp of the last row that each lane wrote. A lane
+//! writes its batches in order, so if its last row exists, all earlier rows were written. If that
+//! row was never written, the target is a different database or an older copy. If the row was
+//! deleted, other rows may have been deleted too, and the user must decide how to proceed. This
+//! applies even if the row was later rewritten, since another import may have reloaded only some of
+//! the rows.
 
 use crate::progress::{Progress, Witness};
 use bytes::Bytes;
@@ -21,22 +22,22 @@ pub enum Found {
     Missing,
     /// The row was deleted after the import wrote it. It may have been written again since.
     Deleted,
-    /// The row has a newer value, and the table no longer has the history before it.
+    /// The row has a newer value, and its earlier history is no longer retained.
     Unclear,
 }
 
 /// What to do with the progress of an earlier run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Resume: the written rows exist.
+    /// Resume, because the previously written rows still exist.
     GoOn,
-    /// Start over, for this reason.
+    /// Start over. Contains the reason.
     StartOver(String),
-    /// The user must decide, for this reason.
+    /// Ask the user to decide. Contains the reason.
     Ask(String),
 }
 
-/// Checks the rows in the saved progress. The error means that a row could not be read.
+/// Checks the rows recorded in the saved progress. Fails if a row cannot be read.
 pub async fn judge(client: &Client, table: &Table, notes: &Progress) -> Result<Verdict, Error> {
     let mut verdict = Verdict::GoOn;
     for witness in notes.reached.lanes.iter().filter_map(|lane| lane.last.as_ref()) {
@@ -64,12 +65,12 @@ pub async fn judge(client: &Client, table: &Table, notes: &Progress) -> Result<V
     Ok(verdict)
 }
 
-/// Determines the state of a written row. The error means that the row could not be read.
+/// Determines the state of a previously written row. Fails if the row cannot be read.
 pub async fn look(client: &Client, table: &Table, witness: &Witness) -> Result<Found, Error> {
     let newest = client.get(table, &witness.key).await?;
     let has_value = newest.value.is_some();
     if newest.time <= witness.time {
-        // Once retention has removed a deletion, the row looks as if it had never been written.
+        // Once the tombstone has been purged, a deleted row looks as if it had never been written.
         if !has_value {
             match client.get_at(table, &witness.key, witness.time).await {
                 Err(Error::HistoryGone(_)) => return Ok(Found::Deleted),
@@ -86,8 +87,8 @@ pub async fn look(client: &Client, table: &Table, witness: &Witness) -> Result<F
     }
 }
 
-/// Returns the versions of a row since the import wrote it, newest first, and the version at that
-/// time. The flag says whether a version has a value.
+/// Returns a row's versions since the import wrote it, newest first, followed by the version at
+/// that timestamp. The flag indicates whether a version has a value.
 async fn versions_since(
     client: &Client,
     table: &Table,

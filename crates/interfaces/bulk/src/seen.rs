@@ -1,9 +1,9 @@
-//! A blocked Bloom filter that remembers the keys of a file in bounded memory. It may report a new
-//! key as seen, but never a seen key as new.
+//! A blocked Bloom filter that tracks the keys seen in a file, using bounded memory. False
+//! positives are possible, but false negatives are not.
 
 use std::hash::Hasher as _;
 
-/// Enough for about 30 million keys. With more, false positives increase.
+/// Enough for about 30 million keys. Beyond that, the false positive rate increases.
 const BYTES_MAX: u64 = 64 << 20;
 const BYTES_MIN: u64 = 64 << 10;
 
@@ -15,9 +15,10 @@ pub struct SeenKeys {
 }
 
 impl SeenKeys {
-    /// Creates a filter for a file of this size in bytes; 0 if unknown.
+    /// Creates a filter sized for a file of `file_bytes` bytes. Pass 0 if the size is unknown.
     pub fn new(file_bytes: u64) -> SeenKeys {
-        // A row takes at least about 32 bytes. 16 bits for each keep false positives rare.
+        // A row occupies roughly 32 bytes or more, and 16 bits per row keeps the false positive
+        // rate low.
         let bytes = if file_bytes == 0 { BYTES_MAX } else { (file_bytes / 16).clamp(BYTES_MIN, BYTES_MAX) };
         // The operating system allocates zeroed pages on first use.
         SeenKeys { words: vec![0; (bytes / 8).next_power_of_two() as usize] }

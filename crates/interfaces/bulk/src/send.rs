@@ -1,8 +1,8 @@
 //! Sends batches to the cell: one reader distributes them to several lanes, and each lane has one
 //! batch in flight.
 //!
-//! The client finds the leader of the rows and retries after failures. A lane gives each batch a
-//! transaction ID that a resumed run repeats, so that no batch is applied twice.
+//! The client routes each batch to its leader and retries on failure. Each batch has a transaction
+//! ID that is the same in a resumed run, so no batch is applied twice.
 
 use crate::complaints::BadLine;
 use crate::meter::{BatchEnd, Meter, repeats};
@@ -22,24 +22,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-/// Number of batches that wait for a lane. A lane holds about 1 MiB, so this limits the memory of
-/// an import.
+/// The maximum number of queued batches per lane. A lane holds about 1 MiB, so this bounds the
+/// import's memory use.
 const WAITING_PER_LANE: usize = 2;
 
 /// Shortest outage after which the server may have been restored to an older state: a restart takes
 /// longer than this.
 const OUTAGE: Duration = Duration::from_millis(50);
 
-/// Shared configuration of the lanes.
+/// Configuration shared by all lanes.
 #[derive(Debug, Clone)]
 pub struct Run {
     /// Client for the cell. Its deadline limits the time spent on one batch.
     pub client: Client,
     /// The table.
     pub table: Table,
-    /// How rows are distributed to batches.
+    /// How rows are partitioned into batches.
     pub deal: Deal,
-    /// The common part of all transaction IDs of this import.
+    /// The ID from which all of this import's transaction IDs are derived.
     pub run: RunId,
     /// Start of the import. A row with a later timestamp may have been written by this import.
     pub began: TxClock,
@@ -51,8 +51,8 @@ pub struct Run {
     pub file_bytes: u64,
 }
 
-/// Why the import is incomplete. The batches that the [`Meter`] counts are written. Of the others,
-/// up to one per lane may be.
+/// The reason that an import did not complete. All batches counted by the [`Meter`] were written,
+/// and up to one more batch per lane may have been.
 #[derive(Debug, thiserror::Error)]
 pub enum LaneError {
     /// The input could not be read.
@@ -61,7 +61,7 @@ pub enum LaneError {
     /// The server rejected a batch. A retry would also fail.
     #[error("the server refused a batch: {0}")]
     Refused(String),
-    /// No peer could write a batch. It is not written.
+    /// No peer was able to accept a batch, so the batch was not written.
     #[error("cannot write a batch: {0}")]
     GaveUp(String),
     /// The outcome of a batch is unknown.
@@ -69,7 +69,7 @@ pub enum LaneError {
     Unknown {
         /// Number of rows in the batch.
         rows: usize,
-        /// Line of its first row.
+        /// The line number of the batch's first row.
         line: u64,
         /// The last error.
         why: String,
@@ -96,7 +96,7 @@ pub enum LaneError {
     Internal(String),
 }
 
-/// Sends all rows of `source`. Stops early when `stop` becomes true or its sender is dropped.
+/// Sends all rows from `source`. Stops early when `stop` becomes true or its sender is dropped.
 pub fn send_all(
     run: Run,
     source: Ahead,
@@ -150,8 +150,8 @@ async fn send_rows(
     }
 }
 
-/// Reads rows and passes batches to the lanes. Returns without an error when a lane has ended,
-/// because that lane reports its own.
+/// Reads rows and passes batches to the lanes. Returns `Ok` if a lane has stopped, because that
+/// lane reports its own error.
 fn deal(
     run: &Run,
     mut source: Box<dyn Source>,
@@ -224,8 +224,8 @@ async fn check_is_there(run: &Run, row: &Witness) -> Result<(), LaneError> {
     }
 }
 
-/// Checks that a row written by an earlier run, but not in its saved progress, has not been deleted
-/// since.
+/// Checks that a row has not been deleted since an earlier run wrote it without recording it in the
+/// saved progress.
 async fn check_is_kept(run: &Run, row: &Witness) -> Result<(), LaneError> {
     match resume::look(&run.client, &run.table, row).await {
         Ok(Found::There) => Ok(()),
@@ -272,15 +272,16 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     }
     if end.refused.len() == batch.rows.len() && run.client.get(&run.table, &batch.rows[0].key).await.is_err()
     {
-        // Reading fails, too, so the rows are not the cause. The table does not exist yet, or this
-        // is not a Skein server.
+        // Reads also fail, so the rows are not at fault. Either the table does not exist yet, or
+        // this is not a Skein server.
         return Err(LaneError::Refused(first_refusal));
     }
     Ok(end)
 }
 
-/// For each key of the batch that may be repeated, the timestamp at which this import has written
-/// it, if any. The lane's earlier batches are already written, so the server knows these rows.
+/// For each possible duplicate key in the batch, returns the timestamp at which this import wrote
+/// it, if any. The lane's earlier batches have already committed, so their rows can be read from
+/// the server.
 async fn find_repeated(run: &Run, batch: &Batch) -> Result<HashMap<Bytes, Option<TxClock>>, LaneError> {
     let mut asked = JoinSet::new();
     for key in batch.repeated.iter().map(|at| batch.rows[*at].key.clone()).collect::<HashSet<_>>() {

@@ -5,7 +5,8 @@ use crate::client::{Answer, Call, Connection, Target};
 use crate::error::{CliError, Exit};
 use serde::de::DeserializeOwned;
 
-/// Creates a connection to the admin port in the arguments. It is opened on first use.
+/// Creates a connection to the admin port given in the arguments. The connection is opened on first
+/// use.
 pub fn connection(admin: &AdminArgs, what: &str) -> Result<Connection, CliError> {
     let target: Target = admin.admin_url.parse().map_err(|e| CliError::new(Exit::Config, what).because(e))?;
     Ok(Connection::new(target))
@@ -33,7 +34,7 @@ pub async fn request(
     Err(CliError::new(Exit::Failed, what).because(answer.explanation()))
 }
 
-/// Parses the JSON of a response.
+/// Parses a JSON response.
 pub fn parse<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, CliError> {
     serde_json::from_slice(&answer.body).map_err(|e| {
         CliError::new(Exit::Failed, what)

@@ -57,7 +57,7 @@ impl AppAdmin {
     }
 }
 
-/// A request about an app. `rest` follows the app's name in the path.
+/// Builds a request for an app. `rest` is appended to the path after the app name.
 fn call(method: Method, app: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/apps/{}{rest}", path_segment(app)))
 }
@@ -69,7 +69,7 @@ fn harmless(text: &str, indent: &str) -> String {
     lines.join(&format!("\n{indent}"))
 }
 
-/// Prints an error, which may quote an app.
+/// Prints an error that may contain text from an app.
 fn complain(trouble: &CliError) -> Exit {
     output::err(harmless(&trouble.render(), ""));
     trouble.exit()

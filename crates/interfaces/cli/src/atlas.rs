@@ -25,9 +25,9 @@ use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _, Read as _};
 use std::time::Duration;
 
-/// Interval between two status requests while watching a move.
+/// The status polling interval while watching a move.
 const WATCH_EVERY: Duration = Duration::from_millis(500);
-/// Upper limit for an atlas file, in bytes.
+/// The maximum size of an atlas file, in bytes.
 const ATLAS_BYTES_MAX: u64 = 1 << 20;
 /// How long a watch continues without a response from the server.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -78,7 +78,8 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, CliError> {
     }
 }
 
-/// Shows the plan, asks for confirmation unless `yes`, and watches the move unless `detach`.
+/// Shows the plan, asks for confirmation unless `yes` is set, and watches the move unless `detach`
+/// is set.
 async fn apply(
     admin: &mut Connection,
     args: &AdminArgs,
@@ -101,8 +102,8 @@ async fn apply(
     watch(admin, args).await
 }
 
-/// Reads the atlas from the file, standard input or `--hosts`. `None` with `--spread`, which
-/// computes one instead.
+/// Reads the atlas from a file, standard input or `--hosts`. Returns `None` for `--spread`, which
+/// computes the atlas instead.
 fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, CliError> {
     if !wanted.spread.is_empty() {
         return Ok(None);
@@ -251,7 +252,8 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
     }
 }
 
-/// Why a cell whose cohorts are in place does not serve all rows through this peer yet.
+/// The reason, if any, that this peer cannot serve all rows yet even though all cohorts have
+/// settled.
 async fn not_serving(admin: &mut Connection, status: &CellStatus) -> Option<String> {
     if let Some(cohort) = status.cohorts.iter().find(|cohort| cohort.leader.is_none()) {
         return Some(format!("cohort {} has no leader", cohort.index));
@@ -269,9 +271,9 @@ async fn not_serving(admin: &mut Connection, status: &CellStatus) -> Option<Stri
 /// Without a terminal, it prints a line for each change.
 struct ProgressDisplay {
     bars: Option<MultiProgress>,
-    /// The last progress line of the resharding.
+    /// The last progress line printed for resharding.
     number: Option<String>,
-    /// The last line that names the hosts still without a copy of the catalog.
+    /// The last line printed about hosts that still lack a catalog replica.
     catalog: Option<String>,
     shown: BTreeMap<usize, ProgressBar>,
     said: BTreeMap<usize, String>,

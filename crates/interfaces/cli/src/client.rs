@@ -21,10 +21,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the usual `request_timeout` of a server, so that its 504 arrives before this client
 /// gives up.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Largest response that is buffered. Responses are schemas and problem documents, never tables.
+/// The maximum size of a buffered response. Buffered responses are schemas and problem documents,
+/// never table contents.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// Address of a server, and the token for it.
+/// A server address and its access token.
 #[derive(Debug, Clone)]
 pub struct Target {
     address: Address,
@@ -32,8 +33,8 @@ pub struct Target {
     pub token: Option<Token>,
 }
 
-/// The token that the environment has for a server: `SKEIN_TOKEN` or, for a server on this machine,
-/// the local key in the directory `SKEIN_DIR`.
+/// Looks up a server's token in the environment: `SKEIN_TOKEN` or, for a local server, the local
+/// key in the `SKEIN_DIR` directory.
 fn token_for(address: &str) -> Option<Token> {
     if let Some(token) = Token::from_env() {
         return Some(token);
@@ -42,7 +43,7 @@ fn token_for(address: &str) -> Option<Token> {
     local_key::read(Path::new(&dir)).map(|key| Token::from(key.as_str()))
 }
 
-/// The text is not a server's address. The message shows a correct one.
+/// An invalid server address. The error message includes a valid example.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a valid server address; write, for example, localhost:7070")]
 pub struct TargetError {
@@ -75,7 +76,7 @@ pub enum ClientError {
         /// The cause.
         source: io::Error,
     },
-    /// The connection broke before the response was complete.
+    /// The connection was lost before the response was complete.
     #[error("the connection to {target} failed")]
     Broken {
         /// The server.
@@ -91,7 +92,7 @@ pub enum ClientError {
         /// How long the client waited.
         waited: Duration,
     },
-    /// The response does not have the form that Skein uses.
+    /// The response is not in the expected format.
     #[error("the response from {target} is invalid: {detail}")]
     Unusable {
         /// The server.
@@ -181,12 +182,12 @@ impl Call {
     }
 }
 
-/// A connection to one server. It is opened on first use, and again after it broke.
+/// A connection to one server. It is opened on first use and reopened after a failure.
 #[derive(Debug)]
 pub struct Connection {
     target: Target,
     sender: Option<SendRequest<Full<Bytes>>>,
-    /// `None` trusts the CA that the environment names.
+    /// If `None`, the CA configured in the environment is trusted.
     connector: Option<Connector>,
     answer_bytes_max: usize,
 }
@@ -197,7 +198,7 @@ impl Connection {
         Connection { target, sender: None, connector: None, answer_bytes_max: ANSWER_BYTES_MAX }
     }
 
-    /// A connection to another cell. It takes nothing from the environment.
+    /// Creates a connection to another cell, ignoring any settings in the environment.
     pub fn for_link(
         address: Address,
         token: Option<Token>,
@@ -212,7 +213,7 @@ impl Connection {
         }
     }
 
-    /// Sends this token from now on.
+    /// Sets the token for subsequent requests.
     pub fn use_token(&mut self, token: Option<Token>) {
         self.target.token = token;
     }
@@ -315,7 +316,7 @@ impl Connection {
     }
 }
 
-/// Percent-encodes a text for use as one path segment.
+/// Percent-encodes a string for use as a single path segment.
 pub fn path_segment(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {
@@ -327,7 +328,7 @@ pub fn path_segment(text: &str) -> String {
         .collect()
 }
 
-/// Whether `host:port` certainly means this machine.
+/// Whether `host:port` is known to refer to the local machine.
 pub fn is_this_machine(addr: &str) -> bool {
     let host = host_of(addr);
     let ip = host.parse();

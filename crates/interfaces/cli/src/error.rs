@@ -1,4 +1,4 @@
-//! Error messages and exit codes of the binary.
+//! Command-line error messages and exit codes.
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
@@ -9,22 +9,22 @@ use std::process::ExitCode;
 pub enum Exit {
     /// Success.
     Done,
-    /// A failure at run time: the network, the disk, a server's response.
+    /// A runtime failure, such as a network error, a disk error or an error response.
     Failed,
-    /// The configuration is wrong.
+    /// The configuration is invalid.
     Config,
-    /// Another process uses the directory.
+    /// The directory is in use by another process.
     InUse,
-    /// Stored data is damaged.
+    /// Stored data is corrupt.
     Damaged,
     /// Done, but some lines of the input were not imported.
     BadLines,
-    /// The directory does not fit the command: it is not initialised, has other IDs, or is not
-    /// Skein's.
+    /// The command cannot use the directory: it is uninitialised, has different IDs, or is not a
+    /// Skein directory.
     WrongDirectory,
-    /// Ended early by SIGINT or a closed pipe.
+    /// Interrupted by SIGINT or a closed pipe.
     Interrupted,
-    /// Ended by a second SIGTERM, without waiting for requests in flight.
+    /// Terminated by a second SIGTERM, without waiting for in-flight requests.
     Terminated,
 }
 
@@ -43,8 +43,8 @@ Exit codes:
   143  ended by a second SIGTERM, without waiting for requests in progress";
 
 impl Exit {
-    /// The exit code of the process, as documented in [`EXIT_CODES`]. On wrong usage, clap exits
-    /// with 2.
+    /// The process exit code, as documented in [`EXIT_CODES`]. On a usage error, clap exits with
+    /// code 2.
     pub fn code(self) -> u8 {
         match self {
             Exit::Done => 0,
@@ -88,8 +88,8 @@ impl CliError {
         self
     }
 
-    /// Adds an error and its chain of sources. Skips a source whose text already ends the previous
-    /// one.
+    /// Adds an error and its chain of sources. Skips a source if the previous message already ends
+    /// with its text.
     pub fn because_of(mut self, error: &(dyn Error + 'static)) -> CliError {
         let mut next = Some(error);
         while let Some(error) = next {

@@ -1,5 +1,5 @@
-//! `skein export`: writes one consistent snapshot of a table as JSON Lines. The output is complete
-//! or the command fails.
+//! `skein export`: writes a consistent snapshot of a table as JSON Lines. The command fails if the
+//! output is incomplete.
 
 use crate::args::ExportArgs;
 use crate::client::{Answer, Call, Connection, Target, path_segment};
@@ -17,13 +17,13 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Longer than a server works on one chunk of a scan before it gives up.
+/// Longer than the server's timeout for one chunk of a scan.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Why an export is incomplete.
 #[derive(Debug, thiserror::Error)]
 enum ExportError {
-    /// The response stream broke off.
+    /// The response stream ended unexpectedly.
     #[error("the response ended early, after {rows} rows")]
     Broken { rows: u64, source: hyper::Error },
     /// The server sent nothing for too long: the server or the network is down.
@@ -96,7 +96,7 @@ async fn refused(response: http::Response<Incoming>, trouble: CliError) -> CliEr
     }
 }
 
-/// Writes the table to `out`. A regular file is replaced only when the table is complete.
+/// Writes the table to `out`. A regular file is replaced only once the export is complete.
 async fn to_file(body: Incoming, out: &Path, values_only: bool) -> Result<u64, ExportError> {
     let to = out.display().to_string();
     let failed = |source| ExportError::Write { to: to.clone(), source };

@@ -63,7 +63,8 @@ impl CellAdmin {
         CellAdmin::new(args.admin()?)
     }
 
-    /// One for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN` may be a list.
+    /// Creates a connection for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN`
+    /// may be a list.
     fn all(args: &GeoArgs) -> Result<Vec<CellAdmin>, CliError> {
         let cells = args.admin_url.iter().map(|url| CellAdmin::new(AdminArgs { admin_url: url.clone() }));
         let mut cells = cells.collect::<Result<Vec<_>, _>>()?;
@@ -105,7 +106,7 @@ impl CellAdmin {
     }
 }
 
-/// A request about a group. `rest` follows the group's name in the path.
+/// Builds a request for a group. `rest` is appended to the path after the group name.
 fn call(method: Method, name: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/groups/{}{rest}", path_segment(name)))
 }
@@ -155,7 +156,7 @@ async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit
     Ok(exit)
 }
 
-/// Prints the failure of one cell, so that the command can go on with the others.
+/// Prints an error for one cell, so that the command can continue with the remaining cells.
 fn go_on(trouble: &CliError) -> Exit {
     output::err(trouble.render().trim_end());
     trouble.exit()

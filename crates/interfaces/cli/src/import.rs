@@ -75,7 +75,7 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
     let signals = tokio::spawn(async move {
         stops.next().await;
-        // Without a receiver, the import has already ended.
+        // If there is no receiver, the import has already finished.
         stopper.send_replace(true);
         // A second signal exits at once. The saved progress is valid, though up to a second old.
         std::process::exit(stops.next().await.code().into());
@@ -91,8 +91,8 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
     Ok(if summary.is_complete() { Exit::Done } else { Exit::BadLines })
 }
 
-/// The format that the file's extension implies. `None` for the two JSON formats, which the first
-/// line tells apart.
+/// Infers the format from the file extension. Returns `None` for the two JSON formats, which are
+/// distinguished by their first line.
 fn format_of(file: &Path) -> Option<Format> {
     file.extension().is_some_and(|ending| ending.eq_ignore_ascii_case("csv")).then_some(Format::Csv)
 }
@@ -119,7 +119,7 @@ fn report(summary: &Summary, table: &str, took: Duration) -> String {
 
 /// Where an import saves its progress.
 enum Notes<'a> {
-    /// Nowhere: the import cannot be resumed.
+    /// Progress is not saved, so the import cannot be resumed.
     None,
     File(PathBuf),
     /// In the cell's catalog, shared by all peers.
@@ -135,7 +135,7 @@ impl Notes<'_> {
         }
     }
 
-    /// Saves the progress, durably. This must have happened before the first row is written.
+    /// Durably saves the progress. Must be called before the first row is written.
     async fn save(&mut self, progress: &Progress) -> Result<(), ProgressError> {
         match self {
             Notes::None => Ok(()),
@@ -162,7 +162,7 @@ impl Notes<'_> {
 
 /// An import, ready to run.
 struct Import {
-    /// One peer of the cell. The client finds the others through it.
+    /// The seed peer, from which the client discovers the rest of the cell.
     target: Target,
     admin: Target,
     table: String,
@@ -184,7 +184,7 @@ impl Import {
         CliError::new(exit, format!("cannot import {} into {}", self.file.display(), self.table))
     }
 
-    /// Checks the file first, then the server. Changes nothing before both are in order.
+    /// Runs the import. Validates the file and then the server before making any changes.
     async fn run(&self, notes: &mut Notes<'_>, stop: watch::Receiver<bool>) -> Result<Summary, CliError> {
         let read = Arc::new(AtomicU64::new(0));
         let (file, source) = self.open(notes, read.clone(), stop.clone()).await?;
@@ -235,9 +235,9 @@ impl Import {
             }
         };
         let reached = match &ended {
-            // The database was restored to an older state, so the recorded progress is void. The
-            // next run sends the same transactions again, and those that are still there have no
-            // effect.
+            // The database was restored to an older state, so the saved progress is invalid. The
+            // next run resends the same transactions; resending one that survived the restore has
+            // no effect.
             Err(LaneError::PutBack { .. }) => Progress::nothing_reached(progress.deal),
             _ => meter.reached(),
         };
@@ -370,7 +370,8 @@ impl Import {
                     .next("run the same command again"));
             }
         };
-        // No user has agreed that `serve --import` overwrites later writes with its last batches.
+        // With `serve --import`, no user has confirmed that the last batches may overwrite newer
+        // writes.
         let may_be_late = self.late && !(earlier.is_old() && matches!(notes, Notes::Cell(_)));
         match why {
             Some(why) if may_be_late => output::err(format_args!("importing only the rest, although {why}")),
@@ -394,8 +395,8 @@ impl Import {
         }
     }
 
-    /// Checks that the server is reachable and has the table. Returns a timestamp that precedes all
-    /// writes of this import.
+    /// Checks that the server is reachable and the table exists. Returns a timestamp that precedes
+    /// all of this import's writes.
     async fn preflight(&self, id: Option<TableId>) -> Result<TxClock, CliError> {
         let table = id.map_or_else(|| self.table.clone(), |id| id.to_string());
         let path = format!("/table/{}?limit=1", crate::client::path_segment(&table));
@@ -430,7 +431,7 @@ impl Import {
         })
     }
 
-    /// How rows are distributed so that each batch belongs to one cohort.
+    /// Chooses a partitioning in which each batch belongs to a single cohort.
     fn deal(&self, client: &Client, id: Option<TableId>) -> Deal {
         let topology = client.topology();
         let (lanes, batch) = (self.lanes, self.batch);
@@ -474,8 +475,8 @@ impl Import {
                 None => {}
             }
             if SAVE_EVERY <= saved.elapsed() {
-                // After any other error the older progress remains. It is valid, too: the next run
-                // repeats more batches.
+                // On any other error, the previous checkpoint remains valid; the next run just
+                // resends more batches.
                 let noted = notes.save(&progress.at(meter.reached())).await;
                 if let Err(error @ ProgressError::TakenOver) = noted {
                     return error;

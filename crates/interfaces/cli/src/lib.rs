@@ -1,7 +1,8 @@
-//! The commands of `skein` that talk to a running cell over HTTP. The binary has those that need
-//! the database itself or its files: `serve`, `init`, `doctor`, `backup`, `restore` and a few more.
+//! The `skein` commands that talk to a running cell over HTTP. Commands that need the database
+//! engine or its files (`serve`, `init`, `doctor`, `backup`, `restore` and a few others) are in the
+//! binary crate.
 //!
-//! [`args`] has the arguments and the help texts. Each command has a module with a function `run`,
+//! [`args`] defines the arguments and help text. Each command has a module with a `run` function,
 //! which returns an [exit code or an error](error) and prints through [`output`].
 #![forbid(unsafe_code)]
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 /// Name of the file in the data directory.
 pub const FILE: &str = "local.key";
 
-/// A local key that exists until this value is dropped.
+/// A local key. The key file is removed when this value is dropped.
 pub struct LocalKey {
     path: PathBuf,
     /// The token's text.
@@ -21,11 +21,11 @@ pub struct LocalKey {
 }
 
 impl LocalKey {
-    /// Writes a new key. Only the owner of the server's process can read it.
+    /// Writes a new key, readable only by the user that runs the server.
     pub fn write(dir: &Path) -> io::Result<LocalKey> {
         let token = draw()?;
         let path = dir.join(FILE);
-        // Remove a file left by an earlier start, or a link planted at this path.
+        // Remove any file left by a previous run, or any link planted at this path.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -43,12 +43,12 @@ impl Drop for LocalKey {
     }
 }
 
-/// The key of the server that runs in this directory.
+/// Reads the local key for the server running in `dir`.
 pub fn read(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok().map(|text| text.trim().to_owned())
 }
 
-/// A new token.
+/// Generates a new token.
 pub fn draw() -> io::Result<AccessToken> {
     let mut random = [0; AccessToken::RANDOM_BYTES];
     getrandom::fill(&mut random).map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! HTTP helpers shared by the small web servers of `skein demo` and `skein-tools gossip-lab`.
+//! HTTP helpers shared by the small web servers in `skein demo` and `skein-tools gossip-lab`.
 
 use bytes::Bytes;
 use http::header::{
@@ -48,7 +48,7 @@ pub fn problem(status: StatusCode, kind: &str, detail: &str) -> Response<Full<By
         status: status.as_u16(),
         detail,
     };
-    // Strings and numbers always serialise.
+    // Serialising strings and numbers cannot fail.
     let body = serde_json::to_vec(&document).unwrap_or_default();
     with_body(status, "application/problem+json", body.into())
 }

@@ -1,4 +1,4 @@
-//! `skein console`: opens the web console of a peer in a browser.
+//! `skein console`: opens a peer's web console in a browser.
 //!
 //! The token is passed in the URL fragment, which browsers never send to a server. All local users
 //! can read the browser's command line, so the browser is given a private file that redirects to
@@ -108,7 +108,7 @@ fn write_redirect(address: &str) -> Option<PathBuf> {
     skein_files::create(&file, 0o600, page.as_bytes()).ok().map(|()| file)
 }
 
-/// Starts the user's browser. Returns false if there is none, as in a session over SSH.
+/// Launches the user's browser. Returns `false` if no browser is available, for example over SSH.
 fn open_browser(address: &str) -> bool {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = || set("DISPLAY").or_else(|| set("WAYLAND_DISPLAY")).map(|_| OsString::from("xdg-open"));

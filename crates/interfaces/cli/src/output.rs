@@ -1,5 +1,5 @@
-//! Human-readable output of the commands. Unlike `println!`, these functions ignore write
-//! errors: a closed pipe or a full disk behind a redirection must not stop the command.
+//! Human-readable command output. Unlike `println!`, these functions ignore write errors, so that a
+//! closed pipe or output redirected to a full disk does not abort the command.
 
 pub use skein_api::format::count;
 
@@ -17,7 +17,7 @@ pub fn err(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Aligns cells in columns.
+/// Formats rows of text as aligned columns.
 pub fn columns(rows: &[impl AsRef<[String]>]) -> String {
     let rows = || rows.iter().map(AsRef::<[String]>::as_ref);
     let width =
@@ -35,7 +35,7 @@ pub fn columns(rows: &[impl AsRef<[String]>]) -> String {
     text
 }
 
-/// Asks on the terminal for confirmation.
+/// Prompts for confirmation on the terminal.
 pub fn confirmed() -> Result<bool, CliError> {
     if !io::stdin().is_terminal() {
         return Err(CliError::new(Exit::Config, "cannot ask for confirmation")

@@ -1,5 +1,5 @@
-//! `skein drain`, `skein rejoin` and `skein forget`: administration of one peer, before and after
-//! maintenance of its machine.
+//! `skein drain`, `skein rejoin` and `skein forget`: commands for managing a peer before and after
+//! machine maintenance.
 
 use crate::admin::{connection, unreachable};
 use crate::args::{DrainArgs, ForgetArgs, RejoinArgs};
@@ -14,7 +14,7 @@ use skein_api::status::{CellStatus, CohortStatus};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Interval between two status requests while a peer drains.
+/// The status polling interval while a peer drains.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// Runs `skein drain`.
@@ -169,13 +169,13 @@ fn done(answer: Answer, what: &str) -> Result<Answer, CliError> {
     }
 }
 
-/// The leaderships that a peer still has.
+/// The Raft groups that a peer still leads.
 struct Held {
     /// Cohorts that another replica can lead.
     shared: Vec<usize>,
     /// Cohorts that have this peer as their only replica.
     alone: Vec<usize>,
-    /// Whether it leads the catalog and other peers keep the catalog, too.
+    /// Whether the peer leads the catalog and other peers also have catalog replicas.
     catalog: bool,
 }
 
@@ -184,7 +184,7 @@ impl Held {
         let me = status.host;
         let led = status.cohorts.iter().filter(|cohort| cohort.leader == Some(me));
         let (alone, shared): (Vec<_>, Vec<_>) = led.partition(|cohort| {
-            // A cohort that moves away from this peer will soon have other replicas.
+            // A cohort that is moving off this peer will soon have other replicas.
             cohort.origin.len() == 1 && cohort.target.iter().all(|host| *host == me)
         });
         let catalog = &status.catalog;

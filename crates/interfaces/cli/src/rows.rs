@@ -1,4 +1,4 @@
-//! `skein get`, `put`, `delete`, `history` and `watch`: single rows, through the Rust client.
+//! `skein get`, `put`, `delete`, `history` and `watch`: row commands built on the Rust client.
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
 use crate::client::{Answer, Call, Connection, Target, path_segment};
@@ -18,9 +18,10 @@ use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// A wrong address is reported after this time. Requests have the client's usual deadline.
+/// The connection timeout, which bounds the time to report a wrong address. Requests use the
+/// client's default deadline.
 const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-/// How much of standard input is read at once. If there is that much, the value is large.
+/// The amount of standard input to read up front. Input that reaches this size is a large value.
 const INPUT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64 + 1;
 
 /// One command's connection to a table.
@@ -99,7 +100,7 @@ async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// The author and the value of a version, on one line.
+/// Formats a version's author and value on one line.
 fn show(row: &ScannedRow) -> String {
     let by = row.author.as_ref().map(|it| format!("by {}  ", printable(it.as_bytes()))).unwrap_or_default();
     by + &row.value.as_ref().map_or_else(|| "(deleted)".to_owned(), summary)
@@ -152,7 +153,7 @@ async fn download(open: &OpenTable, key: &[u8], at: Option<TxClock>) -> Result<E
     Ok(Exit::Done)
 }
 
-/// A reader that blocks. The command has nothing else to do meanwhile.
+/// Wraps a blocking reader. Blocking is acceptable because the command has no other work to do.
 struct Input<R>(R);
 
 impl<R: io::Read + Unpin> AsyncRead for Input<R> {
@@ -272,11 +273,11 @@ pub async fn watch(args: WatchArgs) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-/// The range that has this key and no other.
+/// Returns scan options that match only this key.
 fn only(key: &OsStr) -> ScanOptions {
     let key = key.as_encoded_bytes();
     let (start, end) = (Bytes::copy_from_slice(key), Bytes::from([key, b"\0"].concat()));
-    // No key is longer than the limit, so a key of that length is the only one with its prefix.
+    // A maximum-length key cannot be a prefix of any other key.
     match key.len() < skein_model::limits::KEY_BYTES_MAX {
         true => ScanOptions { start, end: Some(end), ..ScanOptions::default() },
         false => ScanOptions::prefix(key),
@@ -295,7 +296,7 @@ fn print(bytes: &[u8]) -> Result<bool, CliError> {
 
 /// Formats a timestamp with full precision, so that it identifies exactly one version.
 fn exact_time(time: TxClock) -> String {
-    // RFC 3339 ends with the year 9999.
+    // RFC 3339 cannot represent years after 9999.
     const YEAR_10000: u64 = 253_402_300_800_000_000;
     match time.0 < YEAR_10000 {
         true => humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(time.0)).to_string(),
@@ -314,7 +315,7 @@ fn summary(value: &Value) -> String {
     }
 }
 
-/// Stored bytes as text that neither breaks the line nor controls the terminal.
+/// Formats stored bytes as text, without line breaks or terminal control characters.
 pub(crate) fn printable(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {

@@ -3,7 +3,7 @@
 use crate::error::Exit;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Receives SIGINT and SIGTERM from its creation on.
+/// Receives any SIGINT or SIGTERM delivered after it is created.
 #[derive(Debug)]
 pub struct Stops {
     /// `None` if the signal handlers could not be installed. The default action then applies.
@@ -18,7 +18,7 @@ impl Stops {
         Stops { signals: signals.ok() }
     }
 
-    /// Waits for the next signal. Returns the exit code for a process that stops at once.
+    /// Waits for the next signal. Returns the exit code to use if the process exits immediately.
     pub async fn next(&mut self) -> Exit {
         let Some((interrupt, terminate)) = &mut self.signals else {
             return std::future::pending().await;

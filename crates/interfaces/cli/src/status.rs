@@ -48,7 +48,7 @@ fn render(status: &CellStatus) -> String {
     let mut text = String::new();
     let settled = status.cohorts.iter().filter(|cohort| cohort.state == CohortState::Settled).count();
     let diagnosis = diagnose(status);
-    // Writing to a String does not fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(text, "{}{}", if diagnosis.well { "" } else { "DEGRADED: " }, diagnosis.summary);
     for alert in diagnosis.problems.iter().map(|problem| &problem.reported.alert) {
         let _ = writeln!(text, "  {} {}: {}", alert.kind.name(), alert.subject, alert.detail);
@@ -119,8 +119,8 @@ fn render(status: &CellStatus) -> String {
     text
 }
 
-/// The hosts that are to keep the catalog and do not vote in its group yet. If the current voters
-/// lose their majority, the cell cannot change its atlas or schema.
+/// The hosts that should have a catalog replica but are not yet voters in its Raft group. If the
+/// current voters lose quorum, the cell cannot change its atlas or schema.
 pub fn without_catalog(status: &CellStatus) -> BTreeSet<HostId> {
     let members = status.catalog.members.iter();
     members.filter(|member| member.votes == Some(false)).map(|member| member.host).collect()
@@ -172,7 +172,7 @@ fn cohort(cohort: &CohortStatus) -> [String; 8] {
         }
     }
     if replicas.is_empty() {
-        // The leader could not be reached, so show the hosts of the atlas.
+        // The leader is unreachable, so show the hosts listed in the atlas.
         replicas = list(&cohort.target);
     }
     [

@@ -1,4 +1,4 @@
-//! `skein table`: administration of one table.
+//! `skein table`: table administration.
 
 use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
@@ -16,7 +16,7 @@ use skein_api::tables::{ReclaimBody, TableEventBody, TableLine};
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-/// Interval between two status requests while space is being reclaimed.
+/// The status polling interval while space is being reclaimed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs `skein table`.
@@ -106,7 +106,7 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
 
 const FREEING: &str = "the peers are freeing its disk space";
 
-/// The body of a PUT.
+/// The body of a PUT request that creates or alters a table.
 pub type Wish = BTreeMap<String, Option<String>>;
 
 fn spec(settings: &TableSettingArgs) -> Wish {
@@ -144,12 +144,12 @@ struct TableBody {
     name: String,
 }
 
-/// A request about a table. `rest` follows its path.
+/// Builds a request for a table. `rest` is appended to the table's path.
 pub fn about(method: Method, table: &str, rest: &str) -> Call {
     Call::new(method, format!("/admin/tables/{}{rest}", path_segment(table)))
 }
 
-/// A request that creates or changes a table.
+/// Builds a request that creates or alters a table.
 pub fn with_wish(method: Method, table: &str, spec: &Wish) -> Call {
     about(method, table, "").body(serde_json::to_vec(spec).unwrap_or_default())
 }
@@ -184,7 +184,7 @@ fn dropped(restorable_until: Option<u64>) -> String {
     format!("dropped, and kept until {}", restorable_until.map_or("it is purged".to_owned(), date_and_time))
 }
 
-/// One line for each table, in columns.
+/// Formats the tables in columns, one table per line.
 fn render(tables: &[TableLine]) -> String {
     if tables.is_empty() {
         return "there are no tables; skein table create NAME makes one\n".to_owned();

@@ -6,8 +6,8 @@ use http::Method;
 use serde::Deserialize;
 use skein_model::TableId;
 
-/// Why a table could not be added. After `Client`, it is unknown whether the schema changed. After
-/// the others, it is unchanged.
+/// The reason that a table could not be added. With `Client`, the schema may or may not have
+/// changed. With any other variant, it is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
     /// The admin port did not respond.
@@ -19,23 +19,24 @@ pub enum TableError {
     /// The name is a table ID, and a different ID was requested.
     #[error("{name} and {id} are two different table IDs; give only one of them")]
     OtherId {
-        /// The name.
+        /// The table name.
         name: String,
         /// The requested ID.
         id: TableId,
     },
 }
 
-/// A table that exists.
+/// A table that was found or created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ensured {
     /// The table's ID.
     pub id: TableId,
-    /// Whether this call created it.
+    /// Whether this call created the table.
     pub created: bool,
 }
 
-/// Creates the table if it does not exist. A new one gets `id`, or else an ID that was never used.
+/// Creates the table if it does not exist. A new table is assigned `id` if given, or else a
+/// previously unused ID.
 pub async fn ensure(admin: &mut Connection, name: &str, id: Option<TableId>) -> Result<Ensured, TableError> {
     if let Ok(named) = name.parse::<TableId>() {
         // Every ID denotes an existing table.

@@ -1,4 +1,4 @@
-//! Sizes, memory limits, rates and durations, in the notation of flags, environment and
+//! Sizes, memory limits, rates and durations, as written in flags, environment variables and the
 //! configuration file.
 
 use serde::Deserialize;
@@ -7,11 +7,11 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A number of bytes, written `512MiB`, `2GB`, `64k` or `1048576`.
+/// A size in bytes, such as `512MiB`, `2GB`, `64k` or `1048576`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bytes(pub u64);
 
-/// The text is not a valid amount. The message shows the notation.
+/// A quantity could not be parsed. The message shows the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct UnitError(String);
@@ -44,7 +44,7 @@ impl fmt::Display for Bytes {
 /// A memory budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Memory {
-    /// A percentage of the memory of the machine or the control group, 1 to 100.
+    /// A percentage (1 to 100) of the machine's or cgroup's memory.
     Percent(u8),
     /// A number of bytes.
     Bytes(Bytes),
@@ -79,9 +79,9 @@ impl fmt::Display for Memory {
 pub enum CopyRate {
     /// As fast as possible without slowing down writers too much.
     Adaptive,
-    /// At full speed.
+    /// No rate limit.
     Unlimited,
-    /// This many bytes per second.
+    /// A fixed rate in bytes per second.
     Bytes(Bytes),
 }
 
@@ -104,7 +104,7 @@ impl FromStr for CopyRate {
     }
 }
 
-/// Slowest rate that is accepted.
+/// The minimum allowed rate.
 const COPY_RATE_MIN: Bytes = Bytes(1 << 20);
 
 impl fmt::Display for CopyRate {
@@ -117,7 +117,7 @@ impl fmt::Display for CopyRate {
     }
 }
 
-/// A duration, written `5s`, `1m 30s` or `250ms`.
+/// A duration, such as `5s`, `1m 30s` or `250ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
 

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const LIST: &str = "/admin/access";
-/// The path of the users and their tokens.
+/// The API path for managing users and their tokens.
 pub const TOKENS: &str = "/admin/access/tokens";
 
 /// A connection to a server, for one command.
@@ -85,7 +85,7 @@ impl Session {
         parse(&self.call(Call::new(Method::GET, TOKENS)).await?, &self.what)
     }
 
-    /// The ID of a user's token. Without `id`, the user must have just one.
+    /// Resolves a user's token ID. If `id` is omitted, the user must have exactly one token.
     async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<String, CliError> {
         let users = self.users().await?;
         let tokens = users.into_iter().find(|user| user.user == name).map_or(Vec::new(), |user| user.tokens);

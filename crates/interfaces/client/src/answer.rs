@@ -1,4 +1,4 @@
-//! Parses the responses of peers, and classifies them as final or retryable.
+//! Parses peer responses and classifies them as final or retryable.
 
 use crate::error::Refused;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ const QUOTE_CHARS_MAX: usize = 300;
 
 /// The maximum number of response headers.
 const HEADERS_MAX: usize = 64;
-/// Shorter bodies are copied out of the receive buffer.
+/// Bodies smaller than this are copied out of the receive buffer.
 const BODY_BYTES_COPIED: usize = 4 << 10;
 
 /// A complete response.
@@ -31,8 +31,8 @@ pub(crate) enum Verdict {
     Settled,
     /// Every peer would return the same response. It implies nothing about earlier attempts.
     Final,
-    /// The request was not executed. It may succeed later or at another peer, after this pause if
-    /// the peer asked for one.
+    /// The request was not executed, and may succeed later or on another peer. Contains the retry
+    /// delay, if the peer requested one.
     NotDone(Option<Duration>),
     /// A write may have been executed.
     Ambiguous,
@@ -48,14 +48,15 @@ struct Problem {
 }
 
 impl Answer {
-    /// A substitute for a response with a large value, whose body is not read.
+    /// A placeholder for a response whose body is a large value and was not read.
     pub(crate) fn too_large(size: u64) -> Answer {
         let detail = format!("The value has {size} bytes, so it has to be read with `download`.");
         let problem = serde_json::json!({ "type": "urn:skein:problem:too-large", "detail": detail });
         Answer { status: 413, headers: HeaderMap::new(), body: problem.to_string().into() }
     }
 
-    /// Parses an HTTP/1.1 message whose body extends to its end. `None` if it is invalid.
+    /// Parses an HTTP/1.1 message, treating everything after the headers as the body. Returns
+    /// `None` if the message is invalid.
     pub(crate) fn parse(message: Bytes) -> Option<Answer> {
         let mut parsed = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut parsed);
@@ -116,7 +117,7 @@ impl Answer {
                 "other-cell" => Verdict::NotDone(None),
                 _ => Verdict::Settled,
             },
-            // A write's recorded outcome, like a 409.
+            // Like a 409, these are the recorded outcome of a write.
             404 | 415 if matches!(&*self.refused().kind, "row-not-found" | "needs-json") => Verdict::Settled,
             // The server rejected the request before executing it.
             408 | 429 => Verdict::NotDone(pause()),

@@ -14,10 +14,11 @@ use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
 use skein_model::{ContentType, Patch, Ttl, TxClock, TxId, Value};
 use tokio::time::Instant;
 
-/// Approximate size of an operation in the request, in addition to key and value.
+/// The approximate per-operation overhead in a request, excluding the key and value.
 const OP_BYTES: usize = 72;
 
-/// Operations on different rows of any tables. [`Client::commit`] writes them atomically.
+/// A set of operations on distinct rows, which may be in different tables. [`Client::commit`]
+/// applies them atomically.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
     ops: Vec<Op>,
@@ -49,7 +50,7 @@ impl Batch {
         Batch::default()
     }
 
-    /// Writes a row, whether or not it has a value.
+    /// Inserts or replaces a row.
     pub fn put(self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Batch {
         self.op(table, key.as_ref(), Kind::Update(value))
     }
@@ -62,12 +63,12 @@ impl Batch {
         batch
     }
 
-    /// Writes a row that must have no value.
+    /// Inserts a row, which must not already have a value.
     pub fn create(self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Batch {
         self.op(table, key.as_ref(), Kind::Create(value))
     }
 
-    /// Changes a part of a row's value; see [`Client::patch`].
+    /// Updates part of a row's value; see [`Client::patch`].
     pub fn patch(self, table: &Table, key: impl AsRef<[u8]>, patch: Patch) -> Batch {
         self.op(table, key.as_ref(), Kind::Change(patch))
     }
@@ -77,7 +78,7 @@ impl Batch {
         self.op(table, key.as_ref(), Kind::Delete)
     }
 
-    /// Requires that a row has not changed since [`Batch::unchanged_since`], and does not write it.
+    /// Requires a row to be unchanged since [`Batch::unchanged_since`], without writing it.
     pub fn hold(self, table: &Table, key: impl AsRef<[u8]>) -> Batch {
         self.op(table, key.as_ref(), Kind::Hold)
     }
@@ -89,8 +90,9 @@ impl Batch {
         self
     }
 
-    /// Sets the transaction ID, which identifies the batch permanently: it takes effect once,
-    /// however often and from wherever it is sent. By default the client generates one.
+    /// Sets the transaction ID, which permanently identifies the batch. The batch is applied only
+    /// once, no matter how many times or from where it is sent. By default, the client generates an
+    /// ID.
     pub fn id(mut self, id: TxId) -> Batch {
         self.id = Some(id);
         self
@@ -110,7 +112,7 @@ impl Batch {
         self.ops.first().map(|op| &op.table)
     }
 
-    /// The rows of the batch, as `/batch-read` takes them.
+    /// Encodes the batch's tables and keys as a `/batch-read` request body.
     pub(crate) fn names(&self) -> Result<Vec<u8>, Error> {
         let mut body = vec![b'['];
         for (number, op) in self.ops.iter().enumerate() {
@@ -124,8 +126,8 @@ impl Batch {
         Ok(body)
     }
 
-    /// The body of the request. JSON values are copied into it unchanged, so each is checked to be
-    /// a single valid one.
+    /// Builds the request body. JSON values are embedded verbatim, so each is first validated as a
+    /// single JSON value.
     fn body(&self) -> Result<Vec<u8>, Error> {
         let invalid = |what, why: String| Error::Invalid { what, why };
         if BATCH_OPS_MAX < self.ops.len() {
@@ -190,7 +192,7 @@ impl Batch {
                             body.extend_from_slice(b",\"value\":");
                             body.extend_from_slice(&value.bytes);
                         } else {
-                            // The JSON of the batch would lose the white space around the value.
+                            // Embedding the value as JSON would lose its surrounding whitespace.
                             push_base64(&mut body, "base64", &value.bytes);
                             body.extend_from_slice(b",\"contentType\":\"application/json\"");
                         }
@@ -228,7 +230,7 @@ fn push_name(body: &mut Vec<u8>, op: &Op) -> Result<(), Error> {
 }
 
 fn push_string(body: &mut Vec<u8>, text: &str) -> Result<(), Error> {
-    // Serializing a string to memory does not fail.
+    // Serialising a string to memory cannot fail.
     serde_json::to_writer(body, text).map_err(|why| Error::Invalid { what: "batch", why: why.to_string() })
 }
 
@@ -241,9 +243,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Error::Stale`] if a held, updated or deleted row changed since [`Batch::unchanged_since`],
-    /// [`Error::Collision`] if a row to create has a value, and [`Error::Unknown`] if the deadline
-    /// passed before the outcome was known.
+    /// [`Error::Stale`] if a held, updated or deleted row has changed since
+    /// [`Batch::unchanged_since`], [`Error::Collision`] if a row being created already has a value,
+    /// and [`Error::Unknown`] if the deadline passed before the outcome was known.
     pub async fn commit(&self, batch: &Batch) -> Result<Written, Error> {
         self.commit_by(batch, self.deadline()).await
     }

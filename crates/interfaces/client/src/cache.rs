@@ -12,7 +12,7 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// Approximate size of an entry in addition to key and value.
+/// The approximate per-entry overhead, excluding the key and value.
 const ENTRY_BYTES: usize = 256;
 
 /// The cached rows by table and key.
@@ -21,7 +21,7 @@ pub(crate) struct Cache {
     bytes: usize,
     tick: u64,
     rows: HashMap<Arc<[u8]>, Entry>,
-    /// The rows in the order of their last use.
+    /// The rows in LRU order.
     order: BTreeMap<u64, Arc<[u8]>>,
 }
 
@@ -57,8 +57,8 @@ impl Cache {
     pub(crate) fn put(&mut self, table: &str, key: &[u8], row: &Row) {
         let bytes = ENTRY_BYTES + table.len() + key.len() + row.value.as_ref().map_or(0, |v| v.bytes.len());
         if self.bytes_max < bytes {
-            // The row does not fit, so nothing is evicted for it. An older version can stay,
-            // because it remains valid for its own span.
+            // The row is too large to cache, so evict nothing. Any older version can stay, because
+            // it is still valid for its own interval.
             return;
         }
         let name: Arc<[u8]> = name(table, key).into();
@@ -88,8 +88,8 @@ impl Cache {
     }
 }
 
-/// A unique name for table and key. It starts with the table's length, so no two pairs have the
-/// same one.
+/// Builds the cache key for a table and row key. The table name is length-prefixed to avoid
+/// collisions.
 fn name(table: &str, key: &[u8]) -> Vec<u8> {
     let mut name = Vec::with_capacity(4 + table.len() + key.len());
     name.extend_from_slice(&(table.len() as u32).to_le_bytes());

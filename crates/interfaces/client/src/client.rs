@@ -1,4 +1,4 @@
-//! The `Client` type, and its discovery of the cell's topology.
+//! The `Client` type and topology discovery.
 
 use crate::answer::Answer;
 use crate::cache::Cache;
@@ -23,19 +23,19 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Shortest interval between two requests for the topology.
+/// The minimum interval between topology requests.
 const REFRESH_MIN: Duration = Duration::from_millis(200);
-/// Pause between two rounds of all contacts while connecting.
+/// The delay between passes over the contact list while connecting.
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of addresses remembered in addition to the topology and the contacts.
 const SPARE_MAX: usize = 64;
 
-/// A client of one cell. Clones are cheap, and share connections, topology and cache.
+/// A client for one cell. Clones are cheap, and share the same connections, topology and cache.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
     deadline: Duration,
-    /// The copies that writes wait for, and for how long.
+    /// The write concern and its timeout.
     pub(crate) copies: Option<Arc<(Copies, Duration)>>,
     /// Set while this client acts on behalf of a `GroupClient`.
     pub(crate) context: Option<Arc<CellContext>>,
@@ -152,7 +152,7 @@ impl Client {
         Client { copies: Some(Arc::new((copies, within))), ..self.clone() }
     }
 
-    /// The client's current topology of the cell.
+    /// Returns the client's current view of the cell's topology.
     pub fn topology(&self) -> Arc<Topology> {
         self.inner.topology()
     }
@@ -163,9 +163,9 @@ impl Client {
         self.inner.seen()
     }
 
-    /// Generates a transaction ID that starts with the current time. A batch without an ID gets one
-    /// whose anchor is the cohort of its first row, which saves a round trip if all rows are in
-    /// that cohort.
+    /// Generates a transaction ID that starts with the current time. A batch without an explicit ID
+    /// is instead assigned an ID anchored in its first row's cohort, which saves a round trip if
+    /// all rows are in that cohort.
     pub fn draw_tx_id(&self) -> Result<TxId, Error> {
         draw_tx_id(RowScope::Anywhere)
     }
@@ -230,12 +230,13 @@ async fn ask_topology(pool: &Pool, address: &str, id: &str, until: Instant) -> R
     }
 }
 
-/// Fetches the topology regularly, and whenever it seems to be out of date. Ends with the client.
+/// Refreshes the topology periodically, and whenever it appears stale. Exits when the client is
+/// dropped.
 async fn refresh(client: Weak<Inner>, suspect: Arc<Notify>, every: Duration) {
     loop {
         // Both the timeout and the notification lead to a refresh.
         let _ = timeout(every, suspect.notified()).await;
-        // The client must not be held while waiting, or it would never be dropped.
+        // Do not hold a strong reference while waiting, or the client would never be dropped.
         let Some(inner) = client.upgrade() else { return };
         inner.refresh().await;
         drop(inner);
@@ -297,7 +298,7 @@ impl Inner {
         self.suspect.notify_one();
     }
 
-    /// The addresses to try, best first. Those that failed recently come last.
+    /// The addresses to try, in order of preference. Recently failed addresses come last.
     pub(crate) fn order<'a>(&'a self, scope: RowScope<'a>) -> impl Iterator<Item = String> + use<'a> {
         let leader = self.leader(scope);
         let known = leader.clone();
@@ -314,7 +315,7 @@ impl Inner {
         (!self.pool.rests(leader)).then(|| leader.to_owned())
     }
 
-    /// All addresses in the order of [`Inner::order`].
+    /// All addresses, ordered as in [`Inner::order`].
     pub(crate) fn addresses(&self, scope: RowScope<'_>) -> Vec<String> {
         let topology = self.topology();
         let turn = self.turns.fetch_add(1, Ordering::Relaxed);
@@ -345,7 +346,7 @@ impl Inner {
         }
     }
 
-    /// Uses this topology from now on, and stores the addresses.
+    /// Adopts this topology and saves its addresses.
     async fn keep(&self, received: &Topology) {
         let known = self.topology();
         if *known != *received {
@@ -360,8 +361,7 @@ impl Inner {
             *write_locked(&self.topology) = Arc::new(received.clone());
         }
         let Some(path) = &self.config.topology_file else { return };
-        // A topology without peers is useless in a file, and an unchanged one need not be written
-        // again.
+        // Skip saving the topology if it has no peers or has not changed.
         let remembered = Remembered { is_tls: self.pool.is_tls(), topology: received.clone() };
         if received.peers.is_empty()
             || topology_file::load(path).await.is_ok_and(|known| known.as_ref() == Some(&remembered))
@@ -374,7 +374,7 @@ impl Inner {
     }
 }
 
-/// A random duration between half of the pause and all of it.
+/// Returns a random duration between 50% and 100% of `pause`.
 pub(crate) fn jitter(pause: Duration) -> Duration {
     let rng = getrandom::u32().map_or(1.0, |rng| 0.5 + f64::from(rng) / f64::from(u32::MAX) / 2.0);
     pause.mul_f64(rng)
@@ -393,7 +393,7 @@ fn draw_name() -> Result<String, Error> {
     Ok(format!("{:08x}", u32::from_be_bytes(random()?)))
 }
 
-/// Generates an ID whose anchor is the cohort of the row, if the row's table ID is known.
+/// Generates a transaction ID, anchored in the row's cohort if the table ID is known.
 pub(crate) fn draw_tx_id(scope: RowScope<'_>) -> Result<TxId, Error> {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let wall = u64::try_from(wall.as_micros()).unwrap_or(u64::MAX);

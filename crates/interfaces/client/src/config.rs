@@ -1,4 +1,4 @@
-//! The settings of a client.
+//! Client configuration.
 
 use crate::error::Error;
 use crate::socket::{Address, ca_from_env};
@@ -8,10 +8,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The maximum of all durations. Larger values could overflow the clock.
+/// The upper bound for all configured durations. Larger values could overflow the clock.
 pub(crate) const TIME_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-/// The token of a user. Its `Debug` form hides it.
+/// A user's access token. It is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(HeaderValue);
 
@@ -35,7 +35,7 @@ impl Token {
             .map(|token| token.as_str().into())
     }
 
-    /// The value of the header `Authorization`.
+    /// The value of the `Authorization` header.
     pub fn header(&self) -> HeaderValue {
         self.0.clone()
     }
@@ -47,36 +47,37 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The settings of a client. [`Config::new`] sets the defaults.
+/// Client configuration. [`Config::new`] provides the defaults.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Addresses at which peers serve rows, such as `https://db1.example:7070` or `localhost:7070`.
     /// One reachable peer is enough. May be empty if `topology_file` names a file from an earlier
     /// run. With `https`, the connections to all peers use TLS.
     pub contacts: Vec<String>,
-    /// The PEM file with the CA that signed the peers' certificates. By default the client trusts
-    /// the CAs that the system trusts.
+    /// The path to a PEM file containing the CA that signed the peers' certificates. Defaults to
+    /// the system trust store.
     pub ca: Option<PathBuf>,
     /// The cell to which the peers must belong. Defaults to the cell in the topology file, or else
     /// the cell of the first peer that responds.
     pub cell: Option<CellId>,
-    /// The token of a user. A cell without users needs none.
+    /// The user's access token. Not required if the cell has no users.
     pub token: Option<Token>,
-    /// A file that stores the cell's ID and addresses between runs. The client creates it, and
-    /// ignores a damaged one. Delete it if the peers now belong to another cell.
+    /// A file that caches the cell's ID and addresses between runs. The client creates the file,
+    /// and ignores it if it is corrupt. Delete it if the peers now belong to another cell.
     pub topology_file: Option<PathBuf>,
-    /// The total time for a request, including all retries. [`crate::Client::within`] overrides it.
+    /// The overall timeout for a request, including all retries. [`crate::Client::within`]
+    /// overrides it.
     pub deadline: Duration,
-    /// How long to wait for one peer before trying another. It should be somewhat longer than the
-    /// servers' `--request-timeout`, so that their own errors arrive.
+    /// How long to wait for one peer before trying another. Set this slightly higher than the
+    /// servers' `--request-timeout`, so that the client receives their timeout errors.
     pub attempt: Duration,
     /// Timeout for opening a connection.
     pub connect: Duration,
     /// How often to fetch the topology. The client also fetches it whenever it seems to be out of
     /// date.
     pub refresh: Duration,
-    /// The maximum number of concurrent requests. Additional requests wait, within their deadline.
-    /// Each request may need memory for a 16 MiB value.
+    /// The maximum number of concurrent requests. Additional requests queue, subject to their
+    /// deadlines. Each request may need memory for a 16 MiB value.
     pub requests_max: usize,
     /// The maximum number of idle connections per peer.
     pub idle_max: usize,
@@ -85,7 +86,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// The defaults with these contacts.
+    /// Creates a default configuration with the given contacts.
     pub fn new<S: Into<String>>(contacts: impl IntoIterator<Item = S>) -> Config {
         Config {
             contacts: contacts.into_iter().map(Into::into).collect(),
@@ -103,8 +104,8 @@ impl Config {
         }
     }
 
-    /// The defaults with these contacts, the token in the variable `SKEIN_TOKEN`, and the CA in the
-    /// file that `SKEIN_CA` names.
+    /// Creates a default configuration with the given contacts, taking the token from `SKEIN_TOKEN`
+    /// and the CA file path from `SKEIN_CA`.
     pub fn from_env<S: Into<String>>(contacts: impl IntoIterator<Item = S>) -> Config {
         Config { token: Token::from_env(), ca: ca_from_env(), ..Config::new(contacts) }
     }
@@ -151,7 +152,7 @@ impl Config {
         for time in [&mut self.deadline, &mut self.attempt, &mut self.connect, &mut self.refresh] {
             *time = (*time).min(TIME_MAX);
         }
-        // The limit of the semaphore that counts requests.
+        // Stay within the capacity of the request semaphore.
         self.requests_max = self.requests_max.min(1 << 20);
         Ok((self, is_tls))
     }

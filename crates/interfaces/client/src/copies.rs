@@ -1,4 +1,4 @@
-//! Write concern: writes that wait for acknowledgements from other cells of a group.
+//! Write concern: writes that wait for acknowledgements from other cells in a replication group.
 
 use crate::answer::Answer;
 use crate::error::Error;
@@ -14,14 +14,14 @@ pub enum Copies {
     Quorum,
     /// All of the group's cells.
     All,
-    /// This many, including the cell that accepts the write.
+    /// The given number of cells, including the cell that accepts the write.
     Count(usize),
-    /// The cells with these names.
+    /// The named cells.
     Cells(Vec<String>),
 }
 
 impl Copies {
-    /// The value of the header `Copies`.
+    /// The value of the `Copies` header.
     pub(crate) fn header(&self, within: Duration) -> Result<String, Error> {
         let is_name =
             |it: &String| !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -41,7 +41,7 @@ impl Copies {
     }
 }
 
-/// Whether one cell has a write.
+/// The replication status of a write in one cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CopyStatus {
@@ -57,14 +57,14 @@ pub enum CopyStatus {
     Divergent,
 }
 
-/// The cells that have a write.
+/// Reports which cells have acknowledged a write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopyReport {
     /// Whether the write requested copies and they were confirmed. The write has committed either
     /// way.
     pub reached: bool,
-    /// All cells of the group, by name. Empty if the write did not request copies, or if its
-    /// outcome is known only from `/tx-status`.
+    /// The status of each cell in the group, keyed by name. Empty if the write did not request
+    /// copies, or if its outcome is known only from `/tx-status`.
     pub cells: BTreeMap<String, CopyStatus>,
 }
 
@@ -84,7 +84,7 @@ impl CopyReport {
     }
 }
 
-/// Parses `250ms`.
+/// Parses a millisecond duration such as `250ms`.
 pub(crate) fn millis(text: &str) -> Option<Duration> {
     text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis)
 }

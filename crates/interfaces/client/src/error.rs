@@ -1,9 +1,9 @@
-//! Errors, and whether a write may have happened in spite of them.
+//! Client errors, and whether a failed write may still have been applied.
 
 use skein_model::{CellId, TxClock, TxId};
 use std::time::Duration;
 
-/// The main fields of the problem document with which a peer rejected a request.
+/// The main fields of the problem document returned for a rejected request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refused {
     /// The HTTP status.
@@ -26,16 +26,17 @@ impl std::fmt::Display for Refused {
     }
 }
 
-/// Whether a failed write may have happened.
+/// Whether a failed write may have been applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteCertainty {
-    /// The write did not and will not happen.
+    /// The write was not applied and never will be.
     NotDone,
-    /// The write may have happened, or may still happen.
+    /// The write may have been applied, or may be applied later.
     Unknown,
 }
 
-/// The error of a failed call. [`Error::certainty`] reports whether a write may have happened.
+/// The error type for client calls. [`Error::certainty`] reports whether a failed write may have
+/// been applied.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -53,41 +54,41 @@ pub enum Error {
     Unavailable {
         /// The number of attempts.
         tried: u32,
-        /// The total time of all attempts.
+        /// The total time spent on all attempts.
         waited: Duration,
-        /// The error of the last attempt.
+        /// The error from the last attempt.
         last: String,
     },
-    /// The outcome of a write is unknown: it may have happened, or may still happen.
-    /// [`crate::Client::tx_status`] determines the outcome. Sending the same write again under the
-    /// same ID does, too.
+    /// The outcome of a write is unknown: it may have been applied, or may be applied later. To
+    /// determine the outcome, call [`crate::Client::tx_status`] or retry the write with the same
+    /// ID.
     #[error("the outcome of transaction {id}{} is unknown after {waited:?}; last error: {last}", place(.cell))]
     Unknown {
         /// For a [`crate::GroupClient`], the name of the only cell that can determine the outcome.
         cell: Option<String>,
         /// The transaction's ID.
         id: TxId,
-        /// The total time of all attempts.
+        /// The total time spent on all attempts.
         waited: Duration,
-        /// The error of the last attempt.
+        /// The error from the last attempt.
         last: String,
     },
     /// A row changed after the write's condition timestamp. Nothing was written; read the rows
     /// again.
     #[error("a row changed at {latest}, after the time in the write's condition")]
     Stale {
-        /// The latest version among the rows of the write.
+        /// The latest version timestamp among the rows in the write.
         latest: TxClock,
     },
-    /// A row to create already has a value. Nothing was written.
+    /// A row being created already has a value. Nothing was written.
     #[error("a row to create already exists: {0}")]
     Collision(Refused),
-    /// The row's value does not allow the change, because of a bound, a missing field, a failed
-    /// test or a type mismatch. Nothing was written.
+    /// The update cannot be applied to the row's value because of a bound violation, a missing
+    /// field, a failed test or a type mismatch. Nothing was written.
     #[error("the value does not allow the change: {0}")]
     ChangeRefused(Refused),
-    /// The transaction was aborted, because its status was requested before it was decided, or
-    /// because its cohorts gave up. Nothing was written; send it again under another ID.
+    /// The transaction was aborted, either because its status was queried while it was undecided or
+    /// because its cohorts abandoned it. Nothing was written; retry with a new ID.
     #[error("transaction {id} was aborted")]
     Aborted {
         /// The transaction's ID.
@@ -101,10 +102,10 @@ pub enum Error {
     /// written.
     #[error("refused: {0}")]
     Refused(Refused),
-    /// Conflicting writes interrupted every run of the transaction. Nothing was written.
+    /// Every attempt to run the transaction conflicted with another write. Nothing was written.
     #[error("conflicting writes interrupted the transaction {tries} times")]
     Contention {
-        /// The number of runs.
+        /// The number of attempts.
         tries: u32,
     },
     /// All peers that responded belong to another cell. They received only topology requests.
@@ -136,7 +137,7 @@ fn place(cell: &Option<String>) -> String {
 }
 
 impl Error {
-    /// Whether a write that failed with this error may have happened.
+    /// Whether a write that failed with this error may have been applied.
     pub fn certainty(&self) -> WriteCertainty {
         match self {
             Error::Unknown { .. } => WriteCertainty::Unknown,

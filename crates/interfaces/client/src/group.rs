@@ -1,5 +1,5 @@
-//! Client-side failover between the cells of a group. `GroupClient` keeps a [`Client`] for each
-//! cell, and decides which of them gets a request.
+//! Client-side failover between the cells in a replication group. `GroupClient` keeps a [`Client`]
+//! for each cell, and routes requests among them.
 
 pub(crate) mod cell_context;
 mod recent;
@@ -24,19 +24,20 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// The initial and maximum delay before a request is retried in a cell.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(10)..Duration::from_millis(200);
-/// The longest pause between two probes of a cell that has failed.
+/// The maximum interval between health probes of a failed cell.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
-/// The settings of a [`GroupClient`]. [`Config::cells`] sets the defaults.
+/// Configuration for a [`GroupClient`]. [`Config::cells`] provides the defaults.
 #[derive(Debug, Clone)]
 pub struct GroupConfig {
-    /// The cells with their names in the group, the home cell first. Each has its own token and CA.
+    /// The name and configuration of each cell, starting with the home cell. Each cell has its own
+    /// token and CA.
     pub cells: Vec<(String, Config)>,
-    /// The total time for a request, in all cells.
+    /// The overall timeout for a request, across all cells.
     pub deadline: Duration,
     /// After this long without a response, a read fails over to the next cell.
     pub switch_reads_after: Duration,
-    /// After this time, a write that has certainly not happened goes to the next cell.
+    /// After this long, a write that is known not to have been applied fails over to the next cell.
     pub switch_writes_after: Duration,
     /// A failed cell receives requests again once it has been healthy for this long, plus up to 50%
     /// jitter so that clients do not all return at once.
@@ -44,8 +45,9 @@ pub struct GroupConfig {
 }
 
 impl Config {
-    /// The defaults for a [`GroupClient`] of these cells, the home cell first. Each is given by its
-    /// name in the group and its contacts. Only the home cell gets the token in `SKEIN_TOKEN`.
+    /// Creates a default [`GroupClient`] configuration. Specify each cell by its name in the group
+    /// and its contacts, starting with the home cell. The token in `SKEIN_TOKEN` is used only for
+    /// the home cell.
     pub fn cells<N: Into<String>, S: Into<String>>(
         cells: impl IntoIterator<Item = (N, impl IntoIterator<Item = S>)>,
     ) -> GroupConfig {
@@ -69,7 +71,8 @@ pub struct CellRow {
     pub row: Row,
     /// The name of the cell.
     pub cell: String,
-    /// When and where the version was written; `None` without a version or a group.
+    /// When and where the version was written, or `None` if the row has no version or is not in a
+    /// replication group.
     pub origin: Option<Origin>,
     /// How far the cell may lag behind the row's writers. The home cell does not report this.
     pub lag: Option<Duration>,
@@ -80,7 +83,7 @@ pub struct CellRow {
 pub struct CellWrite {
     /// The write.
     pub written: Written,
-    /// The name of the cell that has accepted it.
+    /// The name of the cell that accepted the write.
     pub cell: String,
 }
 
@@ -93,7 +96,7 @@ pub struct Latest {
     pub missing: Vec<String>,
 }
 
-/// A client of the cells of a group. Clones are cheap, and share everything.
+/// A client for the cells in a replication group. Clones are cheap, and share the same state.
 ///
 /// Reads go to the home cell, or to the next cell while the home cell is down. Writes go to the
 /// cell that accepts them. A read returns this client's last write to the row or a later version,
@@ -117,7 +120,7 @@ struct Cells {
     config: GroupConfig,
     clients: Vec<OnceCell<Client>>,
     has_failed: Vec<AtomicBool>,
-    /// For each cell, when the first request failed since the cell's last response.
+    /// For each cell, the time of the first failed request since its last response.
     silent_since: Vec<Mutex<Option<Instant>>>,
     /// The total number of cell failures.
     failures: AtomicU64,
@@ -198,13 +201,13 @@ impl GroupClient {
         GroupClient { repeats_elsewhere: repeats, ..self.clone() }
     }
 
-    /// The name of the cell that reads go to now.
+    /// The name of the cell that currently serves reads.
     pub fn reads_in(&self) -> &str {
         &self.cells.config.cells[self.cells.order()[0]].0
     }
 
-    /// The client of one cell, for operations that depend on its timestamps and IDs: conditions,
-    /// scans, watches, time-travel reads, and [`Client::tx_status`].
+    /// Returns the client for one cell. Use it for operations that depend on that cell's timestamps
+    /// and IDs: conditional writes, scans, watches, time-travel reads, and [`Client::tx_status`].
     pub async fn cell(&self, name: &str) -> Result<Client, Error> {
         let unknown = || Error::Invalid { what: "cell", why: format!("the client has no cell {name:?}") };
         let cell = self.cells.position(name).ok_or_else(unknown)?;
@@ -219,7 +222,7 @@ impl GroupClient {
         *locked(&self.cells.recent) = RecentWrites::default();
     }
 
-    /// Reads a row in the first cell that serves it.
+    /// Reads a row from the first cell that can serve it.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<CellRow, Error> {
         let (deadline, mut order) = (Instant::now() + self.deadline, Vec::new());
         let (mut behind, mut unavailable) = (None, None);
@@ -257,7 +260,7 @@ impl GroupClient {
         let answers = join_all(reads).await;
         let missing = names.iter().zip(&answers).filter(|(_, it)| it.is_err());
         let missing = missing.map(|((name, _), _)| name.clone()).collect();
-        // At equal origins a deletion wins, as in the cells.
+        // If the origins are equal, the deletion wins, as it does on the server.
         let rank =
             |it: &Result<CellRow, Error>| it.as_ref().ok().map(|it| (it.origin, it.row.value.is_none()));
         let newest = answers.into_iter().rev().max_by_key(rank);
@@ -266,7 +269,7 @@ impl GroupClient {
         Ok(Latest { newest: newest?, missing })
     }
 
-    /// Writes a row, whether or not it has a value.
+    /// Inserts or replaces a row.
     pub async fn put(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Result<CellWrite, Error> {
         let failover = if self.repeats_elsewhere { Failover::Always } else { Failover::IfNotApplied };
         let (key, value) = (key.as_ref(), &value);
@@ -285,8 +288,8 @@ impl GroupClient {
         .await
     }
 
-    /// Writes a batch atomically. A batch with a condition or an ID belongs to one
-    /// [cell](GroupClient::cell), and is rejected here.
+    /// Writes a batch atomically. A batch with a condition or an ID is specific to one
+    /// [cell](GroupClient::cell), so this method rejects it.
     pub async fn commit(&self, batch: &Batch) -> Result<CellWrite, Error> {
         if batch.belongs_to_a_cell() {
             let why =
@@ -301,8 +304,8 @@ impl GroupClient {
         .await
     }
 
-    /// Runs a transaction as [`Client::transaction`] does. Each run reads and writes in one cell.
-    /// If that cell has certainly not written it, the next run may be in another one.
+    /// Runs a transaction like [`Client::transaction`]. Each attempt reads and writes in a single
+    /// cell. If an attempt is known not to have committed, the next attempt may use another cell.
     pub async fn transaction<T, E, F, R>(&self, mut body: F) -> Result<T, E>
     where
         F: FnMut(Transaction) -> R,
@@ -381,7 +384,7 @@ impl GroupClient {
     }
 }
 
-/// Why a run of a transaction has failed.
+/// The reason that a transaction attempt failed.
 enum RunError<E> {
     Client(Error),
     Body(E),
@@ -408,11 +411,11 @@ struct WriteRoute<'a> {
     deadline: Instant,
     /// The cell to try next.
     cell: usize,
-    /// Whether the last cell has named this one as the writer.
+    /// Whether the previous cell redirected the write to this cell.
     was_named: bool,
-    /// The pause before the next cell is asked.
+    /// The delay before trying the next cell.
     pause: Duration,
-    /// An earlier attempt that may have happened.
+    /// The error from an earlier attempt whose outcome is unknown.
     unknown: Option<Error>,
 }
 
@@ -425,7 +428,7 @@ impl<'a> WriteRoute<'a> {
         WriteRoute { cells, table, failover, deadline, cell, was_named: false, pause, unknown: None }
     }
 
-    /// Chooses the next cell after this error, or returns the error of the write.
+    /// Chooses the next cell to try after an error, or returns the write's final error.
     async fn go_on(&mut self, error: Error) -> Result<(), Error> {
         let (cells, cell) = (self.cells, self.cell);
         let following = (cell + 1) % cells.clients.len();
@@ -435,7 +438,7 @@ impl<'a> WriteRoute<'a> {
         }
         let next = match &error {
             Error::Unknown { .. } if self.failover != Failover::Always => None,
-            // An earlier attempt of this client was aborted while the cell was in trouble.
+            // An earlier attempt by this client was aborted while the cell was unhealthy.
             Error::Aborted { .. } => Some(cell),
             Error::Refused(refused) if refused.kind == "written-elsewhere" => {
                 refused.writer.as_deref().and_then(|writer| cells.position(writer))
@@ -479,7 +482,7 @@ impl Cells {
         order
     }
 
-    /// The client of a cell. Connects it if that has not succeeded yet.
+    /// Returns the client for a cell, connecting first if necessary.
     async fn client(&self, cell: usize, deadline: Instant) -> Result<Client, Error> {
         if let Some(client) = self.clients[cell].get() {
             return Ok(client.clone());
@@ -497,7 +500,7 @@ impl Cells {
     }
 
     /// Records that a cell did not serve a request. A request that hit its own deadline may have
-    /// given the cell too little time, so it counts as a failure only together with others.
+    /// given the cell too little time, so one such timeout alone does not mark the cell as failed.
     fn fail_before(self: &Arc<Cells>, deadline: Instant, cell: usize, table: Option<&Table>) {
         let now = Instant::now();
         let since = *locked(&self.silent_since[cell]).get_or_insert(now);
@@ -510,7 +513,8 @@ impl Cells {
         *locked(&self.silent_since[cell]) = None;
     }
 
-    /// Avoids a cell until it has been healthy for a while. It has failed to serve `table`.
+    /// Marks a cell as failed, so that it is avoided until it has been healthy for a while. `table`
+    /// is the table that it failed to serve.
     fn fail(self: &Arc<Cells>, cell: usize, table: Option<&Table>) {
         if !self.has_failed[cell].swap(true, Ordering::AcqRel) {
             tracing::warn!(

@@ -1,5 +1,5 @@
-//! Resumable streaming uploads and downloads of values of any size. Both continue through another
-//! peer if one fails.
+//! Resumable streaming uploads and downloads for values of any size. If a peer fails, the transfer
+//! resumes on another peer.
 
 use crate::answer::Answer;
 use crate::client::{Client, draw_tx_id};
@@ -17,10 +17,10 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// The maximum number of bytes per request.
 const CHUNK_BYTES: u64 = 4 << 20;
 
-/// The conditions of [`Client::upload`]. They are checked when the value is complete.
+/// Preconditions for [`Client::upload`]. They are checked when the upload completes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UploadOptions {
-    /// The row must have no value.
+    /// The row must not already have a value.
     pub create: bool,
     /// The row must not have changed after this timestamp.
     pub unchanged_since: Option<TxClock>,
@@ -136,7 +136,7 @@ impl Client {
         }))
     }
 
-    /// Reads a row or, with `from`, one chunk of it.
+    /// Reads a row, or only the chunk starting at `from` if given.
     async fn ask_row(
         &self,
         method: Method,
@@ -163,7 +163,7 @@ fn stored(answer: &Answer) -> Result<u64, Error> {
         .ok_or_else(|| error_of(answer, None))
 }
 
-/// One version of a value, read piece by piece.
+/// A streaming download of one version of a value.
 #[derive(Debug)]
 pub struct Download {
     /// The value's media type.
@@ -176,13 +176,13 @@ pub struct Download {
     table: Table,
     key: Bytes,
     read_time: TxClock,
-    /// Whether the row has another version by now.
+    /// Whether this version has since been superseded.
     is_past: bool,
     offset: u64,
 }
 
 impl Download {
-    /// The next bytes; `None` at the end. After an error it can be called again.
+    /// Returns the next bytes, or `None` at the end of the value. Can be retried after an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         if self.offset == self.size {
             return Ok(None);

@@ -1,11 +1,11 @@
 //! The Rust client for Skein, built on the public HTTP API (`docs/http/`).
 //!
-//! A [`Client`] needs one or more addresses of a cell and learns the rest: the peers, and the
-//! leader of each cohort. It sends a request directly to the leader of the row's cohort if it knows
-//! the leader. If that fails it tries other peers, because every peer serves every row. The
-//! topology is only a hint: a wrong one costs time, never correctness. If a topology file is
-//! configured, the client stores the addresses there, and a restart finds the cell even if the
-//! first contact is gone.
+//! A [`Client`] starts from one or more seed addresses and discovers the cell's peers and cohort
+//! leaders. It sends each request directly to the leader of the row's cohort, if known. If that
+//! fails, it tries other peers, because any peer can serve any row. The topology is only a hint: a
+//! stale topology adds latency but never affects correctness. If a topology file is configured, the
+//! client caches the addresses there, so that it can find the cell after a restart even if the
+//! original contact is gone.
 //!
 //! **Retries are idempotent.** The client retries reads freely. Every write carries a transaction
 //! ID. If the response is lost, the client resends the write with the same ID, and it takes effect
@@ -13,17 +13,17 @@
 //! other write error means that the write did not happen; [`Error::certainty`] distinguishes the
 //! two cases.
 //!
-//! **Transactions** ([`Client::transaction`]) read one snapshot, and are written only if none of
-//! the rows they read has changed; otherwise they run again. **Scans** ([`Client::scan`]) stream
-//! one snapshot in parallel slices, and resume after a broken connection. **Watches**
-//! ([`Client::watch`]) follow the changes of a table. **The cache** stores rows
-//! with the time span over which each is known to be valid, so that a transaction only takes rows
-//! from it that were valid at the same moment.
+//! **Transactions** ([`Client::transaction`]) read from a snapshot, and commit only if none of the
+//! rows they read has changed; otherwise they are retried. **Scans** ([`Client::scan`]) stream a
+//! snapshot in parallel slices, and resume after a connection failure. **Watches**
+//! ([`Client::watch`]) stream changes to a table. **The cache** stores each row with the interval
+//! over which it is known to be valid, so that a transaction uses only cached rows that form a
+//! consistent snapshot.
 //!
-//! **Queries** ([`Client::query`]) find rows by an index. **Large values** are streams:
-//! [`Client::upload`] and [`Client::download`].
+//! **Queries** ([`Client::query`]) look up rows by secondary index. **Large values** are streamed
+//! with [`Client::upload`] and [`Client::download`].
 //!
-//! **Replication groups** of several cells use a [`GroupClient`], which fails over between them.
+//! **Replication groups** are accessed through a [`GroupClient`], which fails over between cells.
 //!
 //! ```no_run
 #![doc = include_str!("../examples/stock.rs")]

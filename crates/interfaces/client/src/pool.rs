@@ -2,8 +2,8 @@
 //! peer supports that. Scans and all other requests use HTTP/1.1 connections with one request at a
 //! time, which are kept open and reused.
 //!
-//! Each connection starts with a request for the peer's cell ID. The address may belong to another
-//! cell by now, and a row must not end up in another database.
+//! Each new connection first requests the peer's cell ID. The address may have been reassigned to
+//! another cell, and rows must not be written to the wrong database.
 
 use crate::answer::Answer;
 use crate::config::Token;
@@ -28,12 +28,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 const SHARED_MAX: usize = 4;
 /// If every shared connection has this many requests in progress, another one is opened.
 const BUSY_FROM: usize = 24;
-/// How long an address is avoided after its first failure, if there are others. It doubles with
-/// each further failure.
+/// The initial backoff for a failed address, during which other addresses are preferred. It doubles
+/// with each subsequent failure.
 const REST_MIN: Duration = Duration::from_millis(100);
-/// The longest time that an address is avoided.
+/// The maximum backoff for a failed address.
 const REST_MAX: Duration = Duration::from_secs(10);
-/// How long an address of another cell is avoided.
+/// The backoff for an address that belongs to a different cell.
 const FOREIGN_REST: Duration = Duration::from_secs(60);
 /// The maximum number of addresses for which state is kept.
 const DOORS_MAX: usize = 32 << 10;
@@ -75,8 +75,8 @@ impl Call {
         out.extend_from_slice(&self.body);
     }
 
-    /// Whether the request fits in a frame of a shared connection, with enough room for the headers
-    /// that every request has.
+    /// Whether the request fits in one frame on a shared connection, allowing for the standard
+    /// headers.
     fn is_small(&self) -> bool {
         let headers = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4);
         self.path.len() + self.body.len() + headers.sum::<usize>() <= REQUEST_BYTES_MAX / 2
@@ -86,15 +86,15 @@ impl Call {
 /// The reason why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The peer has not received the request.
+    /// The peer did not receive the request.
     NotSent(String),
-    /// The peer belongs to this other cell, and has not received the request.
+    /// The peer belongs to a different cell, with the given ID, and did not receive the request.
     Foreign(CellId),
     /// The peer may have received the request.
     Ambiguous(String),
 }
 
-/// All connections of a client.
+/// A client's connection pool.
 pub(crate) struct Pool {
     connector: Connector,
     connect: Duration,
@@ -105,13 +105,13 @@ pub(crate) struct Pool {
     cell: Mutex<Option<CellId>>,
 }
 
-/// The connections and failures of one address.
+/// The connections and failure history for one address.
 #[derive(Default)]
 struct EndpointPool {
     idle: Vec<Sender>,
     /// The connections that small requests share.
     shared: Vec<SharedConnection>,
-    /// Whether the peer does not support shared connections.
+    /// Set if the peer does not support shared connections.
     plain: bool,
     /// Held by the task that opens a shared connection.
     opening: Arc<tokio::sync::Mutex<()>>,
@@ -121,7 +121,7 @@ struct EndpointPool {
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// A new connection to a peer of the client's cell.
+/// A new connection to a peer in the client's cell.
 enum Opened {
     Plain(Sender),
     Shared(SharedConnection),
@@ -143,8 +143,9 @@ impl EndpointPool {
         let Some(idlest) = self.shared.iter().min_by_key(|connection| connection.under_way()) else {
             return if self.plain { SendMode::Plain } else { SendMode::Unopened(self.opening.clone()) };
         };
-        // Fewer connections put more requests into each write. But one task at either end serves
-        // each connection, so a busy one limits throughput.
+        // Using fewer connections batches more requests into each socket write. However, each
+        // connection is served by a single task at each end, so a busy connection limits
+        // throughput.
         if let Some(first) = self.shared.iter().find(|connection| connection.under_way() < BUSY_FROM) {
             return SendMode::Shared(first.clone());
         }
@@ -181,8 +182,8 @@ impl Pool {
     fn with<T>(&self, address: &str, change: impl FnOnce(&mut EndpointPool) -> T) -> T {
         let mut endpoints = self.endpoints();
         if !endpoints.contains_key(address) && DOORS_MAX <= endpoints.len() {
-            // No cell has this many addresses. If a peer invents addresses, others lose at most
-            // their connections.
+            // No real cell has this many addresses. If a peer reports bogus addresses, the worst
+            // case is that valid connections are evicted.
             endpoints.pop_first();
         }
         change(endpoints.entry(address.into()).or_default())
@@ -250,8 +251,7 @@ impl Pool {
         request_id: &str,
         until: Instant,
     ) -> Result<Answer, Fault> {
-        // The peer may close a shared connection before it receives the request. Then try once
-        // more.
+        // The peer may close a shared connection before it receives the request. If so, retry once.
         let mut tries = if call.is_small() { 2 } else { 0 };
         while 0 < tries
             && let Some(connection) = self.shared(address, until).await?
@@ -299,7 +299,8 @@ impl Pool {
         Ok(Answer { status: head.status.as_u16(), headers: head.headers, body })
     }
 
-    /// The shared connection to the peer at `address`; `None` if the peer does not support them.
+    /// Returns a shared connection to the peer at `address`, or `None` if the peer does not support
+    /// shared connections.
     async fn shared(&self, address: &str, until: Instant) -> Result<Option<SharedConnection>, Fault> {
         let not_sent = |why| Err(Fault::NotSent(format!("{address} cannot be reached: {why}")));
         let failures = |pool: &Pool| pool.with(address, |endpoint| endpoint.failures);
@@ -312,7 +313,7 @@ impl Pool {
                 drop(turn);
                 return Ok(Some(match another {
                     Ok(Opened::Shared(another)) => self.keep(address, another),
-                    // The busy connection still works.
+                    // Fall back to the busy connection.
                     _ => connection,
                 }));
             }
@@ -358,7 +359,7 @@ impl Pool {
         until: Instant,
     ) -> Result<(Sender, Response<Incoming>), Fault> {
         let mut request = self.request(address, call, request_id)?;
-        // The peer may have closed an idle connection. Sending then returns the request.
+        // The peer may have closed an idle connection, in which case `send` hands the request back.
         while let Some(mut sender) = self.with(address, |endpoint| endpoint.idle.pop()) {
             if !matches!(timeout_at(until, sender.ready()).await, Ok(Ok(()))) {
                 continue;
@@ -405,7 +406,7 @@ impl Pool {
     }
 
     /// Connects to the peer at `address` and checks that it belongs to the client's cell. If
-    /// `share` is set, asks it to share the connection.
+    /// `share` is set, requests an upgrade to a shared connection.
     async fn open(&self, address: &str, share: bool, until: Instant) -> Result<Opened, Fault> {
         let failed = |why: String| {
             self.failed(address);
@@ -453,7 +454,8 @@ impl Pool {
             .header(HOST, address)
             .header(USER_AGENT, concat!("skein-client/", env!("CARGO_PKG_VERSION")))
             .header("x-request-id", id);
-        // Frames inherit the token of the request that opened their connection, so they need none.
+        // Multiplexed requests need no token, because they inherit it from the request that opened
+        // the connection.
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.header());
         }
@@ -481,7 +483,7 @@ async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId
         (status, body.map_err(|why| why.to_string())?.to_bytes(), Opened::Plain(sender))
     };
     if status != 200 {
-        // The problem document says, for example, that the token was revoked.
+        // The problem document gives the reason, such as a revoked token.
         let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
         let detail = problem["detail"].as_str().map(|it| format!(": {it}")).unwrap_or_default();
         return Err(format!("it responded {status}{detail}"));

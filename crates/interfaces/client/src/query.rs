@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 /// The maximum number of rows per request.
 const PAGE_ROWS: usize = 500;
 
-/// Selects rows by an index of their table. Values are strings, numbers or booleans.
+/// A secondary index query. Index values are strings, numbers or booleans.
 #[derive(Debug, Clone)]
 pub struct Query(String);
 
@@ -24,18 +24,18 @@ impl Query {
         Query(format!("by={}", encode(index.as_bytes())))
     }
 
-    /// Selects only rows with this value. If called several times, an array must contain all of the
-    /// values.
+    /// Selects rows whose indexed value equals `value`. If called more than once, selects rows
+    /// whose indexed array contains all of the values.
     pub fn is(self, value: impl Into<Json>) -> Query {
         self.with("is", value.into())
     }
 
-    /// Only rows with this value or a greater one.
+    /// Selects rows whose indexed value is greater than or equal to `value`.
     pub fn from(self, value: impl Into<Json>) -> Query {
         self.with("from", value.into())
     }
 
-    /// Only rows with a lesser value.
+    /// Selects rows whose indexed value is less than `value`.
     pub fn to(self, value: impl Into<Json>) -> Query {
         self.with("to", value.into())
     }
@@ -50,18 +50,18 @@ impl Query {
     }
 }
 
-/// The rows of a query. They are one snapshot, which is read page by page.
+/// The results of a query, read page by page from a single snapshot.
 #[derive(Debug)]
 pub struct QueryRows {
     client: Client,
     path: String,
-    /// The parameters of the next page.
+    /// The query parameters for the next page.
     next: Option<String>,
     rows: VecDeque<ScannedRow>,
 }
 
 impl Client {
-    /// Starts a query. While the index is being built, it waits until the client's deadline.
+    /// Starts a query. If the index is still being built, waits for it up to the client's deadline.
     pub async fn query(&self, table: &Table, query: Query) -> Result<QueryRows, Error> {
         let next = Some(format!("{}&limit={PAGE_ROWS}", query.0));
         let mut rows = QueryRows { client: self.clone(), path: table.path()?, next, rows: VecDeque::new() };
@@ -70,7 +70,7 @@ impl Client {
 }
 
 impl QueryRows {
-    /// The next row; `None` at the end. After an error it can be called again.
+    /// Returns the next row, or `None` at the end. Can be retried after an error.
     pub async fn next(&mut self) -> Result<Option<ScannedRow>, Error> {
         while self.rows.is_empty() && self.next.is_some() {
             self.fetch().await?;

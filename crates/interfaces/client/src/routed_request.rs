@@ -1,4 +1,4 @@
-//! Routing and retries of requests.
+//! Request routing and retries.
 //!
 //! The client first tries the leader of the row's cohort, then the cohort's other hosts, then all
 //! other known peers. Peers that failed recently come last. If all of them fail, the client pauses
@@ -21,12 +21,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::Instrument as _;
 
-/// The pause after all peers have failed. It doubles each time.
+/// The initial backoff after all peers have failed. It doubles on each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The longest pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Longest path and query that a server accepts, in bytes.
+/// The maximum combined length of the path and query string that a server accepts, in bytes.
 const PATH_BYTES_MAX: usize = 65_534;
 
 /// Rejects a path that no peer would accept. Otherwise the client would retry until the deadline.
@@ -42,8 +42,8 @@ pub(crate) fn check_path(path: &str) -> Result<(), Error> {
 #[derive(Debug)]
 pub(crate) struct RoutedRequest<'a> {
     pub(crate) call: Call,
-    /// The rows that determine the cohort. The cohort's number depends on the topology, so every
-    /// attempt computes it again.
+    /// The rows used for routing. The cohort number depends on the topology, so it is recomputed
+    /// for every attempt.
     pub(crate) scope: RowScope<'a>,
     /// The transaction ID of a write. Other requests can be retried freely.
     pub(crate) write: Option<TxId>,
@@ -53,13 +53,13 @@ pub(crate) struct RoutedRequest<'a> {
 }
 
 impl<'a> RoutedRequest<'a> {
-    /// A request that writes nothing.
+    /// Creates a read-only request.
     pub(crate) fn question(call: Call, scope: RowScope<'a>, deadline: Instant) -> RoutedRequest<'a> {
         RoutedRequest { call, scope, write: None, repeated: false, deadline }
     }
 }
 
-/// The rows that a request concerns.
+/// The rows that a request accesses.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RowScope<'a> {
     Anywhere,
@@ -129,10 +129,10 @@ impl Inner {
                 let answer = self.pool.fetch(&address, &request.call, &id, until).await;
                 match self.weigh(&address, answer, &mut progress) {
                     Weighed::Done(answer) => return Ok(answer),
-                    // The peer rejects the write, but an earlier attempt may have executed it.
+                    // The peer rejected the write, but an earlier attempt may have been applied.
                     Weighed::Final(answer) if progress.ambiguous && request.write.is_some() => {
                         progress.last = answer.refused().to_string();
-                        // The status query is a request of its own and needs a permit.
+                        // The status query is a separate request and needs its own permit.
                         drop(permit);
                         return self.settle(request, answer, progress).await;
                     }
@@ -177,8 +177,8 @@ impl Inner {
             let again = Instant::now() + jitter(backoff.pause());
             let answer = self.run(&request).await?;
             match written(&answer, id) {
-                // The cohorts aborted this attempt, and with it the generated ID. No other client
-                // knows that ID, so a new one is safe.
+                // The cohorts aborted this attempt, so the generated ID cannot be reused. No other
+                // client knows that ID, so it is safe to retry with a new one.
                 Err(Error::Aborted { .. }) if given.is_none() && again < deadline => sleep_until(again).await,
                 settled => return settled.map(|written| (written, answer.body)),
             }

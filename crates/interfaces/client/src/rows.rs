@@ -1,4 +1,4 @@
-//! Reads and writes of single rows, and the status of writes.
+//! Single-row reads and writes, and transaction status queries.
 
 use crate::answer::Answer;
 use crate::batch::Batch;
@@ -45,7 +45,7 @@ impl Table {
         &self.name
     }
 
-    /// `/table/NAME`.
+    /// The table's URL path, `/table/NAME`.
     pub(crate) fn path(&self) -> Result<String, Error> {
         if self.name.is_empty() || 256 < self.name.len() {
             let why = format!("a table name must have 1 to 256 bytes; this one has {}", self.name.len());
@@ -60,7 +60,7 @@ impl Table {
     }
 }
 
-/// A key, percent-encoded for a query.
+/// Percent-encodes a key for use in a query string.
 pub(crate) fn encode(key: &[u8]) -> percent_encoding::PercentEncode<'_> {
     percent_encode(key, ENCODED)
 }
@@ -76,12 +76,13 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
 /// The state of a row at a point in time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
-    /// The value; `None` if the row has none. See [`ScannedRow::value`](crate::ScannedRow::value)
-    /// for a large one in a list.
+    /// The value, or `None` if the row has no value. See
+    /// [`ScannedRow::value`](crate::ScannedRow::value) for how large values appear in multi-row
+    /// results.
     pub value: Option<Value>,
     /// The timestamp of the version, which is a write or a deletion. Zero if there is no version.
     pub time: TxClock,
-    /// The read timestamp. No later write to this row gets a timestamp at or before it.
+    /// The read timestamp. Any subsequent write to this row will have a later timestamp.
     pub read_time: TxClock,
 }
 
@@ -149,8 +150,8 @@ impl Client {
     pub async fn add(&self, table: &Table, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let patch = Patch::Add { by, min: None, max: None, at: String::new(), create: false };
         let (written, answer) = self.change(table, key.as_ref(), &patch).await?;
-        // The response to a retry may lack the number. Any other error would imply that the write
-        // did not happen.
+        // The response to a retry may omit the result. Return `Unknown`, because any other error
+        // would imply that the write was not applied.
         serde_json::from_slice(&answer).map_err(|_| Error::Unknown {
             cell: None,
             id: written.id,
@@ -159,12 +160,12 @@ impl Client {
         })
     }
 
-    /// Changes part of a value: adds within bounds, merges, patches or appends.
+    /// Applies a partial update to a value: a bounded add, a merge, a patch or an append.
     ///
     /// # Errors
     ///
-    /// [`Error::ChangeRefused`] if the value does not allow the change, and [`Error::Refused`] with
-    /// status 404 for a field of a missing row.
+    /// [`Error::ChangeRefused`] if the update cannot be applied to the value, and
+    /// [`Error::Refused`] with status 404 if it targets a field in a row that does not exist.
     pub async fn patch(&self, table: &Table, key: impl AsRef<[u8]>, patch: &Patch) -> Result<Written, Error> {
         self.change(table, key.as_ref(), patch).await.map(|(written, _)| written)
     }
@@ -261,7 +262,8 @@ impl Client {
         }
     }
 
-    /// Reads the current state of a row. It includes every write that was acknowledged before.
+    /// Reads the current state of a row. The result reflects every write acknowledged before the
+    /// call.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Row, Error> {
         self.read(table, key.as_ref(), None, self.deadline()).await
     }
@@ -275,7 +277,7 @@ impl Client {
         self.read(table, key.as_ref(), Some(at), self.deadline()).await
     }
 
-    /// Writes a row, whether or not it has a value.
+    /// Inserts or replaces a row.
     pub async fn put(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) -> Result<Written, Error> {
         self.write(table, key.as_ref(), RowWrite::Put(value), None).await
     }
@@ -295,7 +297,7 @@ impl Client {
         self.write(table, key.as_ref(), RowWrite::Put(value), Some(unchanged_since)).await
     }
 
-    /// Writes a row that must have no value.
+    /// Inserts a row, which must not already have a value.
     ///
     /// # Errors
     ///
@@ -346,7 +348,7 @@ impl Client {
         self.read_and_answer(table, key, at, deadline).await.map(|(row, _)| row)
     }
 
-    /// Also returns the response, unless the row comes from the cache.
+    /// Reads a row. Also returns the response, unless the row came from the cache.
     pub(crate) async fn read_and_answer(
         &self,
         table: &Table,
@@ -361,8 +363,8 @@ impl Client {
         {
             return Ok((Row { read_time: at, ..known.clone() }, None));
         }
-        // The cached row helps only if it is not newer than the read timestamp. For a missing row,
-        // a condition saves nothing.
+        // The cached row is usable only if it is not newer than the read timestamp. A conditional
+        // request has no benefit for a missing row.
         known = known.filter(|row| row.value.is_some() && at.is_none_or(|at| row.time <= at));
         let path = table.row_path(key)?;
         loop {
@@ -390,8 +392,7 @@ impl Client {
                     Some(row) if answer.clock("value-txclock") == Some(row.time) => {
                         Row { read_time: read_time()?, ..row }
                     }
-                    // The cached version is newer than the peer's. Repeat the read without the
-                    // condition.
+                    // The cached version is newer than the peer's. Retry the read unconditionally.
                     Some(_) => continue,
                     None => return Err(unusable("unexpected status 304")),
                 },
@@ -436,7 +437,7 @@ impl Client {
 }
 
 impl Inner {
-    /// The rows that determine the cohort of this row. The table's ID is included if it is known.
+    /// Returns the routing scope for a row, including the table ID if known.
     pub(crate) fn scope_of<'a>(&self, table: &Table, key: &'a [u8]) -> RowScope<'a> {
         RowScope::Row(table.id.or_else(|| self.topology().tables.get(&*table.name).copied()), key)
     }
@@ -470,7 +471,7 @@ pub(crate) fn check_value(value: &Value) -> Result<(), Error> {
     }
 }
 
-/// The error for writing a large value that a scan has returned.
+/// The error for an attempt to write the placeholder that a scan returns for a large value.
 fn only_a_size() -> Error {
     Error::Invalid {
         what: "value",

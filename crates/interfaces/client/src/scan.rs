@@ -1,5 +1,5 @@
-//! Scans: one snapshot of a table, streamed in parallel slices. After a broken connection each
-//! slice resumes at its last row.
+//! Scans: a table snapshot, streamed in parallel slices. After a connection failure, each slice
+//! resumes from its last row.
 
 use crate::answer::{Answer, Verdict};
 use crate::client::{Client, Inner, jitter};
@@ -32,25 +32,26 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The maximum number of slices per scan.
 const SLICES_MAX: u32 = 1024;
-/// Longest line of a response in bytes: the largest value in base64, and its key.
+/// The maximum length of a response line, in bytes: enough for the largest value in base64, plus
+/// its key.
 const LINE_BYTES_MAX: usize = 32 << 20;
-/// Approximate size of the groups in which rows are passed on, in bytes.
+/// The approximate size of each batch of rows delivered to the consumer, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 /// The maximum number of bytes read from the response to a rejected scan.
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
-/// The pause after an attempt without progress. It doubles each time.
+/// The initial backoff after an attempt that made no progress. It doubles on each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// The longest pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The range and versions that a scan selects.
 #[derive(Debug, Clone)]
 pub struct ScanOptions {
-    /// First key, inclusive.
+    /// The start of the key range, inclusive.
     pub start: Bytes,
-    /// Last key, exclusive.
+    /// The end of the key range, exclusive.
     pub end: Option<Bytes>,
-    /// Whether the highest key comes first. For [`Pick::Latest`] only.
+    /// Whether to return keys in descending order. Supported only with [`Pick::Latest`].
     pub reverse: bool,
     /// Which versions to return.
     pub pick: Pick,
@@ -58,8 +59,8 @@ pub struct ScanOptions {
     pub since: TxClock,
     /// Selects only versions at or before this timestamp. Defaults to now.
     pub until: Option<TxClock>,
-    /// How many slices to fetch in parallel: a power of two, at most 1024. With at least as many
-    /// slices as the cell has cohorts, each slice comes from the leader of its rows.
+    /// The number of slices to fetch in parallel: a power of two, at most 1024. If there are at
+    /// least as many slices as cohorts, each slice is fetched directly from its cohort's leader.
     pub slices: u32,
 }
 
@@ -85,7 +86,7 @@ impl Default for ScanOptions {
     }
 }
 
-/// A version of a row, from a scan.
+/// A row version returned by a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScannedRow {
     /// The key.
@@ -104,12 +105,12 @@ pub struct ScannedRow {
     pub expires: Option<TxClock>,
 }
 
-/// A running scan. Dropping it cancels it.
+/// An in-progress scan. The scan is cancelled when this value is dropped.
 pub struct Scan {
     until: TxClock,
     chunks: mpsc::Receiver<Chunk>,
     rows: VecDeque<ScannedRow>,
-    /// The number of slices that have not ended.
+    /// The number of unfinished slices.
     open: u32,
     /// The tasks, which are cancelled when the scan is dropped.
     _slices: JoinSet<()>,
@@ -122,7 +123,8 @@ enum Chunk {
 }
 
 impl Client {
-    /// Starts a scan. It returns one snapshot of the table, however long it takes.
+    /// Starts a scan. The results come from a single snapshot of the table, however long the scan
+    /// takes.
     ///
     /// The client's deadline limits how long a slice may take without returning a row. Errors come
     /// from this call or from [`Scan::next`].
@@ -188,8 +190,8 @@ impl Client {
         since: TxClock,
         deadline: Instant,
     ) -> Result<TxClock, Error> {
-        // This scan selects no keys. In a large table even the first matching row can take long to
-        // find.
+        // Use an empty key range, because finding even the first matching row can be slow in a
+        // large table.
         let path = format!("{}?limit=0&since={since}&key=x&end=x", table.path()?);
         let call = Call::new(Method::GET, path);
         let request = RoutedRequest::question(call, RowScope::Anywhere, deadline);
@@ -219,8 +221,9 @@ impl Scan {
         self.until
     }
 
-    /// The next row; `None` at the end. Within a slice the keys ascend, and the newest version of a
-    /// key comes first. Rows of different slices are interleaved. An error ends the scan.
+    /// Returns the next row, or `None` at the end. Within a slice, keys are in ascending order, and
+    /// the newest version of each key comes first. Rows from different slices are interleaved. An
+    /// error ends the scan.
     pub async fn next(&mut self) -> Option<Result<ScannedRow, Error>> {
         poll_fn(|cx| self.poll_row(cx)).await
     }
@@ -243,7 +246,8 @@ impl Scan {
                     continue;
                 }
                 Some(Chunk::Failed(error)) => error,
-                // A task ended without a message. This must not look like the end of the table.
+                // A task exited without reporting a result. This must not be mistaken for the end
+                // of the table.
                 None => Error::Unusable { detail: "a slice of the scan was lost".to_owned() },
             };
             self.open = 0;
@@ -261,7 +265,7 @@ struct SliceTask {
     slice: u32,
     /// How long the slice may take without returning a row.
     patience: Duration,
-    /// The last row that was passed on.
+    /// The last row delivered to the consumer.
     at: Option<(Bytes, TxClock)>,
     sender: mpsc::Sender<Chunk>,
 }
@@ -271,7 +275,7 @@ enum Ended {
     /// The slice is complete.
     Whole,
     Refused(Answer),
-    /// The attempt failed; another one can resume.
+    /// The attempt failed, but the slice can be resumed.
     Broken(String),
     /// The scan was dropped.
     Deaf,
@@ -291,8 +295,7 @@ impl SliceTask {
             let order = self.inner.addresses(RowScope::Slice(self.slice, self.options.slices));
             let (before, due) = (self.at.clone(), deadline);
             let mut last = "the client knows no peer".to_owned();
-            // One peer per attempt, the best first. Peers that failed recently are at the end of
-            // the order.
+            // Try one peer per attempt, in order of preference. Recently failed peers come last.
             if let Some(address) = order.get(tried as usize % order.len().max(1)) {
                 tried += 1;
                 let id = format!("{}-{number}-{tried}", self.inner.name);
@@ -313,7 +316,8 @@ impl SliceTask {
                 self.inner.suspect();
             }
             if self.at != before {
-                // There was progress, so start again with the best peer, without a pause.
+                // The attempt made progress, so retry immediately, starting with the preferred
+                // peer.
                 tried = 0;
                 backoff.reset();
             } else {
@@ -354,7 +358,8 @@ impl SliceTask {
         self.take(address, body, deadline).await
     }
 
-    /// How long a peer may be silent. It may have to examine many rows to find one of the slice.
+    /// The idle timeout for a response. A peer may need to examine many rows before it finds one in
+    /// this slice.
     fn silence(&self) -> Duration {
         self.inner.config.attempt.max(self.patience / 2)
     }
@@ -363,7 +368,7 @@ impl SliceTask {
     fn target(&self) -> String {
         let options = &self.options;
         let mut target = format!("{}?scan&until={}", self.path, self.until);
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = match &self.at {
             _ if options.reverse => write!(target, "&reverse&key={}", encode(&options.start)),
             Some((key, time)) => write!(target, "&key={}&time={time}", encode(key)),
@@ -383,10 +388,10 @@ impl SliceTask {
         target
     }
 
-    /// Reads rows from a response and passes them on.
+    /// Reads rows from a response and delivers them to the consumer.
     async fn take(&mut self, address: &str, mut body: Incoming, deadline: &mut Instant) -> Ended {
         let mut buffer = BytesMut::new();
-        // The length of the buffer's prefix without a line break.
+        // The number of buffered bytes already searched for a line break.
         let mut searched = 0;
         loop {
             let until = (*deadline).min(Instant::now() + self.silence());
@@ -441,7 +446,7 @@ impl SliceTask {
         }
     }
 
-    /// Passes on the rows before an invalid one, because `at` already counts them.
+    /// Delivers the rows that precede an invalid row, because `at` has already advanced past them.
     async fn unusable(&self, address: &str, rows: Vec<ScannedRow>, why: String) -> Ended {
         if !rows.is_empty() && self.sender.send(Chunk::Rows(rows)).await.is_err() {
             return Ended::Deaf;
@@ -449,7 +454,7 @@ impl SliceTask {
         Ended::Broken(format!("{address} sent an invalid row: {why}"))
     }
 
-    /// Whether a row comes after the last one. A resumed scan returns some rows again.
+    /// Whether a row follows the last row delivered. A resumed scan may return duplicates.
     fn is_next(&self, row: &ScannedRow) -> bool {
         match &self.at {
             None => true,
@@ -477,7 +482,7 @@ struct Line<'a> {
     /// Whether the value is not JSON, and is encoded as [`Typed`].
     #[serde(default)]
     encoded: bool,
-    /// Whether the value is large. Then `clipped` is its size.
+    /// Whether the value is large, in which case `clipped` holds its size.
     #[serde(default)]
     large: bool,
     #[serde(default)]

@@ -1,9 +1,9 @@
 //! Request multiplexing: a connection to a peer that carries many concurrent requests, in frames
 //! ([`skein_model::frames`]).
 //!
-//! Concurrent requests share one socket write, as do their responses, which saves both sides most
-//! of the cost of a request. One task does all reading and writing. Callers enqueue a message and
-//! wait for the response with the same number.
+//! Concurrent requests are batched into one socket write, as are their responses, which removes
+//! most of the per-request overhead on both sides. A single task performs all I/O. Callers enqueue
+//! a message and wait for the response with the matching number.
 
 use crate::config::Token;
 use crate::socket::{Connector, Socket, http1};
@@ -48,13 +48,13 @@ impl std::fmt::Debug for SharedConnection {
     }
 }
 
-/// The connection has ended.
+/// The connection was closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct Gone {
     /// Whether the peer may have received the request.
     pub sent: bool,
-    /// Why the connection ended.
+    /// The reason that the connection was closed.
     pub why: String,
 }
 
@@ -78,13 +78,13 @@ struct ConnectionState {
 
 #[derive(Default)]
 struct InFlight {
-    /// Requests to write.
+    /// Requests waiting to be written to the socket.
     out: BytesMut,
     waiting: HashMap<u32, oneshot::Sender<Bytes>>,
     next: u32,
-    /// Whether all handles are gone.
+    /// Whether all handles have been dropped.
     left: bool,
-    /// Why the peer accepts no more requests, if it does not.
+    /// If the peer has stopped accepting requests, the reason.
     closed: Option<String>,
 }
 
@@ -96,7 +96,7 @@ impl ConnectionState {
 }
 
 impl SharedConnection {
-    /// Opens a shared connection to the peer at `host:port`. All requests are made as the user of
+    /// Opens a shared connection to the peer at `host:port`. All requests are authenticated with
     /// `token`.
     ///
     /// # Errors
@@ -150,7 +150,7 @@ impl SharedConnection {
         Ok((SharedConnection { open: Arc::new(Open { state }) }, first))
     }
 
-    /// Whether the peer is believed to accept more requests.
+    /// Whether the connection still appears to be accepting requests.
     pub fn is_open(&self) -> bool {
         self.open.state.in_flight().closed.is_none()
     }
@@ -160,9 +160,9 @@ impl SharedConnection {
         self.open.state.in_flight().waiting.len()
     }
 
-    /// Sends a request and returns the complete response. `write` appends the request to a buffer:
-    /// an HTTP/1.1 message of at most [`REQUEST_BYTES_MAX`](frames::REQUEST_BYTES_MAX) bytes, whose
-    /// body extends to its end.
+    /// Sends a request and returns the complete response. `write` must append the request to the
+    /// buffer as an HTTP/1.1 message of at most [`REQUEST_BYTES_MAX`](frames::REQUEST_BYTES_MAX)
+    /// bytes. Everything after the headers is the body.
     pub async fn ask(&self, write: impl FnOnce(&mut BytesMut)) -> Result<Bytes, Gone> {
         let state = &self.open.state;
         let answer = {
@@ -197,13 +197,13 @@ pub(crate) async fn connect(connector: &Connector, address: &str) -> io::Result<
     Ok(http1(connector.connect(address).await?).await?.0)
 }
 
-/// The headers with which a request asks to share its connection.
+/// The headers that request an upgrade to a shared connection.
 pub(crate) fn asking() -> [(HeaderName, HeaderValue); 2] {
     [(CONNECTION, HeaderValue::from_static("upgrade")), (UPGRADE, HeaderValue::from_static(PROTOCOL))]
 }
 
 impl InFlight {
-    /// A number that no request in progress uses.
+    /// Allocates a request number that is not currently in use.
     fn number(&mut self) -> u32 {
         loop {
             let number = self.next;
@@ -260,7 +260,7 @@ impl SharedLine {
                 }
                 if in_flight.out.is_empty() {
                     drop(in_flight);
-                    // TLS may still hold the end of the last write.
+                    // The TLS layer may still have buffered data from the last write.
                     let _ = Pin::new(&mut self.socket).poll_flush(cx)?;
                     return Poll::Pending;
                 }

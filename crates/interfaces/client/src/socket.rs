@@ -1,5 +1,5 @@
-//! The HTTP connector: TCP, optional TLS, and the HTTP/1.1 handshake. The client, the commands,
-//! replication links, backups and the requests of apps all open their connections here.
+//! The HTTP connector: TCP, optional TLS, and the HTTP/1.1 handshake. It is used by the client, the
+//! CLI, replication links, backups and outbound requests from apps.
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -21,23 +21,23 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
-/// How long one address is tried alone.
+/// How long to wait for one address before also trying the next.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// Longest address that is accepted, in bytes.
+/// The maximum address length, in bytes.
 const ADDRESS_BYTES_MAX: usize = 256;
 
 /// The address of a server: `http://host:port` or `https://host:port`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// The part `host:port`.
+    /// The `host:port` part.
     pub host_port: String,
     /// Whether the connection uses TLS.
     pub is_tls: bool,
 }
 
 impl Address {
-    /// Parses `host:port`, `:port` for this machine, `http://host:port` or `https://host:port`. The
-    /// default port is 80, and 443 for `https`. `None` if the text is not an address.
+    /// Parses `host:port`, `:port` (the local machine), `http://host:port` or `https://host:port`.
+    /// The port defaults to 80, or 443 for `https`. Returns `None` if the address is invalid.
     pub fn parse(text: &str) -> Option<Address> {
         let (is_tls, text) = match text.strip_prefix("https://") {
             Some(rest) => (true, rest),
@@ -125,8 +125,7 @@ impl Connector {
         Ok(Connector { tls: Some(TlsConnector::from(Arc::new(config))) })
     }
 
-    /// Like [`Connector::new`], with the CA in the file that the variable `SKEIN_CA` names, if it
-    /// is set.
+    /// Like [`Connector::new`], but takes the CA file path from `SKEIN_CA`, if set.
     pub fn from_env(is_tls: bool) -> io::Result<Connector> {
         Connector::new(is_tls, ca_from_env().as_deref())
     }
@@ -142,12 +141,13 @@ impl Connector {
         self.connect_to(host_of(host_port), &addrs).await.map_err(explained)
     }
 
-    /// Connects to one of these addresses of `host`, which the certificate must match. If an
-    /// address is slow to respond, the next one is tried in parallel (Happy Eyeballs, RFC 8305).
+    /// Connects to one of the given addresses for `host`. The server's certificate must match
+    /// `host`. If an address is slow to respond, the next one is tried in parallel (Happy Eyeballs,
+    /// RFC 8305).
     pub async fn connect_to(&self, host: &str, addrs: &[SocketAddr]) -> io::Result<Box<dyn Socket>> {
         let stream = first_to_connect(addrs, TcpStream::connect).await?;
-        // With Nagle's algorithm a request may wait for an acknowledgement. The connection also
-        // works if this fails.
+        // Disable Nagle's algorithm, which can delay a request until an ACK arrives. A failure here
+        // is harmless.
         let _ = stream.set_nodelay(true);
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
@@ -155,7 +155,7 @@ impl Connector {
     }
 }
 
-/// Certificates that cannot be read are not trusted.
+/// Loads the system's root certificates, skipping any that cannot be read.
 fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -185,14 +185,14 @@ async fn first_to_connect<S, F: Future<Output = io::Result<S>>>(
 }
 
 /// Starts HTTP/1.1 on a socket. The returned task ends when the server closes the connection, or
-/// when the sender and all its responses are dropped. Errors reach the pending requests.
+/// when the sender and all its responses are dropped. Errors are propagated to pending requests.
 pub async fn http1(socket: Box<dyn Socket>) -> io::Result<(SendRequest<Full<Bytes>>, JoinHandle<()>)> {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket));
     let (sender, connection) = handshake.await.map_err(io::Error::other)?;
     Ok((sender, tokio::spawn(connection.with_upgrades().map(drop))))
 }
 
-/// The name or IP address in `host:port`, without the brackets of IPv6.
+/// Extracts the hostname or IP address from `host:port`, stripping any IPv6 brackets.
 pub fn host_of(host_port: &str) -> &str {
     let host = host_port.rsplit_once(':').map_or(host_port, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
@@ -209,7 +209,7 @@ fn explained(error: io::Error) -> io::Error {
     }
 }
 
-/// The file that the variable `SKEIN_CA` names.
+/// The CA file path from the `SKEIN_CA` environment variable.
 pub(crate) fn ca_from_env() -> Option<PathBuf> {
     std::env::var_os("SKEIN_CA").filter(|file| !file.is_empty()).map(PathBuf::from)
 }

@@ -20,13 +20,13 @@ const HOSTS_MAX: usize = 64;
 pub struct Topology {
     /// The cell's ID.
     pub cell: CellId,
-    /// Version of the atlas; 0 for none.
+    /// The atlas version, or 0 if there is no atlas.
     pub atlas_version: u64,
-    /// The cohorts in the order of the atlas; their number is a power of two.
+    /// The cohorts in atlas order. The length is a power of two.
     pub cohorts: Vec<Cohort>,
     /// The HTTP addresses of the peers, as `host:port`.
     pub peers: BTreeMap<HostId, String>,
-    /// The tables that the schema names.
+    /// The named tables in the schema.
     #[serde(default)]
     pub tables: BTreeMap<String, TableId>,
 }
@@ -105,8 +105,8 @@ impl Topology {
         Ok(self)
     }
 
-    /// The number of the row's cohort. If only the table's name is known the row has no hash, which
-    /// matters only if there are several cohorts.
+    /// Returns the row's cohort number. Without a table ID the row cannot be hashed, which matters
+    /// only if there is more than one cohort.
     pub(crate) fn cohort_of(&self, table: Option<TableId>, key: &[u8]) -> Option<u32> {
         match table {
             _ if self.cohorts.len() == 1 => Some(0),
@@ -125,14 +125,14 @@ impl Topology {
         (self.cohorts.len() as u32).wrapping_sub(1)
     }
 
-    /// The address of a cohort's leader, if both are known.
+    /// The address of a cohort's leader, if known.
     pub(crate) fn leader(&self, cohort: u32) -> Option<&str> {
         let leader = self.cohorts.get(cohort as usize)?.leader?;
         self.peers.get(&leader).map(String::as_str)
     }
 
-    /// The addresses in the order in which to try them for a cohort's rows: the leader, the
-    /// cohort's other hosts, all other peers. `turn` rotates the last group, to spread the load.
+    /// The addresses to try for a cohort, in order: the leader, the cohort's other hosts, then all
+    /// other peers. `turn` rotates the last group to spread the load.
     pub(crate) fn order(&self, cohort: Option<u32>, turn: usize) -> Vec<&str> {
         let mut order: Vec<&str> = Vec::new();
         let seat = cohort.and_then(|number| self.cohorts.get(number as usize));

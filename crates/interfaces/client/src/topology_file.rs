@@ -1,5 +1,5 @@
-//! An on-disk cache of the topology between runs: a [small file](skein_files) with JSON. If it is
-//! invalid, the client continues without it.
+//! Caches the topology on disk between runs, as JSON in a [small file](skein_files). The client
+//! ignores the file if it is invalid.
 
 use crate::topology::Topology;
 use serde::{Deserialize, Serialize};
@@ -7,10 +7,10 @@ use skein_files::{Draft, FileError, Kind};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-/// The limit is more than any cell needs.
+/// The size limit is ample for any cell.
 const TOPOLOGY_KIND: Kind = Kind { name: "skein-topology", format: 1, bytes_max: 8 << 20 };
 
-/// What the file holds.
+/// The contents of the topology file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     /// Whether connections to the peers use TLS.
@@ -20,7 +20,7 @@ pub(crate) struct Remembered {
     pub(crate) topology: Topology,
 }
 
-/// Reads a topology file; `None` if there is none.
+/// Reads a topology file. Returns `None` if it does not exist.
 pub(crate) async fn load(path: &Path) -> Result<Option<Remembered>, FileError> {
     let path = path.to_owned();
     let read = apart(move || {
@@ -47,7 +47,7 @@ pub(crate) async fn save(path: &Path, remembered: &Remembered) -> io::Result<()>
     let file = TOPOLOGY_KIND.file(&serde_json::to_vec(remembered)?);
     let path = path.to_owned();
     apart(move || {
-        // Several clients may have one topology file, even within a process.
+        // Several clients may share a topology file, even within one process.
         let mut draft = Draft::begin_shared(&path)?;
         draft.write_all(&file)?;
         draft.finish()

@@ -1,5 +1,5 @@
-//! Transactions with optimistic concurrency control: read one snapshot, decide, and write if none
-//! of the rows read has changed; otherwise retry.
+//! Transactions with optimistic concurrency control: read from a snapshot, then commit if none of
+//! the rows read has changed; otherwise retry.
 //!
 //! The rows that a transaction has read share a validity interval: from the latest of their version
 //! timestamps to the earliest of their read timestamps. The first read starts the interval. Each
@@ -25,25 +25,25 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// The pause before the second run. It doubles each time.
+/// The backoff before the first retry. It doubles on each retry.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-/// The longest pause.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// How many rows the second read checks concurrently.
+/// The number of rows reread concurrently during validation.
 const LOOKS_AT_ONCE: usize = 16;
 
-/// The options of a transaction.
+/// Transaction options.
 #[derive(Debug, Clone)]
 pub struct TransactionOptions {
     /// The maximum number of runs, including the first; at least 1. A read-only transaction may
     /// need one more run, which then succeeds.
     pub tries: u32,
-    /// The approximate maximum age of cached rows in the first run. Later runs start from the
-    /// current state. A transaction that writes is correct for any value, because the write detects
-    /// stale rows. A read-only transaction may return a state of this age. With zero, it returns
-    /// the current state: if it has read several rows, it rechecks them at the end, and if they
-    /// have changed, it reads them all at one settled timestamp.
+    /// The approximate maximum age of cached rows used in the first run. Retries start from the
+    /// current state. A read-write transaction is correct with any setting, because stale rows are
+    /// detected at commit. A read-only transaction may return data that is this stale. If set to
+    /// zero, it returns the current state: multi-row reads are validated at the end, and if any row
+    /// has changed, all rows are reread at one settled timestamp.
     pub max_age: Duration,
 }
 
@@ -53,7 +53,7 @@ impl Default for TransactionOptions {
     }
 }
 
-/// One run of a transaction, as the closure sees it. Clones refer to the same run.
+/// A handle to one run of a transaction, passed to the closure. Clones refer to the same run.
 #[derive(Clone)]
 pub struct Transaction {
     run: Arc<Run>,
@@ -78,15 +78,15 @@ struct State {
     span: Option<(TxClock, TxClock)>,
     reads: BTreeMap<Name, Row>,
     writes: BTreeMap<Name, Kind>,
-    /// A row to read is no longer retained at the time of the snapshot.
+    /// Set if a requested row's history is no longer retained at the snapshot timestamp.
     overtaken: bool,
-    /// A row was created and deleted again, and the transaction had not read whether it existed.
+    /// Set if the transaction created and then deleted a row without first reading it.
     create_undone: bool,
     done: bool,
 }
 
 impl State {
-    /// Whether the rows read were never valid together.
+    /// Whether the rows read fail to form a consistent snapshot.
     fn is_torn(&self) -> bool {
         self.span.is_some_and(|(from, to)| to < from)
     }
@@ -109,18 +109,18 @@ impl Client {
         self.transaction_with(TransactionOptions::default(), body).await
     }
 
-    /// Runs `body`, and writes its changes atomically if none of the rows that it read has changed
-    /// in the meantime. Otherwise it runs `body` again, so `body` should have no effects except
-    /// reads and writes through its argument.
+    /// Runs `body` and commits its writes atomically, provided that none of the rows it read has
+    /// changed. Otherwise `body` is retried, so it should have no side effects other than reads and
+    /// writes through its argument.
     ///
-    /// The client's deadline covers all runs together.
+    /// The client's deadline applies to the whole transaction, including retries.
     ///
     /// # Errors
     ///
-    /// The error of `body`, which ends the transaction; [`Error::Contention`] if every run had a
-    /// conflict; [`Error::Unknown`] if the write may have happened, in which case it is not run
-    /// again; [`Error::Collision`] if a row to create exists, unless the transaction had read it as
-    /// missing.
+    /// Any error returned by `body`, which aborts the transaction; [`Error::Contention`] if every
+    /// run had a conflict; [`Error::Unknown`] if the transaction may have committed, in which case
+    /// it is not retried; [`Error::Collision`] if a row being created already exists, unless the
+    /// transaction had read it as missing.
     pub async fn transaction_with<T, E, F, R>(&self, options: TransactionOptions, mut body: F) -> Result<T, E>
     where
         F: FnMut(Transaction) -> R,
@@ -149,7 +149,7 @@ impl Client {
                     self.pause_before_next_run(&mut pause, deadline, number).await?;
                     continue;
                 }
-                // The rows that it read were never valid together, so its error is meaningless.
+                // The body saw an inconsistent snapshot, so its error is meaningless.
                 Err(_) if run.state().is_torn() => break,
                 Err(error) => {
                     run.state().done = true;
@@ -201,8 +201,8 @@ enum Overtaken {
 }
 
 impl Transaction {
-    /// Reads a row, including this transaction's own writes. A row that the transaction has written
-    /// has the `time` zero.
+    /// Reads a row, including this transaction's own writes. For a row written by this transaction,
+    /// `time` is zero.
     pub async fn get(&self, table: &Table, key: impl AsRef<[u8]>) -> Result<Row, Error> {
         let name = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
         if let Some(row) = self.run.at_hand(&name)? {
@@ -240,14 +240,14 @@ impl Transaction {
         self.write(table, key.as_ref(), Kind::Update(value));
     }
 
-    /// Writes a row that must have no value at the time of the commit. Otherwise the transaction
-    /// fails with [`Error::Collision`].
+    /// Inserts a row. If the row already has a value at commit time, the transaction fails with
+    /// [`Error::Collision`].
     pub fn create(&self, table: &Table, key: impl AsRef<[u8]>, value: Value) {
         self.write(table, key.as_ref(), Kind::Create(value));
     }
 
-    /// Deletes a row, if the transaction commits. If this transaction created the row, it must have
-    /// read it before. Otherwise the transaction fails with [`Error::Invalid`].
+    /// Deletes a row when the transaction commits. To delete a row that it created, the transaction
+    /// must have read the row first; otherwise it fails with [`Error::Invalid`].
     pub fn delete(&self, table: &Table, key: impl AsRef<[u8]>) {
         self.write(table, key.as_ref(), Kind::Delete);
     }
@@ -262,9 +262,9 @@ impl Transaction {
         let mut state = self.run.state();
         let name = (table.clone(), Bytes::copy_from_slice(key));
         let kind = match (state.writes.get(&name), kind) {
-            // A row that is created and then updated is still a creation.
+            // A create followed by an update is still a create.
             (Some(Kind::Create(_)), Kind::Update(value)) => Kind::Create(value),
-            // A row that is deleted and then created may have existed.
+            // A delete followed by a create is an update, because the row may already exist.
             (Some(Kind::Delete), Kind::Create(value)) => Kind::Update(value),
             (Some(Kind::Create(_)), Kind::Delete) => {
                 // There is nothing left to write, but the row must not have existed. If it was
@@ -325,8 +325,7 @@ impl Run {
             return self.client.read(table, key, Some(time), self.deadline).await;
         }
         let inner = &self.client.inner;
-        // This client may have seen or written rows of another cohort whose clock is ahead of this
-        // one's.
+        // This client may have read or written rows in another cohort whose clock is further ahead.
         let seen = inner.seen();
         let row = self.client.read(table, key, None, self.deadline).await?;
         let time = Inner::after_seen(row.read_time, seen);
@@ -336,23 +335,23 @@ impl Run {
         self.client.read(table, key, Some(time), self.deadline).await
     }
 
-    /// Records a row that was read, at the time `at` if given. If two reads of the same row
-    /// overlap, the first one counts.
+    /// Records a row that was read, at timestamp `at` if given. If the same row is read twice
+    /// concurrently, the first result wins.
     fn note(&self, name: Name, row: Row, at: Option<TxClock>) -> Row {
         let mut state = self.state();
         if let Some(row) = state.reads.get(&name) {
             return row.clone();
         }
         let (from, to) = state.span.unwrap_or((row.known_from(), row.read_time));
-        // A concurrent read may have narrowed the span. A row that is valid at `at` is also valid
-        // before, back to the time of its version.
+        // A concurrent read may have narrowed the interval. A row that is valid at `at` has been
+        // valid since its version timestamp.
         let to = to.min(at.map_or(row.read_time, |at| at.min(row.read_time)));
         state.span = Some((from.max(row.known_from()), to));
         state.reads.insert(name, row.clone());
         row
     }
 
-    /// Checks that all rows that were read are still current, for a run that wrote nothing.
+    /// Validates a read-only run by checking that every row it read is still current.
     ///
     /// All rows were read at one timestamp, taken from the first row's cohort. Another cohort's
     /// clock may be ahead, so writes that it acknowledged before this run began may be missing. If
@@ -401,8 +400,8 @@ impl Run {
             if let Some((_, to)) = state.span {
                 batch = batch.unchanged_since(to);
             }
-            // Whether all rows to create were read as missing. If one of them exists now, it was
-            // written in the meantime.
+            // Whether every row being created was read as missing. If so, any that exists now was
+            // written concurrently.
             let mut read = true;
             for ((table, key), kind) in &state.writes {
                 let absent =

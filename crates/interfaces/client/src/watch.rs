@@ -1,5 +1,5 @@
-//! Watches: a change feed (change data capture) of a table. After a broken connection a watch
-//! continues where it was, through any peer.
+//! Watches: a change feed (change data capture) for a table. After a connection failure, a watch
+//! resumes where it left off, on any peer.
 
 use crate::answer::{Answer, Verdict};
 use crate::client::{Client, Inner, jitter};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 /// A peer that is silent for this long is considered failed. Peers send their timestamp every
 /// second, unless a cohort has no leader.
 const SILENCE: Duration = Duration::from_secs(15);
-/// The pause before the next peer is asked.
+/// The delay before trying the next peer.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The maximum number of bytes read from the response to a rejected watch.
 const PROBLEM_BYTES_MAX: usize = 64 << 10;
@@ -33,9 +33,9 @@ const PROBLEM_BYTES_MAX: usize = 64 << 10;
 /// Which changes to follow.
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// First key, inclusive.
+    /// The start of the key range, inclusive.
     pub start: Bytes,
-    /// Last key, exclusive.
+    /// The end of the key range, exclusive.
     pub end: Option<Bytes>,
     /// Selects only changes after this timestamp. With [`TxClock::ZERO`], the watch begins with all
     /// rows. `None` means now.
@@ -53,7 +53,7 @@ pub struct Changes {
     pub rows: Vec<ScannedRow>,
 }
 
-/// A running watch. Dropping it ends it.
+/// An active watch. The watch is cancelled when this value is dropped.
 pub struct Watch {
     changes: mpsc::Receiver<Result<Changes, Error>>,
     _task: JoinSet<()>,
@@ -103,7 +103,8 @@ struct WatchTask {
     inner: Arc<Inner>,
     path: String,
     since: TxClock,
-    /// Whether `path` has the ID of the table, so that the watch cannot continue on another one.
+    /// Whether `path` includes the table ID, which prevents the watch from resuming on a different
+    /// table.
     is_bound: bool,
     sender: mpsc::Sender<Result<Changes, Error>>,
 }
@@ -193,7 +194,7 @@ impl WatchTask {
                     detail: String::new(),
                 });
                 if let Some(until) = mark.closed {
-                    // After a break, the next attempt continues from here.
+                    // If the connection fails, the next attempt resumes from here.
                     self.since = until;
                     let rows = std::mem::take(&mut rows);
                     if self.sender.send(Ok(Changes { until, rows })).await.is_err() {

@@ -1,6 +1,6 @@
-//! The files of the web console, embedded. `docs/internals/console.md` explains the pages.
+//! The web console's embedded static files. See `docs/internals/console.md` for the pages.
 //!
 //! The binary passes them to the server, so changing a page does not recompile the server.
 
-/// Each file with its path below `/console/`.
+/// The path (relative to `/console/`) and contents of each file.
 pub static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/files.rs"));

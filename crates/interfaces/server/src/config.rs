@@ -1,4 +1,4 @@
-//! Settings of the HTTP server and their defaults.
+//! HTTP server configuration and defaults.
 
 use skein_cell::MemoryBudget;
 use skein_model::access::{SecretHash, TokenId};
@@ -6,7 +6,8 @@ use skein_transport::Https;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// Who may use a server whose cell has no users. Once there is a user, every request needs one.
+/// The access policy for a cell that has no users. Once a user exists, every request must be
+/// authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
     /// Any client on this machine. The server rejects requests that reach it through a proxy or
@@ -18,17 +19,17 @@ pub enum Access {
     Users,
 }
 
-/// Settings of the HTTP server.
+/// HTTP server configuration.
 #[derive(Debug, Clone)]
 pub struct ServerConfig {
-    /// Address of the data port, which serves rows. `127.0.0.1` also stands for `::1`.
+    /// The listen address for the data port, which serves rows. `127.0.0.1` also binds `::1`.
     pub http_addr: SocketAddr,
-    /// Address of the admin port, with the same meaning.
+    /// The listen address for the admin port. `127.0.0.1` also binds `::1`.
     pub admin_addr: SocketAddr,
-    /// Who may use the server, as long as the cell has no users.
+    /// The access policy that applies while the cell has no users.
     pub access: Access,
-    /// Whether only trusted peers can join the cell: they need certificates, the network is
-    /// trusted, or there is no peer port. A cell with users requires it.
+    /// Whether only trusted peers can join the cell, because peer certificates are required, the
+    /// network is trusted, or there is no peer port. Must be true for a cell with users.
     pub trusts_peers: bool,
     /// Whether a proxy in front of this server terminates TLS, so that tokens may arrive in clear
     /// text.
@@ -37,15 +38,15 @@ pub struct ServerConfig {
     pub https: Option<Https>,
     /// A token with all permissions, valid only for clients on this machine.
     pub local_key: Option<(TokenId, SecretHash)>,
-    /// The token of the first administrator, who has all permissions until the cell has an access
-    /// list, and is then added to that list.
+    /// The initial administrator's token. This user has all permissions until the cell has an
+    /// access list, and is then added to that list.
     pub first_admin: Option<(TokenId, SecretHash)>,
-    /// `host:port` under which clients reach the data port. Web pages from this host may change
+    /// The advertised `host:port` of the data port. Web pages served from this host may modify
     /// rows.
     pub share_http_addr: String,
     /// The advertised address of the admin port, if its host name differs.
     pub share_admin_addr: Option<String>,
-    /// The files of the web console, with their paths below `/console/`.
+    /// The web console's files, with their paths relative to `/console/`.
     pub console: &'static [(&'static str, &'static [u8])],
     /// How long a request waits for a quorum before it fails with `timed-out`.
     pub request_timeout: Duration,
@@ -56,16 +57,17 @@ pub struct ServerConfig {
     pub memory: MemoryBudget,
     /// How long a connection may be idle.
     pub idle_timeout: Duration,
-    /// How long the head of a request may take to arrive, from its first byte.
+    /// The timeout for receiving a request's headers, measured from the first byte.
     pub header_timeout: Duration,
     /// How long a request body may stall. The whole body may take this long, plus one second per 64
     /// KiB.
     pub body_timeout: Duration,
     /// How long a client may leave a response unread before its connection is closed.
     pub write_timeout: Duration,
-    /// The maximum number of connections on the data port. At the limit, a new connection evicts
-    /// one that no user's quota covers. In a cell without users, it evicts the longest-idle
-    /// connection; if all were used recently, the new connection gets a 503 and is closed.
+    /// The maximum number of connections on the data port. At the limit, a new connection evicts a
+    /// connection that is not covered by a user's quota. In a cell without users, it evicts the
+    /// longest-idle connection; if all were used recently, the new connection receives a 503 and is
+    /// closed.
     pub connections_max: usize,
     /// The maximum number of connections on the admin port.
     pub admin_connections_max: usize,
@@ -73,7 +75,7 @@ pub struct ServerConfig {
     pub shutdown_grace: Duration,
 }
 
-/// The limits of one request.
+/// Per-request limits.
 #[derive(Clone, Copy)]
 pub struct RequestConfig<'a> {
     /// The requester's share of [`ServerConfig::memory`].

@@ -1,8 +1,8 @@
-//! Connection handling: accepting connections, their limits and timeouts, and their two protocols,
-//! HTTP/1.1 and multiplexed frames, with or without TLS.
+//! Connection handling: the accept loop, limits and timeouts, and the two wire protocols (HTTP/1.1
+//! and multiplexed frames), with or without TLS.
 //!
-//! Requests go to a [`Handler`], so nothing here knows what the server serves. A connection is
-//! generic over its byte stream.
+//! Requests are passed to a [`Handler`], so this module is independent of the API being served.
+//! Connections are generic over the underlying byte stream.
 
 pub(crate) mod accept;
 pub(crate) mod credentials;
@@ -36,7 +36,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
     ) -> impl Future<Output = Response<Body>> + Send;
 }
 
-/// What a connection runs over: a TCP socket, or a layer on top of one.
+/// A connection's transport: a TCP socket, or a wrapper around one.
 pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> ByteStream for S {}

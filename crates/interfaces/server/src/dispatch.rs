@@ -1,5 +1,5 @@
-//! Request dispatch: finds the route, checks the method, calls the handler, and adds the headers
-//! that every response has.
+//! Request dispatch: finds the route, checks the method, calls the handler, and adds the common
+//! response headers.
 
 use crate::config::ServerConfig;
 use crate::connection::Handler;
@@ -33,10 +33,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a request that shows the catalog waits for the newest version.
+/// How long a catalog read waits for the latest version.
 const REFRESH_WITHIN: Duration = Duration::from_millis(500);
 
-/// The longest body that is read from a client without a valid token, only to be discarded.
+/// The maximum body size that is read and discarded for an unauthenticated client.
 const STRANGERS_BODY_BYTES_MAX: u64 = 1 << 20;
 
 impl Handler for State {
@@ -129,8 +129,9 @@ async fn handle(
     response
 }
 
-/// Discards the unread rest of a body, or else closes the connection after the response. Bytes that
-/// arrive later would be attributed to the next request, which may come from another client.
+/// Discards the remainder of a body or, failing that, closes the connection after the response.
+/// Otherwise, late bytes would be attributed to the next request, which may come from another
+/// client.
 async fn skip_body(parts: &Parts, body: &mut RequestBody, response: &mut Response<Body>) {
     body.stop_decoding();
     // A client that expects `100 Continue` has not sent the body.
@@ -142,11 +143,11 @@ async fn skip_body(parts: &Parts, body: &mut RequestBody, response: &mut Respons
     }
 }
 
-/// What is known about a request, whether it succeeds or not.
+/// Information collected about a request, regardless of its outcome.
 struct Seen<'a> {
     route: Option<&'a Route>,
     label: Label,
-    /// The user, if the request changes the cell itself and the user may do that.
+    /// The user, if the request is an authorised administrative change.
     administrator: Option<Principal>,
     /// The requester's share of the memory, once the connection is charged for this request.
     memory: Option<MemoryBudget>,
@@ -171,7 +172,7 @@ fn log_change(
 ///
 /// More people can read logs than rows, so warnings omit the path, which contains the key.
 fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue, label: Label) {
-    // The failures of apps are in their own logs, and may show rows.
+    // App failures go to the app's own log, and may contain row data.
     if !problem.status.is_server_error()
         || matches!(problem.kind, Kind::NotReady | Kind::AppFailed | Kind::RunFailed)
     {
@@ -228,7 +229,7 @@ async fn answer<'a>(
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));
         }
-        // Only the start page shows more to an authenticated user.
+        // Only the landing page shows extra detail to an authenticated user.
         let user = (port == Port::Data && path == "/")
             .then(|| authenticate(state, conn, &headers, &mut seen.memory));
         let user = user.and_then(Result::ok).unwrap_or_else(Principal::without_rights);
@@ -247,7 +248,8 @@ async fn answer<'a>(
     }
     let needs = if verb == Verb::Options { &Needs::NoUser } else { &route.needs };
     let user = match authenticate(state, conn, &headers, &mut seen.memory) {
-        // These routes need no user, but show more detail to an authenticated one.
+        // These routes do not require authentication, but show more detail to an authenticated
+        // user.
         Err(_) if *needs == Needs::NoUser => Principal::without_rights(),
         user => user?,
     };
@@ -256,12 +258,12 @@ async fn answer<'a>(
         view.check_route()?;
         seen.administrator = (changes && route.is_audited).then(|| user.clone());
     }
-    // A decoder is large, and routes that need no user read no body.
+    // A decoder uses a lot of memory, and unauthenticated routes never read a body.
     if let Some(coding) = headers.content_encoding.filter(|_| changes && *needs != Needs::NoUser) {
         body.decode(coding, view.config())?;
     }
     if verb != Verb::Options && !route.verbs.contains(&verb) {
-        // The response is 405, whatever the headers say.
+        // The response is 405 regardless of the headers.
         headers = RequestHeaders::default();
     }
     // As in TreodeDB, a malformed `Read-TxClock` is reported before an unknown table.
@@ -302,7 +304,8 @@ async fn answer<'a>(
     }
 }
 
-/// Finds the user of a request, charges the connection to it, and sets `memory` to its share.
+/// Authenticates a request, charges the connection to the user, and sets `memory` to the user's
+/// budget.
 fn authenticate(
     state: &State,
     conn: &Arc<Connection>,
@@ -315,8 +318,8 @@ fn authenticate(
     Ok(user)
 }
 
-/// The share that [`authenticate`] has set. Without one, the request and its connection are charged
-/// to the unauthenticated clients, regardless of earlier requests on the connection.
+/// Returns the budget set by [`authenticate`]. If none was set, the request and its connection are
+/// charged as unauthenticated, regardless of earlier requests on the connection.
 fn memory_of<'a>(
     state: &State,
     conn: &Arc<Connection>,
@@ -367,10 +370,11 @@ async fn row_or_scan(
         Verb::Delete => accepted::DELETE,
         _ => accepted::GET,
     };
-    // Each list for one row begins with the parameter `key`, which a path may replace.
+    // Every single-row parameter list begins with `key`, which is skipped if the key is in the
+    // path.
     let accepted = &accepted[usize::from(rows == RowPath::Row)..];
     strict::check_headers(accepted, headers, !reads)?;
-    // The usual request has no parameter but its key.
+    // Fast path: most requests have only the `key` parameter.
     if !(rows == RowPath::Table && key.is_some() && query.is_some_and(|it| !it.as_bytes().contains(&b'&'))) {
         strict::check_query(accepted, query, headers)?;
     }

@@ -1,5 +1,4 @@
-//! Entry points for fuzz targets into the parsers that read bytes from clients. Not part of the
-//! public interface.
+//! Fuzzing entry points for the parsers that handle client input. Not part of the public API.
 
 use crate::connection::shared::parse;
 use crate::handlers::batch::parse_batch;
@@ -22,7 +21,8 @@ use skein_model::index::Index;
 use skein_model::{Budget, ContentType, Cost, Schema, TableId, TxClock, Value, VersionInfo, frames};
 use std::sync::LazyLock;
 
-/// Parses the body of a batch, as writes and as reads. An accepted batch is within the limits.
+/// Parses a body as both a write batch and a read batch. Checks that an accepted batch is within
+/// the limits.
 pub fn batch(body: &[u8]) {
     assert!(parse_rows(body).ok().is_none_or(|rows| rows.len() <= skein_model::limits::BATCH_OPS_MAX));
     let schema = Schema::default();
@@ -35,8 +35,9 @@ pub fn batch(body: &[u8]) {
 }
 
 /// Applies `change` to the JSON value `old` as a merge patch, as a JSON Patch and as the pointer of
-/// an `add`, and extracts index keys at that pointer. Each of them has a budget of `limit`. Every
-/// result is valid JSON, and its bytes are charged. Returns the number of results.
+/// an `add`, and extracts index keys at that pointer. Each operation has a budget of `limit`.
+/// Checks that every result is valid JSON and was charged to the budget. Returns the number of
+/// results.
 pub fn patch(old: &[u8], change: &[u8], limit: Cost) -> usize {
     let (old, change) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(change));
     let old = check_json(&old).is_ok().then_some(Value { content_type: ContentType::Json, bytes: old });
@@ -60,7 +61,8 @@ pub fn patch(old: &[u8], change: &[u8], limit: Cost) -> usize {
     results
 }
 
-/// Parses a path and a query. A decoded key survives another round of encoding and decoding.
+/// Parses a path and query string. Checks that a decoded key round-trips through encoding and
+/// decoding.
 pub fn target(text: &str) {
     let (path, query) = text.split_once('?').map_or((text, None), |(path, query)| (path, Some(query)));
     static ROUTES: LazyLock<Routes> = LazyLock::new(|| Routes::with(Vec::new()));
@@ -76,7 +78,7 @@ pub fn target(text: &str) {
     let _ = ScanParams::parse(&RawParams::parse(query), Some(TxClock(1 << 50)));
 }
 
-/// Parses lines of headers, `name: value`.
+/// Parses header lines of the form `name: value`.
 pub fn headers(text: &str) {
     let mut map = HeaderMap::new();
     for (name, value) in text.lines().filter_map(|line| line.split_once(':')) {
@@ -95,7 +97,7 @@ pub fn headers(text: &str) {
     }
 }
 
-/// Parses what arrives on a shared connection. The body of a request is the end of its message.
+/// Parses input from a shared connection. Checks that each request body is a suffix of its message.
 pub fn frames(bytes: &[u8]) {
     let mut arrived = BytesMut::from(bytes);
     while let Ok(Some((_, message))) = frames::take(&mut arrived, frames::REQUEST_BYTES_MAX) {
@@ -106,8 +108,8 @@ pub fn frames(bytes: &[u8]) {
     }
 }
 
-/// Makes the link to the next page of a scan from the scan's query, the page's first row and the
-/// upper bound in time. The link asks for the same scan from that row on.
+/// Builds a scan's next-page link from the query, the page's first row and the upper timestamp
+/// bound. Checks that the link requests the same scan, starting at that row.
 pub fn link(query: &str, key: &[u8], time: TxClock, until: TxClock) {
     let now = TxClock(1 << 50);
     let Ok(params) = ScanParams::parse(&RawParams::parse(Some(query)), Some(now)) else { return };

@@ -1,16 +1,17 @@
-//! The HTTP server of a cell: connections, authentication, the route table, and the routes of
-//! rows, batches, scans and watches.
+//! A cell's HTTP server: connections, authentication, the route table, and the routes for rows,
+//! batches, scans and watches.
 //!
 //! The modules form layers, and each imports only from the layers below it. From top to bottom:
 //!
 //! 1. `server`: binds both ports, and runs until the last response is sent;
-//! 2. `dispatch`: finds the route of a request, calls its handler, and completes the response;
+//! 2. `dispatch`: routes a request, calls its handler, and completes the response;
 //! 3. `handlers`: one module for each family of routes;
-//! 4. `state`: what all requests share, and the view through which one request reaches the cell;
+//! 4. `state`: shared server state, and the view through which a request accesses the cell;
 //! 5. `connection`: accepts connections, enforces their limits, and reads requests from them;
-//! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the table of routes.
+//! 6. `http`: headers, conditions, parameters, bodies, problems, JSON and the route table.
 //!
-//! Features add routes and hooks through [`Extensions`]. The server imports none of them.
+//! Features add routes and hooks through [`Extensions`]. The server does not depend on any feature
+//! crate.
 //!
 //! `docs/http/` defines the API. The route table also generates `/openapi.json`.
 //!
@@ -41,7 +42,7 @@ pub use state::monitor;
 pub use state::users::LongRead;
 pub use state::view::View;
 
-/// The route table, and the vocabulary of its rows.
+/// The route table, and the types used to define routes.
 pub mod route {
     pub use crate::http::route::*;
     pub use crate::state::routes::{Description, Found, Handler, Request, Resource, Route, Routes};

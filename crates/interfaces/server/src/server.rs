@@ -23,7 +23,7 @@ use tokio::time::MissedTickBehavior;
 /// The number of sweeps between metrics upkeep calls, which results in one call per second.
 const SWEEPS_PER_UPKEEP: u32 = 4;
 
-/// A port could not be bound. The server serves nothing.
+/// A port could not be bound, so the server did not start.
 #[derive(Debug, thiserror::Error)]
 #[error("listen on {addr} for {what}; set another address with {flag}, or find out who listens there")]
 pub struct BindError {
@@ -33,20 +33,20 @@ pub struct BindError {
     pub what: &'static str,
     /// The flag that sets the address.
     pub flag: &'static str,
-    /// The error of the operating system.
+    /// The underlying OS error.
     #[source]
     pub source: io::Error,
 }
 
-/// Open files reserved for the store and everything else but connections.
+/// The number of file descriptors reserved for the store and other non-connection uses.
 const OPEN_FILES_FOR_OTHERS: usize = 512;
-/// Connections allowed even if the limit of open files is very low.
+/// The minimum connection limit, even if the open file limit is very low.
 const CONNECTIONS_MIN: usize = 64;
 /// The listen backlog. When it overflows, a client must wait a second for its operating system to
 /// retry.
 const BACKLOG: u32 = 4096;
 
-/// An HTTP server that has bound its ports but does not serve yet.
+/// An HTTP server that has bound its ports but is not yet serving requests.
 pub struct Server {
     state: Arc<State>,
     data: Vec<TcpListener>,
@@ -59,8 +59,8 @@ impl Server {
     /// Binds both ports. Clients can connect immediately, and are served once the server runs.
     /// Requires a tokio runtime.
     ///
-    /// Raises the process's limit of open files as far as permitted. If the limit is still too low,
-    /// the server allows fewer connections than configured, so that the store has enough files.
+    /// Raises the process's open file limit as far as permitted. If it is still too low, the server
+    /// reduces its connection limit to leave enough file descriptors for the store.
     pub fn bind(
         mut config: ServerConfig,
         cell: Cell,
@@ -70,7 +70,7 @@ impl Server {
         fit_connections(&mut config, raise_open_files());
         let (data, http_addr) = listen(config.http_addr, "rows", "--http-addr")?;
         let (admin, admin_addr) = listen(config.admin_addr, "the administrator's pages", "--admin-addr")?;
-        // The system chose the port where 0 was configured.
+        // Record the actual ports, in case port 0 was configured.
         (config.http_addr, config.admin_addr) = (http_addr, admin_addr);
         let (routes, on_start) = (take(&mut extensions.routes), take(&mut extensions.on_start));
         let state = Arc::new(State::new(config, cell, Routes::with(routes), extensions, metrics));
@@ -78,14 +78,14 @@ impl Server {
         Ok(Server { state, data, admin, http_addr, admin_addr })
     }
 
-    /// The address of the data port. If port 0 was configured, it has the port that the system
-    /// chose.
+    /// The data port's bound address. If port 0 was configured, this contains the port assigned by
+    /// the OS.
     pub fn http_addr(&self) -> SocketAddr {
         self.http_addr
     }
 
-    /// The address of the admin port. If port 0 was configured, it has the port that the system
-    /// chose.
+    /// The admin port's bound address. If port 0 was configured, this contains the port assigned by
+    /// the OS.
     pub fn admin_addr(&self) -> SocketAddr {
         self.admin_addr
     }
@@ -94,7 +94,7 @@ impl Server {
     /// accepting connections. Requests in flight may finish within the grace period, after which
     /// they are aborted. The admin port keeps serving until the data port has no connections left.
     pub fn run(self, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, ()> {
-        // Without the boxes, each calling crate would compile all handlers again.
+        // Without boxing, every calling crate would recompile all the handlers.
         Box::pin(self.serve_until(shutdown))
     }
 
@@ -142,8 +142,8 @@ fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Lowers `connections_max` so that connections leave open files to the store. `None` means no
-/// limit of open files.
+/// Lowers `connections_max` to leave enough file descriptors for the store. An `open_files` of
+/// `None` means unlimited.
 fn fit_connections(config: &mut ServerConfig, open_files: Option<u64>) {
     let Some(files) = open_files.and_then(|n| usize::try_from(n).ok()) else { return };
     let room =
@@ -168,8 +168,8 @@ async fn join(mut tasks: JoinSet<()>) {
     }
 }
 
-/// Listens on an address, and on `::1` if it is `127.0.0.1`: programs look up `localhost` in either
-/// order. Also returns the address with the port that the system chose.
+/// Listens on an address. For `127.0.0.1`, also listens on `::1`, because clients may resolve
+/// `localhost` to either. Also returns the bound address, including any OS-assigned port.
 fn listen(
     addr: SocketAddr,
     what: &'static str,
@@ -184,7 +184,7 @@ fn listen(
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                 tracing::warn!(addr = %other, "another process listens here, so localhost may lead to it");
             }
-            // This machine has no IPv6.
+            // IPv6 is not available on this machine.
             Err(_) => {}
         }
     }
@@ -193,7 +193,8 @@ fn listen(
 
 fn listen_on(addr: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // A port is free again as soon as its process has ended, even while old connections linger.
+    // Allow the port to be rebound as soon as the previous process exits, even while old
+    // connections linger.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
     let listener = socket.listen(BACKLOG)?;
@@ -201,7 +202,7 @@ fn listen_on(addr: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     Ok((listener, bound))
 }
 
-/// Advances the clock of all connections, and keeps the metrics compact.
+/// Periodically advances the connection clock and performs metrics upkeep.
 async fn sweep(state: Arc<State>) {
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,4 +1,4 @@
-//! State that all requests of a server share, and the [`View`] that one request gets of it.
+//! Server state shared by all requests, and the per-request [`View`] of that state.
 
 pub(crate) mod extensions;
 pub(crate) mod log_limits;
@@ -31,15 +31,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::watch;
 use view::View;
 
-/// State that all requests of a server share.
+/// Server state shared by all requests.
 pub struct State {
     /// Private, so that requests reach the cell only through their [`View`].
     cell: Cell,
-    /// The newest catalog, which has the cell's users.
+    /// The latest catalog, which contains the cell's users.
     catalog: watch::Receiver<Arc<CatalogState>>,
-    /// The user of all requests while the cell has no users.
+    /// The anonymous principal, used for all requests while the cell has no users.
     anybody: Principal,
-    /// The user of the local key.
+    /// The principal for requests authenticated with the local key.
     local: Principal,
     rates: RateLimits,
     issuers: Issuers,
@@ -106,8 +106,8 @@ impl State {
         }
     }
 
-    /// The view for one client request, which reserves from `memory`. Only `dispatch.rs` creates
-    /// it, after routing the request.
+    /// Creates the view for a client request, with `memory` as its budget. Called only by
+    /// `dispatch.rs`, after routing.
     pub(crate) fn view<'a>(
         &'a self,
         user: &'a Principal,
@@ -117,7 +117,7 @@ impl State {
         View::new(self, user, needs, memory)
     }
 
-    /// The view for work of the server itself or of another peer, to which no quota applies.
+    /// Creates a view for internal work or peer requests, which are not subject to quotas.
     pub fn internal_view<'a>(&'a self, user: &'a Principal) -> View<'a> {
         self.view(user, &Needs::User, &self.config.memory)
     }
@@ -127,12 +127,12 @@ impl State {
         self.cell.current_time()
     }
 
-    /// Ends long waits, and makes `/health/ready` return 503.
+    /// Interrupts long-waiting requests, and makes `/health/ready` return 503.
     pub(crate) fn stop(&self) {
         self.stopping.send_replace(true);
     }
 
-    /// Ends the work of features.
+    /// Runs the features' shutdown hooks.
     pub(crate) fn stop_features(&self) {
         self.extensions.on_stop.iter().for_each(|stop| stop());
     }

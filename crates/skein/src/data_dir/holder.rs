@@ -1,7 +1,7 @@
 //! Identifies the process that uses a directory, from the note in `LOCK`.
 //!
-//! A process ID is only valid within its PID namespace, and each container has its own: process 1
-//! of one container is not process 1 of another.
+//! A process ID is meaningful only within its PID namespace, and each container has its own
+//! namespace: PID 1 refers to a different process in each container.
 
 use std::fmt;
 use std::fs;
@@ -17,14 +17,14 @@ pub(super) struct HolderNote {
     boot: String,
     /// The PID namespace.
     pids: String,
-    /// Distinguishes two processes that agree in everything else.
+    /// Distinguishes processes whose other fields are identical.
     token: String,
 }
 
 /// The process that uses a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
-    /// A process that this one can see under this ID.
+    /// A process that is visible to this process under the given PID.
     Process(u32),
     /// A process in another container or on another machine, with this host name.
     Elsewhere(String),
@@ -90,7 +90,7 @@ impl HolderNote {
         }
     }
 
-    /// The author of the note, as seen from this process.
+    /// Identifies the process that wrote the note, from this process's point of view.
     pub(super) fn holder(&self) -> Holder {
         let is_alive = |pid: u32| Path::new("/proc").join(pid.to_string()).exists();
         self.seen_by(&HolderNote::of_this_process(), is_alive)

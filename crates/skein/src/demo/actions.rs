@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Enough cohorts to give each of nine peers a share.
 const COHORTS: &str = "8";
 
-/// A key, or a button of the page.
+/// An action triggered by a keystroke or by a button on the demo page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Kill,
@@ -42,12 +42,12 @@ impl Action {
         self.words().0
     }
 
-    /// The last segment of its path.
+    /// The last segment of the action's URL path.
     pub(super) fn name(self) -> &'static str {
         self.words().1
     }
 
-    /// The text of its button.
+    /// The button label.
     pub(super) fn label(self) -> &'static str {
         self.words().2
     }
@@ -126,7 +126,7 @@ impl Demo {
             return Err("three copies of each row need three running peers; press r or a first".to_owned());
         }
         let mut outcome = apply_atlas(&self.processes).await;
-        // A peer that has just started joins the cell within moments.
+        // A newly started peer takes a moment to join the cell.
         for _ in 0..10 {
             if outcome.is_err() {
                 tokio::time::sleep(10 * super::POLL).await;

@@ -1,7 +1,7 @@
 //! The demo's directory, which is removed even if the demo is killed.
 //!
-//! A small process, the sweeper, creates it and then reads a pipe. The demo and every peer hold the
-//! other end of that pipe. So the pipe ends when the last of them has exited, and then the sweeper
+//! A small helper process, the sweeper, creates the directory and then blocks reading a pipe. The
+//! demo and every peer hold the write end. When they have all exited, the sweeper sees EOF and
 //! removes the directory.
 
 use super::{cannot_start, this_binary};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
 
-/// The directory with the peers' directories and logs.
+/// The directory containing the peers' data directories and logs.
 pub(super) struct DemoDir {
     pub(super) path: PathBuf,
     /// The sweeper and its pipe, unless the directory is kept.
@@ -55,7 +55,7 @@ impl DemoDir {
         Ok(DemoDir { path: OsString::from_vec(path).into(), sweeper: Mutex::new(Some((sweeper, writer))) })
     }
 
-    /// Standard input for a child. The directory stays while the child lives.
+    /// Returns a standard input handle that keeps the directory in place until the child exits.
     pub(super) fn hold(&self) -> io::Result<Stdio> {
         match &*locked(&self.sweeper) {
             Some((_, pipe)) => Ok(pipe.try_clone()?.into()),
@@ -73,14 +73,14 @@ impl DemoDir {
     }
 }
 
-/// Runs the sweeper. It removes nothing but the directory that it has created.
+/// Runs the sweeper, which only ever removes the directory that it created.
 pub async fn sweep() -> Result<Exit, CliError> {
-    // A signal to all processes of a service must not end this one before the peers.
+    // The sweeper must outlive the peers, even if every process in the service is signalled.
     let _ignored = Stops::listen();
     let dir = tempfile::Builder::new().prefix("skein-demo-").tempdir();
     let dir = dir.map_err(|e| CliError::new(Exit::Failed, "cannot create a directory").because_of(&e))?;
     let mut out = io::stdout();
-    // Both fail only if the demo has ended.
+    // These calls can fail only if the demo has exited.
     let _ = out
         .write_all(&[dir.path().as_os_str().as_encoded_bytes(), b"\0"].concat())
         .and_then(|()| out.flush());

@@ -18,11 +18,11 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 /// See `data/README.md` for source and licence. Each line begins with the key.
 const AIRPORTS: &str = include_str!("../../../../data/airports.jsonl");
-/// Half of the requests go to these, and most to the first, so that some rows are hot.
+/// Hot rows. These airports receive half of all requests, skewed towards the first.
 const HUBS: [&str; 6] = ["ATL", "DXB", "HND", "LHR", "GRU", "OSL"];
 /// The maximum number of requests in flight.
 const WAITING_MAX: usize = 256;
-/// The interval between two groups of requests.
+/// The interval between request bursts.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The key and the value of each airport.
@@ -36,7 +36,7 @@ pub(super) struct Visitors {
     airports: Table,
     visits: Table,
     rate: u32,
-    /// The cell's time at the start.
+    /// The cell's timestamp when the load started.
     began: TxClock,
     done: AtomicU64,
     failed: AtomicU64,
@@ -69,7 +69,7 @@ impl Visitors {
         serde_json::json!({ "rate": self.rate, "done": done, "failed": failed })
     }
 
-    /// Sends requests at the rate: three reads for each write.
+    /// Sends requests at the configured rate, with three reads per write.
     async fn run(self: Arc<Visitors>) {
         let airports = airports();
         let waiting = Arc::new(Semaphore::new(WAITING_MAX));
@@ -78,7 +78,7 @@ impl Visitors {
         let (mut owed, mut last) = (0.0, Instant::now());
         loop {
             tick.tick().await;
-            // Requests that a stall has prevented are not sent later.
+            // Do not catch up on requests missed during a stall.
             let passed = std::mem::replace(&mut last, Instant::now()).elapsed().min(10 * TICK);
             owed += passed.as_secs_f64() * f64::from(self.rate);
             while 1.0 <= owed {
@@ -103,7 +103,7 @@ impl Visitors {
         }
     }
 
-    /// A table of the visits to the hubs, at several times up to now.
+    /// Formats a table of hub visit counts at several timestamps up to the present.
     pub(super) async fn look_back(&self) -> Result<String, String> {
         let client = self.client.within(Duration::from_secs(3));
         let cannot = |error: Error| format!("cannot read the table visits: {error}");
@@ -128,7 +128,8 @@ impl Visitors {
     }
 }
 
-/// Writes the airports, unless an earlier demo has done so. The last one marks the end.
+/// Imports the airports, unless an earlier demo did. The last airport serves as the completion
+/// marker.
 async fn import(client: &Client, table: &Table) -> Result<(), Error> {
     let airports = airports();
     let Some((last, others)) = airports.split_last() else { return Ok(()) };
@@ -137,7 +138,7 @@ async fn import(client: &Client, table: &Table) -> Result<(), Error> {
     }
     let json = |line: &'static str| Value { content_type: ContentType::Json, bytes: Bytes::from(line) };
     let mut batches = JoinSet::new();
-    // Few batches, because each costs a round of syncs in every cohort.
+    // Use large batches, because each batch costs a round of syncs in every cohort.
     for rows in others.chunks(2000) {
         let batch = rows.iter().fold(Batch::new(), |batch, (key, line)| batch.put(table, key, json(line)));
         let client = client.clone();

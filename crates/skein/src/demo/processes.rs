@@ -1,4 +1,4 @@
-//! The peers of the demo: child processes, and the signals that end, freeze and thaw them.
+//! Runs the demo peers as child processes, and uses signals to kill, freeze and resume them.
 //!
 //! The kernel kills a peer when the thread that started it ends (`--child-of`). So peers are
 //! started on the main thread only, where the demo's runtime runs all tasks.
@@ -18,13 +18,13 @@ use tokio::sync::watch;
 
 /// The maximum number of peers in a demo.
 const PEERS_MAX: u8 = 9;
-/// The memory that the first peers share.
+/// The total memory budget, divided among the initial peers.
 const MEMORY_BYTES: u64 = 768 << 20;
 /// The log files are small, because `/tmp` may be in memory. The largest value still fits.
 const SETTINGS: &str =
     "--init --cell 0xDE30 --log-segment 24MiB --checkpoint-every 48MiB --disk-reserve 32MiB";
 
-/// What a peer's process is doing.
+/// The state of a peer process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ProcessState {
     Starting,
@@ -69,13 +69,13 @@ impl DemoPeer {
 
     /// Waits until the peer is not running.
     pub(super) async fn down(&self) {
-        // This value has the sender, so the channel stays open.
+        // `self` owns the sender, so the channel stays open.
         let _ = self.state.subscribe().wait_for(|state| *state != ProcessState::Running).await;
     }
 
     fn signal(&mut self, signal: Signal, state: ProcessState) {
         let Some(pid) = self.pid else { return };
-        // Both calls succeed for a child that was not reaped.
+        // Neither call can fail until the child has been reaped.
         let _ = kill_process(pid, signal);
         if state == ProcessState::Killed {
             let _ = waitpid(self.pid.take(), WaitOptions::empty());
@@ -87,12 +87,12 @@ impl DemoPeer {
 /// All peers.
 pub(super) struct Processes {
     dir: DemoDir,
-    /// The number of peers at the start.
+    /// The initial number of peers.
     first: u8,
-    /// Whether peers take the default ports and those after them, as far as these are free.
+    /// Whether peers use consecutive ports starting at the defaults, where available.
     usual_ports: bool,
     peers: Mutex<Vec<DemoPeer>>,
-    /// The results of [`reserve`] for all their ports.
+    /// The sockets from [`reserve`] that hold every peer's ports.
     reserved: Mutex<Vec<TcpSocket>>,
     serving: Mutex<Option<HostId>>,
 }
@@ -107,7 +107,7 @@ fn reserve(port: u16) -> io::Result<(SocketAddr, TcpSocket)> {
 }
 
 impl Processes {
-    /// Prepares for this many peers, or for all that an earlier demo left in the directory.
+    /// Sets up `peers` peers, or all the peers that an earlier demo left in the directory.
     pub(super) fn new(dir: DemoDir, peers: u8, usual_ports: bool) -> Processes {
         let kept = (1..=PEERS_MAX).rfind(|number| dir.path.join(format!("peer{number}")).exists());
         let first = peers.max(kept.unwrap_or_default());
@@ -128,8 +128,9 @@ impl Processes {
         locked(&self.peers).clone()
     }
 
-    /// The peer that serves the page. It changes only when that one is down, to the last running
-    /// peer: the first has the ports that other commands use by default.
+    /// The peer that serves the demo page. It is replaced only if it goes down. The last running
+    /// peer then takes over, because the first peer has the ports that other commands use by
+    /// default.
     pub(super) fn serving(&self) -> Option<DemoPeer> {
         let mut serving = locked(&self.serving);
         let running = self.list().into_iter().filter(|peer| peer.state() == ProcessState::Running);
@@ -138,7 +139,7 @@ impl Processes {
         peer
     }
 
-    /// Starts the first peers, and waits until they listen.
+    /// Starts the initial peers and waits until they are listening.
     pub(super) async fn start_all(&self) -> Result<(), String> {
         let hosts = self.add(self.first)?;
         self.start(&hosts).await
@@ -169,7 +170,7 @@ impl Processes {
         Ok(peers[before.into()..].iter().map(|peer| peer.host).collect())
     }
 
-    /// Starts or thaws these peers, and waits until they listen.
+    /// Starts or resumes the given peers and waits until they are listening.
     pub(super) async fn start(&self, hosts: &[HostId]) -> Result<(), String> {
         let all = self.list();
         for peer in locked(&self.peers).iter_mut().filter(|peer| hosts.contains(&peer.host)) {
@@ -219,20 +220,20 @@ impl Processes {
         Ok(Pid::from_child(&child))
     }
 
-    /// The end of a peer's log.
+    /// The tail of a peer's log.
     fn last_words(&self, host: HostId) -> String {
         let log = fs::read_to_string(self.file(host, "log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(4)..].join("\n")
     }
 
-    /// Sends a signal that leads to this state.
+    /// Sends `signal` to a peer and records the resulting `state`.
     pub(super) fn signal(&self, host: HostId, signal: Signal, state: ProcessState) {
         locked(&self.peers).iter_mut().filter(|it| it.host == host).for_each(|it| it.signal(signal, state));
     }
 
-    /// Updates the states, which signals from other programs change, too. Returns a line for each
-    /// peer that has ended unexpectedly.
+    /// Refreshes the process states, which external signals may have changed. Returns a message for
+    /// each peer that exited unexpectedly.
     pub(super) fn check(&self) -> Vec<String> {
         let mut news = Vec::new();
         for peer in locked(&self.peers).iter_mut().filter(|peer| peer.pid.is_some()) {
@@ -260,7 +261,8 @@ impl Processes {
         news
     }
 
-    /// Kills all peers, which loses no acknowledged write, and removes a temporary directory.
+    /// Kills all peers and removes the directory if it is temporary. No acknowledged writes are
+    /// lost by the kill.
     pub(super) fn end(&self) {
         locked(&self.peers).iter_mut().for_each(|peer| peer.signal(Signal::KILL, ProcessState::Killed));
         self.dir.release();

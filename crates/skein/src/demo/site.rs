@@ -28,9 +28,9 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
-/// The largest request body: more than a peer accepts.
+/// The request body size limit, which is higher than a peer's own limit.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// The pause after a failure. In this time the demo notices a peer that another program has killed.
+/// The retry delay. It gives the demo time to detect a peer that was killed externally.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The maximum number of attempts to forward one request.
 const ATTEMPTS_MAX: usize = 20;
@@ -44,7 +44,7 @@ pub(super) async fn serve(listener: TcpListener, demo: Arc<Demo>) {
             sleep(PAUSE).await;
             continue;
         };
-        // If this fails, responses are only slower.
+        // A failure here only affects latency.
         let _ = stream.set_nodelay(true);
         let demo = demo.clone();
         let service = service_fn(move |request| {
@@ -107,7 +107,7 @@ fn not_allowed(allow: &'static str) -> OwnResponse {
     response
 }
 
-/// Whether the request comes from the demo's own page, or from no page at all.
+/// Whether the request comes from the demo's own page or did not originate from a web page.
 fn is_from_this_site(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site").map(HeaderValue::as_bytes);
     let host = headers.get(HOST).map(HeaderValue::as_bytes);
@@ -115,7 +115,7 @@ fn is_from_this_site(headers: &HeaderMap) -> bool {
         && headers.get(ORIGIN).is_none_or(|origin| origin.as_bytes().strip_prefix(b"http://") == host)
 }
 
-/// Passes a request to a running peer. The response streams.
+/// Forwards a request to a running peer and streams the response back.
 async fn forward(demo: &Demo, request: Request<Incoming>) -> Response<Either<Full<Bytes>, Incoming>> {
     let refuse = |status, kind, detail: &str| problem(status, kind, detail).map(Either::Left);
     let (mut head, body) = request.into_parts();
@@ -123,7 +123,7 @@ async fn forward(demo: &Demo, request: Request<Incoming>) -> Response<Either<Ful
         let detail = "The request body is incomplete or too large. Nothing changed.";
         return refuse(StatusCode::BAD_REQUEST, "bad-request", detail);
     };
-    // These describe the connection to the browser.
+    // Hop-by-hop headers apply only to the browser connection.
     for name in [CONNECTION, EXPECT, TRANSFER_ENCODING, UPGRADE] {
         head.headers.remove(name);
     }
@@ -151,7 +151,7 @@ async fn forward(demo: &Demo, request: Request<Incoming>) -> Response<Either<Ful
     )
 }
 
-/// Opens a connection for one request, which breaks when the peer goes down.
+/// Opens a single-use connection that is closed if the peer goes down.
 async fn connect(peer: DemoPeer) -> std::io::Result<hyper::client::conn::http1::SendRequest<Full<Bytes>>> {
     let stream = TcpStream::connect(peer.addrs.admin).await?.into_std()?;
     stream.set_nodelay(true)?;
@@ -160,7 +160,8 @@ async fn connect(peer: DemoPeer) -> std::io::Result<hyper::client::conn::http1::
     tokio::spawn(async move {
         tokio::select! {
             _ = connection => {}
-            // The connection sees an early end, and passes that error to the request or its body.
+            // The connection sees an unexpected EOF and propagates the error to the request or its
+            // body.
             () = peer.down() => drop(handle.shutdown(Shutdown::Both)),
         }
     });

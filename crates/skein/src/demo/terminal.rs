@@ -4,10 +4,10 @@ use std::io::{self, IsTerminal as _, Read as _};
 use std::process::{Command, Stdio};
 use tokio::sync::mpsc;
 
-/// The keys that are pressed. A terminal sends them without Enter until this value is dropped.
+/// A stream of keystrokes. Terminal line buffering is disabled until this value is dropped.
 pub(super) struct Keys {
     pressed: mpsc::Receiver<u8>,
-    /// The terminal's earlier settings.
+    /// The original terminal settings.
     saved: Option<String>,
 }
 
@@ -15,11 +15,11 @@ impl Keys {
     pub(super) fn listen() -> Keys {
         let (sender, pressed) = mpsc::channel(16);
         let is_terminal = io::stdin().is_terminal();
-        // A job in the background is stopped when it touches its terminal.
+        // A background job is suspended if it accesses its terminal.
         if is_terminal && is_in_background() {
             return Keys { pressed, saved: None };
         }
-        // Without stty, each key needs Enter.
+        // Without stty, the user must press Enter after each key.
         let saved = is_terminal.then(|| stty(&["-g"])).flatten();
         if saved.is_some() {
             stty(&["-icanon", "-echo", "min", "1"]);
@@ -30,7 +30,7 @@ impl Keys {
         Keys { pressed, saved }
     }
 
-    /// The next key. After the end of the input, it never returns.
+    /// Waits for the next keystroke. Never returns after EOF.
     pub(super) async fn next(&mut self) -> char {
         match self.pressed.recv().await {
             Some(key) => char::from(key),
@@ -53,7 +53,7 @@ fn stty(args: &[&str]) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Whether another process group has this process's terminal (`man proc_pid_stat`).
+/// Whether another process group is in the terminal's foreground (`man proc_pid_stat`).
 fn is_in_background() -> bool {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();

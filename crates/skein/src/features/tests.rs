@@ -1,4 +1,4 @@
-//! The route table with the rows of all features.
+//! Tests of the route table with all features installed.
 
 use super::{FeatureSettings, install};
 use serde_json::Value;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const PORTS: [Port; 2] = [Port::Data, Port::Admin];
 
-/// The routes that [`super::install`] adds, so that a new feature is tested without further work.
+/// The routes added by [`super::install`], so that new features are covered automatically.
 static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
     let (dir, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
     let options = CellOptions::new(dir.path().to_owned(), HostId(1), CellId(1));

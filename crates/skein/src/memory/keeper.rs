@@ -12,14 +12,12 @@ use skein_cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Intervals between two measurements: `CALM` while the stores have their full limit, `SHORT` while
-/// it is reduced.
+/// Sampling intervals: `CALM` while the stores have their full limit, `SHORT` while it is reduced.
 const CALM: Duration = Duration::from_millis(200);
 const SHORT: Duration = Duration::from_millis(100);
-/// Divisor: an eighth of the budget stays free, for growth between two measurements.
+/// An eighth of the budget is kept as headroom for growth between samples.
 const SPARE_PART: u64 = 8;
-/// Divisor: a sixteenth of the memory of the machine or the control group stays free for other
-/// processes, up to `OTHERS_MAX` bytes.
+/// A sixteenth of machine or cgroup memory, up to `OTHERS_MAX` bytes, is left for other processes.
 const OTHERS_PART: u64 = 16;
 const OTHERS_MAX: u64 = 1 << 30;
 /// With smaller write buffers, the stores would spend most of their time writing tables.
@@ -27,7 +25,7 @@ const WRITE_BUFFER_MIN: u64 = 4 << 20;
 /// If returning free memory gains less than `WORTH_IT` bytes, the next attempt waits for `REST`.
 const REST: Duration = Duration::from_secs(2);
 const WORTH_IT: u64 = 1 << 20;
-/// With less room to grow, the allocator returns freed pages at once.
+/// With less headroom than this, the allocator releases freed pages immediately.
 const RETAINS_FROM: u64 = 128 << 20;
 
 /// Controls the memory limit of the stores.
@@ -36,11 +34,11 @@ struct Keeper {
     /// Limits for caches and for write buffers while memory is sufficient, in bytes.
     cache: u64,
     write_buffer: u64,
-    /// Current limit for both together, in bytes.
+    /// The current combined limit for caches and write buffers, in bytes.
     now: u64,
 }
 
-/// A measurement.
+/// A memory usage sample.
 #[derive(Debug, Clone)]
 struct Seen {
     /// Resident memory of this process, in bytes.
@@ -54,8 +52,7 @@ impl Seen {
         Some(Seen { own: machine::resident_bytes(root)?, left: machine::left(root) })
     }
 
-    /// The number of bytes by which the process exceeds its share, and the number by which it may
-    /// grow.
+    /// Returns how far the process exceeds its share and how much headroom it has, both in bytes.
     fn over_and_under(&self, budget: u64) -> (u64, u64) {
         let budget = budget - budget / SPARE_PART;
         let (mut over, mut under) = (self.own.saturating_sub(budget), budget.saturating_sub(self.own));
@@ -69,7 +66,7 @@ impl Seen {
 }
 
 impl Keeper {
-    /// The log uses `log_cache` bytes of the budget for write buffers.
+    /// `log_cache` bytes of the write buffer budget are reserved for the log.
     fn new(split: Split, log_cache: u64) -> Keeper {
         let write_buffer = split.write_buffer.saturating_sub(log_cache);
         Keeper { budget: split.budget, cache: split.cache, write_buffer, now: split.cache + write_buffer }
@@ -79,13 +76,13 @@ impl Keeper {
         self.cache + self.write_buffer
     }
 
-    /// Adjusts the limit of the stores to a measurement.
+    /// Adjusts the stores' memory limit based on a sample.
     fn follow(&mut self, seen: &Seen) {
         let (over, under) = seen.over_and_under(self.budget);
         let full = self.full();
         if 0 < over {
-            // Shrink by at least one step, so that it ends. Keep at least an eighth, or every read
-            // would go to the disk.
+            // Shrink by at least one step to guarantee progress. Keep at least an eighth, or every
+            // read would go to disk.
             self.now = self.now.saturating_sub(over.max(full / 32)).max(full / 8);
         } else if self.budget / 32 < under {
             self.now = (self.now + (under / 16).max(full / 256)).min(full);
@@ -120,7 +117,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
         let room_needed = if retains { RETAINS_FROM } else { 2 * RETAINS_FROM };
         if retains != (room_needed <= seen.over_and_under(split.budget).1) {
             retains = !retains;
-            // Pages that are waiting would never be returned after the change.
+            // Pages awaiting release would never be released once the setting has changed.
             let _ = tokio::task::spawn_blocking(skein_allocator::give_back).await;
             skein_allocator::retain_freed_pages(retains);
         }
@@ -146,7 +143,7 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
             tracing::info!(own, budget = split.budget, ?left, "shrinking caches: memory is low");
         }
         tokio::time::sleep(if now < full { SHORT } else { CALM }).await;
-        // The measurement itself may fail for lack of memory. Then the last one counts again.
+        // Sampling can itself fail under memory pressure. If so, reuse the previous sample.
         seen = Seen::look(root).unwrap_or(seen);
     }
 }
@@ -162,8 +159,8 @@ mod tests {
         Split { budget: 256 * MIB, cache: 110 * MIB, write_buffer: 50 * MIB, requests: 64 * MIB }
     }
 
-    /// Applies `looks` measurements to a process whose stores use their full limit, plus `besides`
-    /// bytes. Returns its memory at the end.
+    /// Simulates `looks` samples of a process that uses the stores' full limit plus `besides`
+    /// bytes. Returns the final memory usage.
     fn after(keeper: &mut Keeper, looks: usize, besides: u64, left: impl Fn(u64) -> Vec<Left>) -> u64 {
         for _ in 0..looks {
             let own = besides + keeper.now;

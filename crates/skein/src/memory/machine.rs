@@ -1,4 +1,4 @@
-//! Memory of the machine, of this process, and of its control group.
+//! Reads memory statistics for the machine, this process and its cgroup.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,15 @@ pub struct Left {
     pub of: u64,
 }
 
-/// File names of a control group, by cgroup version.
+/// The control file names for one cgroup version.
 #[derive(Clone, Copy)]
 struct Names {
-    /// Files with limits. Of the two in version 2, the kernel throttles the group at `memory.high`
-    /// and kills processes at `memory.max`.
+    /// The limit files. Version 2 has two: the kernel throttles the group at `memory.high` and
+    /// kills processes at `memory.max`.
     limits: &'static [&'static str],
     used: &'static str,
-    /// Lines of `memory.stat` with file caches, which the kernel frees when memory is short.
+    /// The `memory.stat` entries for the page cache, which the kernel reclaims under memory
+    /// pressure.
     kept: &'static [&'static str],
 }
 
@@ -34,7 +35,7 @@ const V2: Names = Names {
     kept: &["active_file", "inactive_file", "slab_reclaimable"],
 };
 
-/// RAM of the machine, in bytes.
+/// Physical RAM, in bytes.
 pub fn ram_bytes(root: &Path) -> Option<u64> {
     meminfo(root, "MemTotal:")
 }
@@ -45,9 +46,9 @@ pub fn group_limit(root: &Path) -> Option<u64> {
     groups(root).iter().filter_map(|(dir, names)| limit_of(dir, names)).min()
 }
 
-/// Available memory on the machine, in this process's control group, and in each parent with a
-/// limit. The caller decides which is the shortest: a small share of a large machine may be more
-/// than a large share of a small group.
+/// Returns the memory available on the machine, in this process's cgroup, and in each ancestor that
+/// has a limit. The caller decides which is the tightest, because a small fraction of a large
+/// machine may exceed a large fraction of a small cgroup.
 pub fn left(root: &Path) -> Vec<Left> {
     let machine = meminfo(root, "MemAvailable:").zip(ram_bytes(root));
     let machine = machine.map(|(bytes, of)| Left { bytes, of });
@@ -73,7 +74,7 @@ fn meminfo(root: &Path, name: &str) -> Option<u64> {
     number_after(&text, name)?.checked_mul(1024)
 }
 
-/// The number on the line that starts with this word.
+/// Parses the number on the line that starts with `name`.
 fn number_after(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| {
         let mut words = line.split_whitespace();
@@ -81,8 +82,8 @@ fn number_after(text: &str, name: &str) -> Option<u64> {
     })
 }
 
-/// This process's control group and its parents. Inside a container, the path often refers to the
-/// host's hierarchy, of which only the mount point is visible. Then the mount point counts.
+/// This process's cgroup and its ancestors. Inside a container, the path often refers to the host's
+/// hierarchy, of which only the mount point is visible. In that case, the mount point is used.
 fn groups(root: &Path) -> Vec<(PathBuf, Names)> {
     let mount = root.join("sys/fs/cgroup");
     let own = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();

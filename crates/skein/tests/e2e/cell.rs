@@ -1,4 +1,4 @@
-//! Tests of cells of several real processes, from the view of administrators and applications.
+//! Tests of multi-process cells, from the perspective of administrators and applications.
 
 mod addresses;
 mod apps;

@@ -1,5 +1,5 @@
-//! Tests of the Rust client against cells of real processes: leaders die, rows move, contact peers
-//! are down.
+//! Tests the Rust client against real server processes, with leader failures, data moves and
+//! unreachable contact peers.
 
 mod tools;
 

@@ -142,7 +142,7 @@ fn a_taken_address_is_told_with_what_to_do() {
     assert!(said(&second).contains("--addr 127.0.0.1:7081"), "{}", said(&second));
 }
 
-/// Paths at which Debian and others install browsers that playwright-core can control.
+/// Standard install paths, on Debian and elsewhere, for browsers that playwright-core can drive.
 const BROWSERS: [&str; 4] = [
     "/usr/bin/chromium",
     "/usr/bin/chromium-browser",
@@ -150,7 +150,7 @@ const BROWSERS: [&str; 4] = [
     "/usr/bin/google-chrome-stable",
 ];
 
-/// Returns the browser for the test, or says what is missing.
+/// Returns the browser to test with, or an error describing what is missing.
 fn browser(folder: &Path) -> Result<PathBuf, String> {
     let named = std::env::var_os("SKEIN_TEST_BROWSER").map(PathBuf::from);
     let known = BROWSERS.iter().map(PathBuf::from);

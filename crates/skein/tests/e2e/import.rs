@@ -235,9 +235,9 @@ enum WriteCertainty {
     Written,
     /// Accepts the request, and closes the connection without a response.
     HangUp,
-    /// Responds with 503, retry at once.
+    /// Responds with 503 and asks for an immediate retry.
     Overloaded,
-    /// Responds with an error that a retry does not change.
+    /// Responds with a non-retryable error.
     Refused,
     /// Responds that the transaction was permanently aborted.
     Aborted,
@@ -249,8 +249,8 @@ const ABORTED: &str = "HTTP/1.1 409 Conflict\r\nContent-Length: 49\r\n\r\n\
 /// A batch as the mock server received it: the transaction ID, the keys, and what the server did.
 type Received = (String, Vec<String>, WriteCertainty);
 
-/// A mock cell of one peer that accepts every table. It treats batches according to `fates`; the
-/// last one applies to all further batches.
+/// A mock single-peer cell that accepts any table. It handles batches as listed in `fates`,
+/// repeating the last entry once the list is exhausted.
 struct MadeUp {
     url: String,
     fates: Arc<Mutex<Vec<WriteCertainty>>>,
@@ -264,7 +264,7 @@ impl MadeUp {
         let received: Arc<Mutex<Vec<Received>>> = Arc::default();
         let fates = Arc::new(Mutex::new(fates.to_vec()));
         let (log, output) = (received.clone(), fates.clone());
-        // These threads end with the process.
+        // These threads run until the process exits.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let (stream, log, fates) = (stream.unwrap(), log.clone(), output.clone());
@@ -274,7 +274,7 @@ impl MadeUp {
         MadeUp { url, fates, received }
     }
 
-    /// Sets the treatment of all further batches.
+    /// Sets how all subsequent batches are handled.
     fn fate(&self, fate: WriteCertainty) {
         *self.fates.lock().unwrap() = vec![fate];
     }
@@ -333,8 +333,8 @@ fn serve_one(stream: &TcpStream, fates: &Mutex<Vec<WriteCertainty>>, log: &Mutex
     (&mut &*stream).write_all(answer.as_bytes()).is_ok()
 }
 
-/// The response to any other request: the topology of the cell, the status of a transaction (always
-/// aborted), or an empty success with the time that all batches get.
+/// Builds the response to any other request: the cell topology, a transaction status (always
+/// aborted), or an empty success with the fixed timestamp used for all batches.
 fn respond(asked: &str, stream: &TcpStream) -> String {
     if asked.starts_with("GET /tx-status") {
         return ABORTED.to_owned();
@@ -555,7 +555,7 @@ fn an_import_that_waits_for_input_or_answers_ends_when_it_is_told_to() {
 fn an_import_outlives_a_server_that_is_killed_and_started_again() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("data");
-    // A loopback address of its own, so that the port stays free while the server is down.
+    // Use a dedicated loopback address, so that the port stays free while the server is down.
     let own = format!("{}:0", crate::support::start::own_loopback());
     let server = Server::start(&["--solo", "--init", "--http-addr", &own], &dir);
     let (url, addr) = (server.url(), server.http.clone());

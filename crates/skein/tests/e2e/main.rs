@@ -1,4 +1,4 @@
-//! End-to-end tests of the binary. `docs/TESTING.md` says what each module covers.
+//! End-to-end tests of the binary. `docs/TESTING.md` describes what each module covers.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod cell;

@@ -13,15 +13,14 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use steps::Step;
 
-/// The length of a random sequence. Each one begins with new cells.
+/// The number of steps in a random sequence. Each sequence starts with fresh cells.
 const SEQUENCE_STEPS: u32 = 500;
 
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
-/// Runs a sequence. The error has the number of steps up to the one that has failed, and the
-/// reason.
+/// Runs a sequence. On failure, returns the number of steps up to the failing step, and the reason.
 fn run(steps: &[Step]) -> Result<Coverage, (usize, String)> {
     let mut run = Run::start();
     for (done, step) in steps.iter().enumerate() {
@@ -31,7 +30,8 @@ fn run(steps: &[Step]) -> Result<Coverage, (usize, String)> {
     Ok(run.coverage)
 }
 
-/// Runs a sequence. If it fails, panics with the shortest failing one that could be found in time.
+/// Runs a sequence. On failure, shrinks it within a time limit and panics with the shortest failing
+/// sequence found.
 fn check(what: &str, steps: &[Step]) -> Coverage {
     run(steps).unwrap_or_else(|(length, mut reason)| {
         let until = Instant::now() + Duration::from_secs(setting("SKEIN_SHRINK_SECONDS", 120));
@@ -60,8 +60,9 @@ fn every_operation_treats_every_property_as_documented() {
     assert!(documented == covered, "either undocumented or never exercised: {:?}", &documented ^ &covered);
 }
 
-/// `SKEIN_STEPS` is the number of steps, and `SKEIN_SEED` the seed of the first sequence. Each one
-/// mostly waits for its servers, so a long run sets `SKEIN_JOBS` to run several at a time.
+/// `SKEIN_STEPS` sets the number of steps, and `SKEIN_SEED` sets the seed of the first sequence.
+/// Sequences spend most of their time waiting for servers, so set `SKEIN_JOBS` to parallelise long
+/// runs.
 #[test]
 fn random_sequences_agree_with_the_model() {
     let (first, count) = (setting("SKEIN_SEED", 1), setting("SKEIN_STEPS", 1000));

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Longest time for all commands of a page.
+/// The time limit for running all the commands on a page.
 const PAGE_WITHIN: Duration = Duration::from_secs(120);
 
-/// A command of the tour and its expected output.
+/// A documented command and its expected output.
 #[derive(Debug, PartialEq, Eq)]
 struct Step {
     command: String,
@@ -44,8 +44,9 @@ fn blocks(readme: &str, kind: &str) -> Vec<String> {
     blocks
 }
 
-/// The commands of a page. In a `console` block, `$ ` starts a command, `> ` continues it, and all
-/// other lines are its output. `<!-- until: COMMAND -->` waits where a reader would.
+/// Extracts the commands from a page. In a `console` block, `$ ` starts a command, `> ` continues
+/// it, and all other lines are its output. `<!-- until: COMMAND -->` inserts a wait where a human
+/// reader would pause.
 fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     let mut lines = page.lines();
@@ -210,8 +211,8 @@ fn a_wrong_output_and_an_early_end_are_noticed() {
     assert_eq!(wrong("$ exit\n$ true").len(), 1);
 }
 
-/// Runs a page in an empty directory. In its own network it can use the usual ports, and all
-/// processes that it starts end with its shell. The variable `SKEIN` may name another binary.
+/// Runs a page in an empty directory. A private network namespace lets it use the default ports,
+/// and any processes that it starts exit with its shell. Set `SKEIN` to test a different binary.
 fn follow(dir: &str, name: &str) {
     let read = |file: &str| std::fs::read_to_string(repository().join("docs").join(dir).join(file)).unwrap();
     let page = read(&format!("{}.md", name.replace('_', "-")));
@@ -243,8 +244,8 @@ fn follow(dir: &str, name: &str) {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Runs all commands in one shell, so that they share variables, as in an interactive session.
-/// Describes those whose output is not the expected one, apart from white space at its end.
+/// Runs all commands in one shell, so that they share variables as in an interactive session.
+/// Returns a description of each output mismatch, ignoring trailing whitespace.
 fn mismatches(mut shell: Command, steps: &[Step]) -> Vec<String> {
     const MARK: &str = "--- next step ---";
     let mut script = String::from("exec 2>&1\n");

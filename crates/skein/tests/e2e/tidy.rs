@@ -34,7 +34,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("interfaces/server", &["http", "connection", "state", "handlers", "dispatch", "server"]),
 ];
 
-/// Widest line of prose. Tables, links and diagrams may be wider.
+/// The maximum line width for prose. Tables, links and diagrams may be wider.
 const COLUMNS_MAX: usize = 100;
 
 /// All files with this extension below a directory, except build output and downloads.
@@ -55,7 +55,7 @@ fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The lines of a file, without comments and without top-level items that are only for tests.
+/// A file's lines, excluding comments and test-only top-level items.
 fn code(text: &str) -> impl Iterator<Item = &str> {
     let mut in_test_item = false;
     text.lines().filter(move |line| {
@@ -142,7 +142,7 @@ fn prose_is_not_wider_than_a_page() {
     let root = repository();
     let mut wrong = Vec::new();
     let mut check = |file: &Path, at: usize, line: &str| {
-        // A link or a path cannot be broken.
+        // Links and paths cannot be wrapped.
         let has_long_word = line.split_whitespace().any(|word| 70 <= word.chars().count());
         if COLUMNS_MAX < line.chars().count() && !has_long_word {
             wrong.push(format!("{}:{}: {} columns", file.display(), at + 1, line.chars().count()));

@@ -1,12 +1,12 @@
-//! A benchmark target for a whole cell. Requests go through the Rust client, as in an application.
-//! It sends each request to the leader of the row and retries after failures.
+//! A benchmark target for a whole cell. As in an application, requests go through the Rust client,
+//! which routes each request to the row's leader and retries on failure.
 //!
-//! This target and [`crate::http`] coexist because the client costs more CPU time per request
-//! (`docs/BENCHMARKS.md` has the figure), and the load generator shares its machine with the
-//! server. They share no code: the client converts every response into a form for applications, the
-//! other target only checks the status and counts bytes. With a single peer, there is no leader to
-//! find, and the client would only add overhead. With several peers, the servers save more by
-//! receiving requests at the right place than the client costs.
+//! Both this target and [`crate::http`] are needed because the client uses more CPU time per
+//! request (see `docs/BENCHMARKS.md`), and the load generator shares a machine with the server.
+//! They share no code: the client decodes every response for the application, whereas the HTTP
+//! target only checks the status and counts bytes. With a single peer there is no leader to find,
+//! so the client only adds overhead. With several peers, the savings from correct routing outweigh
+//! that overhead.
 
 use crate::drive::{Client, Target};
 use crate::error::BenchError;
@@ -25,9 +25,9 @@ use std::time::Duration;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Effectively unlimited: the load driver applies its own, much shorter timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Number of idle connections to keep: more than a thread has clients.
+/// The idle connection limit, set higher than the number of clients per thread.
 const IDLE_MAX: usize = 4096;
-/// Maximum number of slices of a scan.
+/// Maximum number of slices per scan.
 const SLICES_MAX: usize = 1024;
 
 /// The peers of a cell, and one of its tables.
@@ -35,14 +35,14 @@ const SLICES_MAX: usize = 1024;
 pub struct CellTarget {
     config: Config,
     table: Table,
-    /// One client for each thread, shared by the benchmark clients of that thread as by the tasks
-    /// of an application. Its connections belong to the runtime of that thread.
+    /// One client per thread, shared by that thread's benchmark clients just as an application's
+    /// tasks would share it. Its connections belong to the thread's runtime.
     shared: Arc<Mutex<HashMap<ThreadId, Weak<skein_client::Client>>>>,
     fill: Fill,
 }
 
 impl CellTarget {
-    /// The cell of the peers at `urls`. `table` is an ID or a name.
+    /// Creates a target for the cell whose peers are at `urls`. `table` is an ID or a name.
     pub fn new(urls: &[String], table: &str) -> Self {
         let config = Config {
             deadline: CONNECT_TIMEOUT,
@@ -58,7 +58,7 @@ impl CellTarget {
         CellTarget { config, table, shared: Arc::default(), fill }
     }
 
-    /// Connects to the cell and returns its numbers of peers and cohorts.
+    /// Connects to the cell and returns its peer and cohort counts.
     pub async fn look(&mut self) -> Result<(usize, usize), BenchError> {
         let topology = self.client().await?.topology();
         let cohorts = topology.cohorts.len();
@@ -130,8 +130,8 @@ impl Client for CellClient {
             }
             Op::Conditional => {
                 let key = Key::Own(self.number).spell();
-                // Clear the timestamp: if the outcome of this write stays unknown, the next one
-                // cannot have a condition.
+                // Clear the timestamp: if this write's outcome is unknown, the next write must be
+                // unconditional.
                 let written = match self.own_time.take() {
                     Some(time) => self.client.put_if(&self.table, key, next(values), time).await,
                     None => self.client.put(&self.table, key, next(values)).await,
@@ -178,7 +178,7 @@ fn next(values: &mut Values) -> Value {
     Value { content_type: ContentType::Json, bytes: values.next_value().to_vec().into() }
 }
 
-/// Classifies an error by the HTTP status of the server, if there is one.
+/// Classifies an error by its HTTP status, if it has one.
 fn failure(error: Error) -> Failure {
     match error {
         Error::Refused(refused) | Error::Collision(refused) | Error::HistoryGone(refused) => {

@@ -17,7 +17,7 @@ mod prefill;
 
 pub use prefill::prefill;
 
-/// A system to benchmark: a database, or a limit of the machine for comparison.
+/// A system to benchmark: either a database or a hardware baseline.
 pub trait Target: Clone + Send + Sync + 'static {
     /// A client of this target.
     type Client: Client;
@@ -40,9 +40,9 @@ pub trait Client: Send + 'static {
 /// The length of the measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Length {
-    /// All operations that start within this time after the warm-up.
+    /// Measure all operations that start within this duration after the warm-up.
     For(Duration),
-    /// This number of operations after the warm-up, over all clients.
+    /// Measure this many operations after the warm-up, in total across all clients.
     Ops(u64),
 }
 
@@ -51,7 +51,7 @@ pub enum Length {
 pub struct Plan {
     /// The workload.
     pub workload: Workload,
-    /// Number of clients, each with one operation at a time; at least 1.
+    /// Number of clients, at least 1. Each client runs one operation at a time.
     pub clients: u64,
     /// Number of threads for the clients; at least 1.
     pub threads: u64,
@@ -59,7 +59,7 @@ pub struct Plan {
     pub keys: u64,
     /// Size of each value in bytes.
     pub value_bytes: usize,
-    /// Seed of all random numbers.
+    /// The random seed.
     pub seed: u64,
     /// Time before the measurement starts.
     pub warmup: Duration,
@@ -78,7 +78,7 @@ struct Moments {
     start: Instant,
     /// Operations that were due before this moment are not counted.
     measure: Instant,
-    /// No operation starts from this moment on. `None` if the number of operations decides.
+    /// The cutoff for starting operations, or `None` if the run is limited by operation count.
     end: Option<Instant>,
 }
 
@@ -148,15 +148,15 @@ pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchErr
         // Every thread is waiting for the start, or has ended and is detected as missing below.
         let _ = go.send(Some(Moments::new(Instant::now(), plan)));
     }
-    // Unless all threads are connected, dropping the sender ends the waiting ones.
+    // If any thread failed to connect, dropping the sender stops the threads that are waiting.
     drop(go);
     let mut total = Tally::new();
     let mut failed = None;
     for report in reports {
         match report.await.unwrap_or(Err(BenchError::LostThread)) {
             Ok(tally) => total.merge(&tally),
-            // Prefer the error of the thread that could not connect. The waiting threads do not
-            // know the cause.
+            // Prefer the error from the thread that failed to connect, since the waiting threads do
+            // not know the cause.
             Err(BenchError::LostThread) => failed = failed.or(Some(BenchError::LostThread)),
             Err(error) => failed = Some(error),
         }
@@ -231,7 +231,7 @@ async fn run_thread<T: Target>(
     Ok(tally)
 }
 
-/// The arrivals of one thread that wait for a free client.
+/// A thread's queue of scheduled requests that are waiting for a free client.
 struct Queue {
     arrivals: Arrivals,
     /// One permit for each arrival that is due and not yet taken.

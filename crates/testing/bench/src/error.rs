@@ -1,4 +1,4 @@
-//! Errors that prevent a result. A failed request is not among them: it is counted.
+//! Fatal benchmark errors. Failed requests are counted in the results instead.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ pub enum BenchError {
     Url {
         /// The URL as given.
         url: String,
-        /// What is wrong with it.
+        /// Why the URL is invalid.
         reason: String,
     },
     /// The connection to the target failed. Nothing was measured.
@@ -28,10 +28,10 @@ pub enum BenchError {
         #[source]
         source: io::Error,
     },
-    /// The server did not describe its cell. Nothing was measured.
+    /// The cell topology could not be fetched. Nothing was measured.
     #[error("cannot find the peers of the cell; use --direct to send requests only to the servers at --url")]
     Cell(#[source] Box<skein_client::Error>),
-    /// The rows for a reading workload could not be written. Some of them may exist.
+    /// Populating the table for a read workload failed. Some rows may have been written.
     #[error(
         "cannot write the {keys} rows of the table: {failed} requests failed, the first one with: {first}"
     )]
@@ -43,7 +43,7 @@ pub enum BenchError {
         /// The first failure.
         first: String,
     },
-    /// A thread or socket of the load generator could not be started. Nothing was measured.
+    /// The load generator could not start a thread or open a socket. Nothing was measured.
     #[error("cannot start {what}")]
     Start {
         /// What could not be started.
@@ -52,10 +52,10 @@ pub enum BenchError {
         #[source]
         source: io::Error,
     },
-    /// A thread of the load generator ended early. Its results are missing, so the run is void.
+    /// A load generator thread exited early. Its results are missing, so the run is invalid.
     #[error("a load thread ended early, so its results are missing")]
     LostThread,
-    /// A file could not be written or synced: the one being measured, or the one for the results.
+    /// The benchmark's scratch file or the results file could not be written or synced.
     #[error("cannot {action} {path}")]
     File {
         /// The failed action, as a verb phrase.
@@ -66,7 +66,7 @@ pub enum BenchError {
         #[source]
         source: io::Error,
     },
-    /// The results could not be converted to JSON. They were printed nevertheless.
+    /// The results were printed, but could not be serialised as JSON.
     #[error("cannot convert the results to JSON")]
     Json(#[from] serde_json::Error),
 }

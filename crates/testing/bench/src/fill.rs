@@ -1,8 +1,8 @@
 //! Batching for the bulk load of a table: decides which rows share a request.
 //!
-//! Rows of one cohort share a request, because a transaction over hundreds of cohorts is slower
-//! than a few requests in sequence. If the table is given by name, its ID and thus the cohorts of
-//! its rows are unknown here. Then each request has few rows.
+//! Rows are batched by cohort, because a transaction spanning hundreds of cohorts is slower than a
+//! few sequential requests. If the table is specified by name, its ID is unknown, so rows cannot be
+//! mapped to cohorts. In that case, batches are kept small.
 
 use crate::request::Key;
 use skein_model::{TableId, row_hash};

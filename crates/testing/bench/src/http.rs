@@ -28,8 +28,8 @@ const _: () = assert!(crate::response::HEAD_BYTES_MAX < BUFFER_BYTES, "a whole h
 /// times per second.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(10);
 
-/// The servers of a cell, and one of its tables. The clients are distributed evenly over the
-/// servers. If a server is unreachable, its clients go on to the next one.
+/// The servers in a cell and the table to benchmark. Clients are spread evenly across the servers,
+/// and fail over to the next server if theirs is unreachable.
 #[derive(Clone, Debug)]
 pub struct HttpTarget {
     connector: Connector,
@@ -73,7 +73,7 @@ impl HttpTarget {
         HttpTarget { connector: Connector::default(), endpoints, shared: None, fill: Fill::of(table) }
     }
 
-    /// Lets all clients of a thread share this number of connections to each server.
+    /// Makes the clients on each thread share `connections` connections per server.
     pub fn sharing(self, connections: u64) -> Self {
         let addresses: Vec<String> = self.endpoints.iter().map(|endpoint| endpoint.address.clone()).collect();
         HttpTarget { shared: Some(Shared::new(&addresses, connections)), ..self }
@@ -122,7 +122,7 @@ impl Endpoint {
             .map_err(connect)?
             .next()
             .ok_or_else(|| connect(io::Error::other("the name has no address")))?;
-        // The certificate names the host.
+        // TLS needs the hostname to verify the certificate.
         let address = if is_tls { host_port.clone() } else { resolved.to_string() };
         Ok(Endpoint { address, requests: Requests::new(&host_port, table) })
     }
@@ -171,7 +171,7 @@ impl Target for HttpTarget {
 const FRAME_FILL_BYTES_MAX: u64 = 96 << 10;
 const ROW_BYTES: u64 = 100;
 
-/// A client with its own or a shared connection, and reused buffers.
+/// A client with reusable buffers and either a dedicated or a shared connection.
 #[derive(Debug)]
 pub struct HttpClient {
     target: HttpTarget,
@@ -220,8 +220,8 @@ impl Client for HttpClient {
                 Ok(Done::default())
             }
             Op::Conditional => {
-                // Clear the timestamp: if the outcome of this write stays unknown, the next one
-                // cannot have a condition.
+                // Clear the timestamp: if this write's outcome is unknown, the next write must be
+                // unconditional.
                 let condition = self.own_time.take();
                 self.target.endpoints[self.endpoint].requests.put(
                     &mut self.out,
@@ -329,7 +329,7 @@ impl HttpClient {
     }
 }
 
-/// Counts the lines and bytes of a piece of the response.
+/// Counts the lines and bytes in a response fragment.
 fn count_rows(done: &mut Done, piece: &[u8]) {
     done.rows += memchr::memchr_iter(b'\n', piece).count() as u64;
     done.bytes += piece.len() as u64;

@@ -1,5 +1,5 @@
-//! The load generator of `skein-tools bench`. It measures the throughput and latency of a database
-//! with a given number of clients, and the limits that disk and network alone would allow.
+//! The load generator behind `skein-tools bench`. It measures database throughput and latency for a
+//! given number of clients, along with raw disk and network baselines.
 //!
 //! It shares the machine with the server under test, so it is designed to use little CPU time:
 //!
@@ -14,9 +14,10 @@
 //! result, a server that stalls cannot hide the stall by delaying the following requests. Each
 //! thread counts its results in a [`tally`]. The output is a table and JSON ([`report`]).
 //!
-//! [`drive`] is independent of HTTP and works with any [`Target`]. [`http`] is a Skein server, and
-//! [`cell`] a whole cell through the Rust client. [`limits`] has the limits of the machine: an
-//! echo, a fixed response, and a raw `fdatasync`. `bench-compare` adds targets for other databases.
+//! [`drive`] is independent of HTTP and works with any [`Target`]. [`http`] targets a Skein server,
+//! and [`cell`] targets a whole cell through the Rust client. [`limits`] provides the hardware
+//! baselines: an echo, a fixed response and a raw `fdatasync`. `bench-compare` adds targets for
+//! other databases.
 #![forbid(unsafe_code)]
 
 pub mod args;

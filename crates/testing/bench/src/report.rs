@@ -1,4 +1,4 @@
-//! The results as a table for people and as JSON for programs.
+//! Formats results as a human-readable table or as JSON.
 
 use crate::drive::{Length, Plan};
 use crate::tally::Tally;
@@ -6,7 +6,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// Latencies of the successful operations of a run, in microseconds.
+/// Latency statistics for a run's successful operations, in microseconds.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Latency {
     /// Minimum.
@@ -41,7 +41,7 @@ pub struct Report {
     pub value_bytes: usize,
     /// Number of rows over which the operations are spread.
     pub keys: u64,
-    /// Seed of the random numbers.
+    /// The random seed.
     pub seed: u64,
     /// Scheduled arrivals per second. `None` for a closed loop.
     pub rate: Option<u64>,
@@ -105,7 +105,7 @@ impl Report {
         }
     }
 
-    /// The heading of the table.
+    /// Formats the table header.
     pub fn table_head() -> String {
         format!(
             "{:<10} {:<10} {:>7} {:>10} {:>9} {:>9} {:>9} {:>9} {:>9}  {}",
@@ -122,7 +122,7 @@ impl Report {
         )
     }
 
-    /// The row of the table for this run.
+    /// Formats this run as a table row.
     pub fn table_row(&self) -> String {
         let workload = match self.load_percent {
             Some(percent) => format!("{}@{percent}%", self.workload),
@@ -178,9 +178,9 @@ fn rounded(value: f64) -> String {
 /// The machine on which the benchmark ran.
 #[derive(Clone, Debug, Serialize)]
 pub struct Machine {
-    /// Name and release of the kernel.
+    /// Kernel name and release.
     pub kernel: String,
-    /// Name of the CPU. Empty if unknown.
+    /// The CPU model, or an empty string if unknown.
     pub cpu: String,
     /// Number of cores available to this process.
     pub cores: usize,
@@ -205,7 +205,7 @@ impl Machine {
     }
 }
 
-/// The value of the first line `name : value`.
+/// Returns the value from the first line of the form `name : value`.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;
@@ -224,7 +224,7 @@ pub struct Results {
     pub machine: Machine,
     /// Warm-up before each run, in seconds.
     pub warmup_seconds: f64,
-    /// Length of each run in seconds. `None` if it was a number of operations.
+    /// The duration of each run in seconds, or `None` if runs were limited by operation count.
     pub duration_seconds: Option<f64>,
     /// The runs, in order.
     pub runs: Vec<Report>,

@@ -26,8 +26,8 @@ pub enum Key {
 }
 
 impl Key {
-    /// Writes the key. It always has twelve bytes, so that all requests of a workload have the same
-    /// size.
+    /// Writes the key. Keys are always twelve bytes long, so that all requests in a workload are
+    /// the same size.
     fn write(self, out: &mut Vec<u8>) {
         let (letter, number) = match self {
             Key::Spread(number) => (b'k', number),
@@ -37,7 +37,7 @@ impl Key {
         write_padded(out, number, 11);
     }
 
-    /// The bytes of the key, the same for all systems.
+    /// The encoded key, which is the same for every system under test.
     pub fn spell(self) -> Vec<u8> {
         let mut text = Vec::with_capacity(12);
         self.write(&mut text);
@@ -63,8 +63,8 @@ fn write_number(out: &mut Vec<u8>, number: u64) {
 }
 
 impl Requests {
-    /// Creates requests for `table`, an ID or a name, by the user in `SKEIN_TOKEN`. `host` is the
-    /// value of the `Host` header.
+    /// Creates a request builder for `table` (an ID or a name), authenticating with `SKEIN_TOKEN`.
+    /// `host` is the value of the `Host` header.
     pub fn new(host: &str, table: &str) -> Self {
         let token = skein_client::Token::from_env().map(|token| token.header());
         let token = token.as_ref().and_then(|token| token.to_str().ok());
@@ -113,7 +113,7 @@ impl Requests {
         out.extend_from_slice(value);
     }
 
-    /// Reads up to `count` rows from `first` on, one per line.
+    /// Reads up to `count` rows starting at `first`, one per line.
     pub fn range(&self, out: &mut Vec<u8>, first: Key, count: u64) {
         out.clear();
         out.extend_from_slice(b"GET ");

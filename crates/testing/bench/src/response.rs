@@ -25,10 +25,10 @@ pub enum ResponseError {
     /// A transfer coding other than `chunked`.
     #[error("the response has a transfer coding other than chunked")]
     Coding,
-    /// The size or the end of a chunk is malformed.
+    /// A chunk size or chunk terminator is malformed.
     #[error("the chunks of the response are malformed")]
     Chunk,
-    /// The connection ended within a response.
+    /// The connection closed in the middle of a response.
     #[error("the response ended early")]
     CutShort,
 }
@@ -47,25 +47,25 @@ pub struct Head {
 /// The position within a response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Body {
-    /// In a body with a known length: number of remaining bytes.
+    /// Reading a fixed-length body, with this many bytes remaining.
     Length(u64),
-    /// In a body that extends to the end of the connection.
+    /// Reading a body that ends when the connection closes.
     UntilClose,
-    /// In the size of a chunk, after `digits` digits.
+    /// Reading a chunk size, with `digits` digits consumed so far.
     ChunkSize { size: u64, digits: u8 },
-    /// After the size of a chunk, before the end of the line.
+    /// Reading the rest of the line after a chunk size.
     ChunkExtension { size: u64, bytes: u64 },
-    /// In the data of a chunk: number of remaining bytes.
+    /// Reading chunk data, with this many bytes remaining.
     ChunkData(u64),
-    /// At the line break after the data of a chunk. `cr` is set after its first character.
+    /// Reading the CRLF after chunk data. `cr` is set once the CR has been consumed.
     ChunkEnd { cr: bool },
     /// In the trailers: `line` bytes into the current line (not counting a CR), `bytes` in total.
     Trailers { line: u64, bytes: u64 },
-    /// At the end.
+    /// The body is complete.
     Done,
 }
 
-/// Parses one response after the other.
+/// Parses a sequence of responses.
 ///
 /// The caller feeds the stream in pieces, in order. It must feed bytes that were not consumed
 /// again, together with the bytes that follow: a head is parsed only when it is complete.
@@ -118,8 +118,8 @@ impl ResponseReader {
         Ok((used, Some(head)))
     }
 
-    /// Call this when the connection has ended. Returns the current response if it may end with the
-    /// connection, or `None` if no response has started.
+    /// Handles EOF. Returns the current response if EOF is a valid end for it, or `None` if no
+    /// response has started.
     pub fn finish(&mut self) -> Result<Option<Head>, ResponseError> {
         match (self.head.take(), self.body) {
             (None, _) => Ok(None),
@@ -205,13 +205,13 @@ fn decimal(text: &[u8]) -> Option<u64> {
 }
 
 impl Body {
-    /// Consumes bytes of the body and returns their number. It is all of `input`, unless the body
-    /// ends earlier.
+    /// Consumes body bytes and returns how many were consumed. This is all of `input`, unless the
+    /// body ends first.
     fn feed(&mut self, input: &[u8], sink: &mut impl FnMut(&[u8])) -> Result<usize, ResponseError> {
         let mut used = 0;
         while used < input.len() && *self != Body::Done {
             let rest = &input[used..];
-            // Pass data on in one piece, and parse everything between data byte by byte.
+            // Forward data in bulk, but parse the framing byte by byte.
             if let Body::Length(left) | Body::ChunkData(left) = *self {
                 let bytes = usize::try_from(left).unwrap_or(usize::MAX).min(rest.len());
                 sink(&rest[..bytes]);
@@ -234,7 +234,7 @@ impl Body {
         Ok(used)
     }
 
-    /// Processes one byte of the framing of a chunked body.
+    /// Processes one byte of chunked framing.
     fn step(self, byte: u8) -> Result<Body, ResponseError> {
         Ok(match (self, byte) {
             (Body::ChunkSize { size, digits }, b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F') => {

@@ -1,5 +1,5 @@
-//! The SplitMix64 pseudorandom number generator of a workload: one per client, seeded from the
-//! run's seed.
+//! The SplitMix64 pseudorandom number generator used by workloads. Each client has its own
+//! generator, derived from the run's seed.
 
 /// SplitMix64: eight bytes of state, a few instructions per number, and the same sequence on every
 /// machine.
@@ -9,7 +9,7 @@
 pub struct Rng(u64);
 
 impl Rng {
-    /// Creates the generator number `stream` (for example a client's number) under `seed`.
+    /// Creates a generator from `seed` and a `stream` number, such as the client number.
     pub fn new(seed: u64, stream: u64) -> Self {
         let mut rng = Rng(seed ^ stream.wrapping_mul(0xD1B5_4A32_D192_ED03));
         // Advance once, so that neighbouring streams do not start in neighbouring states.
@@ -22,7 +22,7 @@ impl Rng {
         skein_model::splitmix::next(&mut self.0)
     }
 
-    /// Returns a number below `bound` with nearly equal probabilities; 0 if `bound` is 0.
+    /// Returns an almost uniformly distributed number below `bound`, or 0 if `bound` is 0.
     ///
     /// Uses multiply and shift. The bias is at most `bound / 2^64`, which is irrelevant for a
     /// workload.

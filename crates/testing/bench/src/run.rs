@@ -51,7 +51,7 @@ async fn run_all(args: BenchArgs) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Runs `load` against `target`, which the output calls `system`. The `fsync` workload creates its
+/// Runs `load` against `target`, labelled `system` in the output. The `fsync` workload creates its
 /// file in `dir`. Prints results and writes JSON as [`run`] does, and returns the reports.
 pub async fn run_load<T: Target>(
     load: &LoadArgs,
@@ -61,7 +61,7 @@ pub async fn run_load<T: Target>(
 ) -> Result<Vec<Report>, BenchError> {
     load.check()?;
     if !load.only_limits() {
-        // Report an unreachable server before printing the heading of the table.
+        // Report an unreachable server before printing the table header.
         target.connect(0).await?;
     }
     if load.prefill {

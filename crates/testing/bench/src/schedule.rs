@@ -17,8 +17,8 @@ pub struct Arrivals {
 }
 
 impl Arrivals {
-    /// The arrivals of thread `first` out of `stride` threads, with `per_second` arrivals in total.
-    /// Zeros count as 1.
+    /// Creates the schedule for thread `first` of `stride` threads, with a total rate of
+    /// `per_second`. A zero rate or stride is treated as 1.
     pub fn new(per_second: u64, first: u64, stride: u64) -> Self {
         Arrivals { per_second: per_second.max(1), first, stride: stride.max(1) }
     }
@@ -59,7 +59,7 @@ mod tests {
         assert_eq!(arrivals.offset(0), Duration::ZERO);
         assert_eq!(arrivals.offset(1), Duration::from_millis(1));
         assert_eq!(arrivals.offset(86_400_000), Duration::from_secs(86_400));
-        // With a period of a third of a microsecond, even a billion periods are exact.
+        // A period of one third of a microsecond causes no drift, even after a billion periods.
         assert_eq!(Arrivals::new(3_000_000, 0, 1).offset(3_000_000_000), Duration::from_secs(1000));
     }
 

@@ -1,5 +1,4 @@
-//! The results of requests: an HDR histogram of the latencies of successful requests, and counts of
-//! the failed ones.
+//! Request statistics: an HDR latency histogram for successful requests, and failure counts.
 
 use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
@@ -11,7 +10,7 @@ use std::time::Instant;
 pub enum Failure {
     /// The server responded with this HTTP status.
     Status(u16),
-    /// Another failure, in a few words.
+    /// Any other failure, with a short description.
     Named(&'static str),
 }
 
@@ -57,7 +56,7 @@ pub struct Tally {
     pub failures: BTreeMap<Failure, u64>,
     /// Rows read by ranges and scans.
     pub rows: u64,
-    /// Size of the bodies of successful responses, in bytes.
+    /// Total body size of successful responses, in bytes.
     pub bytes: u64,
     /// Open loop only: arrivals that were due but never sent, because all clients were busy.
     pub unsent: u64,
@@ -104,7 +103,7 @@ impl Tally {
 
     /// Adds the results of another thread of the same run.
     pub fn merge(&mut self, other: &Tally) {
-        // Both have the bounds of `new`, so the addition cannot fail.
+        // Both histograms were created by `new` with the same bounds, so adding them cannot fail.
         self.latency.add(&other.latency).expect("both histograms have the same bounds");
         for (failure, count) in &other.failures {
             *self.failures.entry(*failure).or_default() += count;

@@ -13,18 +13,18 @@ use std::collections::BTreeMap;
 /// The key prefix of accounts. Only transfers write such rows.
 pub const PREFIX: &str = "account-";
 
-/// The content of an account; empty for one never written.
+/// An account's state. Empty if the account has never been written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Balance {
-    /// The timestamp of the version from which it was computed; 0 for the first.
+    /// The timestamp of the version that this balance was computed from, or 0 for the first
+    /// version.
     pub after: TxClock,
-    /// May be negative.
+    /// The balance, which may be negative.
     pub amount: i64,
 }
 
 impl Balance {
-    /// Encodes the balance as a JSON string that no other transaction writes; `name` is the
-    /// transaction's.
+    /// Encodes the balance as a JSON string, made unique by the transaction's `name`.
     pub fn encode(self, name: &str) -> Bytes {
         Bytes::from(format!("\"{name} after {} has {}\"", self.after.0, self.amount))
     }

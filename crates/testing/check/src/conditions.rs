@@ -1,14 +1,14 @@
 //! Checks optimistic concurrency control: a transaction that requires its rows to be unchanged must
 //! not commit if they have changed.
 //!
-//! This follows directly from the stored versions. [`super::serial`] detects such an anomaly only
-//! if another transaction completes the cycle. Examples are a lost update, a write skew, and a held
-//! row that changed nevertheless.
+//! Violations are visible directly in the stored versions, whereas [`super::serial`] detects them
+//! only if another transaction completes a cycle. Examples are lost updates, write skew, and
+//! changes to a held row.
 
 use super::{Answer, Asked, Demand, History, Row, Truth, Violation};
 use skein_model::TxClock;
 
-/// Checks all transactions that have such a condition against the stored versions.
+/// Checks every transaction that requires unchanged rows against the stored versions.
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     for call in history.calls() {
         let Asked::Write { id, demand: Demand::Unchanged { since, held }, changes } = &call.asked else {

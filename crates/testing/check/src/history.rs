@@ -5,15 +5,15 @@ use skein_model::{Slice, TableId, TxClock, TxId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// A time on a clock that all clients share. Calls that share a moment count as overlapping.
+/// A time on a clock shared by all clients. Calls whose intervals touch are considered concurrent.
 pub type Moment = u64;
 
-/// A row of any cohort.
+/// Identifies a row in any cohort.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Row {
-    /// Its table.
+    /// The table ID.
     pub table: TableId,
-    /// Its key.
+    /// The row key.
     pub key: Bytes,
 }
 
@@ -23,7 +23,7 @@ impl fmt::Debug for Row {
     }
 }
 
-/// A transaction's change of one row. No two transactions of a history write the same bytes.
+/// A transaction's change to one row. No two transactions in a history write the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Writes a value.
@@ -35,7 +35,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The value of the row afterwards.
+    /// The row's value after the change.
     pub fn value(&self) -> Option<&Bytes> {
         match self {
             Change::Put(value) | Change::Create(value) => Some(value),
@@ -44,18 +44,18 @@ impl Change {
     }
 }
 
-/// The condition of a transaction on its rows.
+/// A transaction's precondition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Demand {
     /// No condition, beyond that of [`Change::Create`].
     None,
-    /// The newest version of its only row is a value written at this timestamp.
+    /// The newest version of the transaction's only row must be a value written at this timestamp.
     Version(TxClock),
-    /// No row that it writes or holds has a version later than this timestamp.
+    /// No row that the transaction writes or holds may have a version newer than `since`.
     Unchanged {
         /// The condition timestamp.
         since: TxClock,
-        /// Rows that it holds without writing them.
+        /// Rows that the transaction holds but does not write.
         held: BTreeSet<Row>,
     },
 }
@@ -72,7 +72,7 @@ pub enum When {
 }
 
 impl When {
-    /// The timestamp, if the read names one.
+    /// The explicit read timestamp, if any.
     pub fn time(self) -> Option<TxClock> {
         match self {
             When::At(time) => Some(time),
@@ -81,7 +81,7 @@ impl When {
     }
 }
 
-/// The request of a call.
+/// The request sent by a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Asked {
     /// Reads one row.
@@ -95,9 +95,9 @@ pub enum Asked {
     Write {
         /// The transaction's ID.
         id: TxId,
-        /// Its condition.
+        /// The precondition.
         demand: Demand,
-        /// Its change of each row.
+        /// The change to each row.
         changes: BTreeMap<Row, Change>,
     },
     /// Asks for the outcome of a transaction.
@@ -105,7 +105,7 @@ pub enum Asked {
         /// The transaction's ID.
         id: TxId,
     },
-    /// Scans the newest versions of a slice of a table.
+    /// Scans the newest versions in one table slice.
     Scan {
         /// The table.
         table: TableId,
@@ -125,19 +125,19 @@ pub enum Answer {
         read_time: TxClock,
         /// The timestamp of the version.
         time: TxClock,
-        /// Its value; `None` for a tombstone or a row never written.
+        /// The value, or `None` for a tombstone or a row that was never written.
         value: Option<Bytes>,
     },
     /// The transaction was written, with all its changes at this timestamp.
     Committed(TxClock),
     /// The transaction was not written and never will be, because a row to be created exists.
     Collision,
-    /// The transaction was not written and never will be. The newest version of all its rows has
-    /// this timestamp.
+    /// The transaction was not written and never will be. Contains the latest version timestamp
+    /// among its rows.
     Stale(TxClock),
     /// The transaction was not written and never will be.
     Aborted,
-    /// The rows of a scan in the order of arrival: key, timestamp and value.
+    /// The scanned rows in arrival order, as key, timestamp and value.
     Scanned {
         /// The timestamp of the snapshot.
         until: TxClock,
@@ -153,7 +153,7 @@ pub enum Answer {
     Unknown(String),
 }
 
-/// A call of a client.
+/// A client call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
     /// The client.
@@ -174,17 +174,17 @@ pub struct History {
     calls: Vec<Call>,
 }
 
-/// All calls about one transaction, merged into one. It starts when the transaction was first sent,
-/// and ends with the first response that reports the outcome.
+/// All calls for one transaction, merged into a single call. It starts when the transaction was
+/// first sent, and ends with the first response that reports the outcome.
 #[derive(Debug, Clone, Copy)]
 pub struct Merged<'a> {
     /// The transaction's condition.
     pub demand: &'a Demand,
-    /// Its change of each row.
+    /// The change to each row.
     pub changes: &'a BTreeMap<Row, Change>,
-    /// When it was first sent.
+    /// When the transaction was first sent.
     pub invoked: Moment,
-    /// When its outcome was first reported.
+    /// When the outcome was first reported.
     pub answered: Moment,
     /// The outcome, if a response reported it together with the reason.
     pub answer: Option<&'a Answer>,
@@ -210,7 +210,7 @@ impl History {
         call.answer = answer;
     }
 
-    /// All calls in the order of their start.
+    /// All calls, ordered by start time.
     pub fn calls(&self) -> &[Call] {
         &self.calls
     }

@@ -2,7 +2,7 @@
 //! guarantees.
 //!
 //! * [`linear`]: linearizability of the calls on one row.
-//! * [`history`]: the calls of the clients, their times and their responses.
+//! * [`history`]: client calls, with their times and responses.
 //! * [`truth`]: every version of every row, as read from the cell at the end.
 //! * [`forgotten`]: the versions that retention has dropped.
 //! * [`outcomes`]: acknowledged writes are present exactly once, rejected ones are absent.
@@ -14,9 +14,8 @@
 //!   acknowledged before it.
 //! * [`watches`]: watchers receive every version exactly once, and no others.
 //!
-//! Each checker takes plain data and describes the first violation in words. The checkers do not
-//! depend on a server, so the tests of a single cohort use them as well as the simulator of a whole
-//! cell.
+//! Each checker takes plain data and returns a description of the first violation. The checkers do
+//! not depend on a server, so both the single-cohort tests and the whole-cell simulator use them.
 
 pub mod accounts;
 pub mod conditions;
@@ -37,7 +36,7 @@ pub use history::{Answer, Asked, Call, Change, Demand, History, Moment, Row, Whe
 pub use truth::Truth;
 pub use watches::Watched;
 
-/// A violated guarantee, described in words.
+/// A human-readable description of a violated guarantee.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Violation(pub String);

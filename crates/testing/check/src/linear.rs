@@ -42,16 +42,15 @@ pub enum Action {
     FoundNone,
 }
 
-/// An action with its start and end, on a clock that all callers share. Calls that share a moment
-/// overlap.
+/// An action with its start and end times, on a clock shared by all callers. Calls whose intervals
+/// touch are considered concurrent.
 #[derive(Debug, Clone)]
 pub struct RowCall {
     /// When the call started.
     pub invoked: u64,
-    /// When its response arrived; [`u64::MAX`] for a call without a response whose effect is known
-    /// nevertheless.
+    /// When the response arrived, or [`u64::MAX`] if there was no response but the effect is known.
     pub answered: u64,
-    /// Its effect.
+    /// The call's effect.
     pub action: Action,
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_model::{TxClock, TxId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The combined knowledge from all responses about a transaction.
+/// What is known about a transaction from all of its responses.
 #[derive(Debug, Clone, Default)]
 struct Known<'a> {
     changes: Option<&'a BTreeMap<Row, Change>>,
@@ -16,8 +16,8 @@ struct Known<'a> {
     nothing: Option<bool>,
 }
 
-/// All transactions of a history; an error if two responses about a transaction contradict each
-/// other.
+/// Collects all transactions in a history. Fails if two responses for the same transaction
+/// contradict each other.
 fn known(history: &History) -> Result<BTreeMap<&TxId, Known<'_>>, Violation> {
     let mut all: BTreeMap<&TxId, Known<'_>> = BTreeMap::new();
     for call in history.calls() {

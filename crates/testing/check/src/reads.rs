@@ -63,7 +63,7 @@ fn brief(call: &Call) -> String {
     format!("client {} at {}..{}: {:?}", call.client, call.invoked, call.answered, call.asked)
 }
 
-/// Checks that these are the first rows of the table at that timestamp, or all of them.
+/// Checks that the rows are a prefix of the table at the given timestamp, or the whole table.
 fn snapshot(
     truth: &Truth,
     table: TableId,
@@ -92,11 +92,11 @@ fn snapshot(
     }
 }
 
-/// The latest timestamp of all writes acknowledged before a moment.
+/// Tracks the highest write timestamp acknowledged before any given time.
 struct Acknowledged<'a> {
-    /// By the moment of the response; each entry is the maximum so far.
+    /// The running maximum, keyed by response time.
     latest: BTreeMap<Moment, (TxClock, &'a Row)>,
-    /// All writes of each row.
+    /// All writes to each row.
     rows: BTreeMap<&'a Row, Vec<(Moment, TxClock)>>,
 }
 
@@ -121,7 +121,7 @@ impl<'a> Acknowledged<'a> {
         Acknowledged { latest, rows }
     }
 
-    /// The latest timestamp of the writes to a row that were acknowledged before a moment.
+    /// The highest timestamp among the writes to `row` acknowledged before `moment`.
     fn of_row(&self, row: &Row, moment: Moment) -> Option<TxClock> {
         let writes = self.rows.get(row)?.iter();
         writes.filter(|(answered, _)| *answered < moment).map(|(_, time)| *time).max()

@@ -1,7 +1,7 @@
 //! Checks that the calls on each row are linearizable.
 //!
-//! The effect of a transaction on a row counts as a call on that row, even if the client received
-//! no response: the outcome is known in the end.
+//! A transaction's effect on a row counts as a call on that row even if the client received no
+//! response, because every outcome is eventually known.
 
 use super::history::Merged;
 use super::linear::{self, Action, Version};

@@ -44,8 +44,8 @@ impl std::fmt::Display for Deed<'_> {
     }
 }
 
-/// The graph of orderings, with their reasons. The first nodes are the operations, followed by one
-/// for each time at which a response arrived.
+/// The dependency graph, with a reason for each edge. The operation nodes come first, followed by
+/// one node per response time.
 #[derive(Default)]
 struct Order {
     after: Vec<Vec<(usize, &'static str)>>,
@@ -58,7 +58,7 @@ impl Order {
         }
     }
 
-    /// A cycle, if there is one: each node with the reason why the next one comes after it.
+    /// Finds a cycle, if there is one. Returns each node with the reason for its outgoing edge.
     fn circle(&self) -> Option<Vec<(usize, &'static str)>> {
         let mut left = vec![0usize; self.after.len()];
         self.after.iter().flatten().for_each(|(after, _)| left[*after] += 1);
@@ -76,8 +76,8 @@ impl Order {
         if done == left.len() {
             return None;
         }
-        // Each remaining node has a remaining predecessor. As a result, going back from any of them
-        // leads into a cycle.
+        // Every remaining node has a remaining predecessor, so following predecessors from any node
+        // must reach a cycle.
         let mut before: Vec<Option<(usize, &'static str)>> = vec![None; left.len()];
         for (node, after) in self.after.iter().enumerate().filter(|(node, _)| 0 < left[*node]) {
             after.iter().for_each(|(next, why)| before[*next] = Some((node, *why)));
@@ -171,8 +171,8 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     Err(Violation(text + "the first of these"))
 }
 
-/// Adds the real-time edges: an operation comes after all those that returned before it started. A
-/// chain of moments replaces an edge for each pair.
+/// Adds the real-time edges: an operation follows every operation that returned before it started.
+/// A chain of time nodes avoids the need for an edge per pair.
 fn add_moments(order: &mut Order, deeds: &[Deed<'_>]) {
     let mut moments: BTreeMap<Moment, usize> = BTreeMap::new();
     for deed in deeds.iter().filter(|deed| deed.answered != Moment::MAX) {

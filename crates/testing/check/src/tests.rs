@@ -1,4 +1,4 @@
-//! Planted anomalies: each checker must detect those it is meant for.
+//! Tests that each checker detects the injected anomalies that it is designed for.
 
 use super::accounts::Balance;
 use super::*;
@@ -49,7 +49,7 @@ impl Story {
         self.put(n, key, Answer::Committed(TxClock(time))).holds(key, time, Some(n))
     }
 
-    /// Adds a version to those present at the end.
+    /// Adds a version to the final state.
     fn holds(&mut self, key: &str, time: u64, value: Option<u64>) -> &mut Story {
         self.truth.add(row(key), TxClock(time), value.map(|n| bytes(&n.to_string()))).unwrap();
         self
@@ -147,7 +147,7 @@ fn a_write_skew_is_noticed_and_is_a_circle() {
     moved(&mut story, 1, 5, &["account-2"], &[("account-1", 0, 0)], 10);
     moved(&mut story, 2, 5, &["account-1"], &[("account-2", 0, 0)], 11);
     story.wrong("had not changed since 5");
-    // There is no order for them either, because each missed the other's write.
+    // No serial order exists either, because each transaction missed the other's write.
     let Violation(why) = serial::check(&story.history, &story.truth).unwrap_err();
     assert!(why.contains("not strictly serializable"), "{why}");
 }

@@ -42,8 +42,7 @@ impl Truth {
         newest.map_or((TxClock::ZERO, None), |(time, value)| (*time, value.as_ref()))
     }
 
-    /// The result of a scan at a timestamp: the rows of the slice that have a value then, in the
-    /// order of keys.
+    /// The expected result of a scan at a timestamp: the slice's live rows, in key order.
     pub fn scan(
         &self,
         table: TableId,

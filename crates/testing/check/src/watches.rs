@@ -6,7 +6,7 @@ use bytes::Bytes;
 use skein_model::{TableId, TxClock};
 use std::collections::BTreeMap;
 
-/// The notifications of a watcher from one closed timestamp to the next.
+/// The notifications that a watcher received between two consecutive closed timestamps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Watched {
     /// The table.

@@ -21,18 +21,18 @@ use std::time::Duration;
 /// The interval at which reports are collected, so that they do not accumulate.
 const SLICE: Duration = Duration::from_millis(25);
 
-/// The deliveries of one broadcast.
+/// Delivery statistics for one broadcast.
 #[derive(Clone, Debug)]
 pub struct Broadcast {
     /// The sender.
     pub origin: Node,
-    /// When it was sent.
+    /// When the broadcast was sent.
     pub at: Time,
     /// The time of the last delivery.
     pub last: Time,
     /// The maximum hop count to any peer.
     pub hops: u8,
-    /// The number of peers that it reached.
+    /// The number of peers reached.
     pub count: usize,
     /// Duplicate deliveries to peers that were not restarted in between.
     pub again: usize,
@@ -40,7 +40,7 @@ pub struct Broadcast {
 }
 
 impl Broadcast {
-    /// Whether the peer received it; always true for the origin.
+    /// Whether the peer received the broadcast. Always true for the origin.
     pub fn reached(&self, node: Node) -> bool {
         self.reached.get(node.index() / 64).is_some_and(|word| word & 1 << (node.index() % 64) != 0)
     }
@@ -60,9 +60,9 @@ impl Broadcast {
 /// A link that one end closed because the neighbour seemed dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dropped {
-    /// The time.
+    /// When the link was closed.
     pub at: Time,
-    /// The peer that closed it.
+    /// The peer that closed the link.
     pub node: Node,
     /// The other end.
     pub neighbour: Node,
@@ -71,7 +71,7 @@ pub struct Dropped {
 /// The result of a query; see [`Report::Answer`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Answer {
-    /// The time.
+    /// When the result arrived.
     pub at: Time,
     /// The initiator.
     pub asker: Node,
@@ -83,13 +83,14 @@ pub struct Answer {
     pub value: f64,
 }
 
-/// A number of simulated peers, by default running Skein's gossip, and measurements of them.
+/// A set of simulated peers and their statistics. By default, the peers run Skein's gossip
+/// protocol.
 pub struct Cluster<P: Subject = GossipPeer> {
     /// The underlying simulation, for operations that are not offered here.
     pub sim: Sim<P>,
     /// Links closed because of failures; recorded after [`Cluster::watch_drops`].
     pub drops: Vec<Dropped>,
-    /// Results in the order of their arrival.
+    /// Query results, in arrival order.
     pub answers: Vec<Answer>,
     size: usize,
     runs: Vec<u32>,
@@ -129,41 +130,42 @@ impl<P: Subject> Cluster<P> {
         }
     }
 
-    /// The intended number of peers.
+    /// The configured number of peers.
     pub fn len(&self) -> usize {
         self.size
     }
 
-    /// Whether the intended number is zero.
+    /// Whether the configured number of peers is zero.
     pub fn is_empty(&self) -> bool {
         self.size == 0
     }
 
-    /// Sets the size of all further payloads in bytes; at least 4, initially 64.
+    /// Sets the payload size for subsequent broadcasts, in bytes. The minimum is 4 and the default
+    /// is 64.
     pub fn payload_bytes(&mut self, bytes: usize) -> &mut Self {
         self.payload_bytes = bytes;
         self
     }
 
-    /// Records [`Cluster::drops`] from now on.
+    /// Starts recording [`Cluster::drops`].
     pub fn watch_drops(&mut self) -> &mut Self {
         self.watch_drops = true;
         self
     }
 
-    /// All peers join through the first one, a thousand per second.
+    /// Joins all peers through the first peer, at 1,000 peers per second.
     pub fn join_all(&mut self) -> &mut Self {
         let over = Duration::from_millis(self.size as u64);
         self.join_over(over)
     }
 
-    /// All missing peers join through the first one, evenly distributed over this time.
+    /// Joins all remaining peers through the first peer, evenly spaced across the duration `over`.
     pub fn join_over(&mut self, over: Duration) -> &mut Self {
         self.join_missing(over, |_| Node(0))
     }
 
-    /// All missing peers join, evenly distributed over this time, each through a random earlier
-    /// one.
+    /// Joins all remaining peers, each through a random earlier peer, evenly spaced across the
+    /// duration `over`.
     pub fn join_through_earlier(&mut self, over: Duration) -> &mut Self {
         self.join_missing(over, |cluster| match cluster.sim.len() {
             0 => Node(0),
@@ -213,8 +215,8 @@ impl<P: Subject> Cluster<P> {
         self
     }
 
-    /// Advances time until `done` is true, which is checked every `every`. Returns how long that
-    /// took, or `None` if it took longer than `most`.
+    /// Advances time until `done` returns true, polling at the interval `every`. Returns the
+    /// elapsed time, or `None` if it exceeds `most`.
     pub fn run_while_not(
         &mut self,
         every: Duration,
@@ -253,12 +255,12 @@ impl<P: Subject> Cluster<P> {
         number
     }
 
-    /// The deliveries of a broadcast so far.
+    /// The current delivery statistics for a broadcast.
     pub fn sent(&self, number: usize) -> &Broadcast {
         &self.broadcasts[number]
     }
 
-    /// All broadcasts so far, in the order of their numbers.
+    /// All broadcasts so far, ordered by number.
     pub fn broadcasts(&self) -> &[Broadcast] {
         &self.broadcasts
     }
@@ -273,8 +275,8 @@ impl<P: Subject> Cluster<P> {
         })
     }
 
-    /// Starts a query for the number of links of all peers; the result is added to
-    /// [`Cluster::answers`]. `false` if the peer cannot start one.
+    /// Starts a query for the link count across all peers. The result is added to
+    /// [`Cluster::answers`]. Returns `false` if the peer cannot start a query.
     pub fn ask_links(&mut self, from: Node, within: Duration) -> bool {
         let asked = self.sim.act(from, |peer, io| peer.ask_links(within, io)).unwrap_or(false);
         self.absorb();
@@ -333,7 +335,7 @@ impl<P: Subject> Cluster<P> {
         self
     }
 
-    /// Restarts a dead peer with its saved contacts and an additional one.
+    /// Restarts a dead peer with its saved contacts plus `contact`.
     pub fn restart(&mut self, node: Node, contact: Node) -> &mut Self {
         let at = node.index();
         let mut contacts = self.remembered.get_mut(at).map(std::mem::take).unwrap_or_default();
@@ -347,7 +349,7 @@ impl<P: Subject> Cluster<P> {
         self
     }
 
-    /// Adds `extra` to the latency of every message from and to a peer.
+    /// Adds `extra` latency to every message to or from a peer.
     pub fn slow(&mut self, node: Node, extra: Duration) -> &mut Self {
         self.sim.slow(node, extra);
         self
@@ -359,7 +361,7 @@ impl<P: Subject> Cluster<P> {
         self
     }
 
-    /// Ends the partition.
+    /// Heals the partition.
     pub fn heal(&mut self) -> &mut Self {
         self.partition(|_| 0)
     }
@@ -385,12 +387,12 @@ impl<P: Subject> Cluster<P> {
         live[self.rng.random_range(0..live.len())]
     }
 
-    /// Random numbers for the test's own choices.
+    /// A random number generator for the test's own use.
     pub fn rng(&mut self) -> &mut Xoshiro256PlusPlus {
         &mut self.rng
     }
 
-    /// The start time of a peer's current run.
+    /// When the peer last started.
     pub fn up_since(&self, node: Node) -> Time {
         self.up_since[node.index()]
     }

@@ -1,5 +1,5 @@
-//! A discrete-event simulation of peers, their connections and the messages in flight, for any
-//! [`Protocol`]. One seed gives one history, to the byte.
+//! A discrete-event simulation of peers, connections and in-flight messages, for any [`Protocol`].
+//! The same seed always produces a byte-identical history.
 //!
 //! The transport model: messages between two peers arrive whole and in order while their connection
 //! lasts. The first message to a peer without a connection dials, which takes one round trip before
@@ -29,7 +29,8 @@ mod traffic;
 /// How a peer dies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Death {
-    /// The process ends, the host stays up: connections are reset and dials refused, at once.
+    /// The process exits but the host stays up. Connections are reset and dials are refused
+    /// immediately.
     Refusing,
     /// The process ends and its connections are reset, but dials get no response.
     Reset,
@@ -46,22 +47,22 @@ pub enum Stepped {
         from: Node,
         /// The receiver.
         to: Node,
-        /// Its kind.
+        /// The message kind.
         kind: u8,
     },
-    /// A peer was informed that another cannot be reached.
+    /// A peer was notified that another peer is unreachable.
     Unreachable {
-        /// The informed peer.
+        /// The notified peer.
         node: Node,
         /// The unreachable peer.
         of: Node,
     },
-    /// A peer's deadline.
+    /// A peer's deadline fired.
     Deadline {
         /// The peer.
         node: Node,
     },
-    /// An event without effect on any peer, such as a message to a dead one.
+    /// An event that affected no peer, such as a message to a dead peer.
     Unseen,
 }
 
@@ -80,8 +81,8 @@ pub struct InFlight<'a, M> {
 
 /// A simulation of peers that run `P`.
 pub struct Sim<P: Protocol> {
-    /// By node. The data that the engine reads for every event is stored apart from these large
-    /// states, because memory access dominates the run time.
+    /// Peer states, indexed by node. Data that the engine reads on every event is stored separately
+    /// from these large states, because memory access dominates the run time.
     peers: Vec<Option<P>>,
     /// The time of each peer's valid wake-up event; others are ignored.
     armed: Vec<u64>,
@@ -247,7 +248,7 @@ impl<P: Protocol> Sim<P> {
         &self.traffic.counters
     }
 
-    /// Takes the reports of the peers since the last call.
+    /// Drains the reports that peers have made since the last call.
     pub fn take_reports(&mut self) -> Vec<(Time, Node, P::Report)> {
         std::mem::take(&mut self.reports)
     }
@@ -263,7 +264,7 @@ impl<P: Protocol> Sim<P> {
         self.seed
     }
 
-    /// Random numbers for the caller's own choices, so that these are reproducible too.
+    /// A random number generator for the caller, so that its choices are also reproducible.
     pub fn rng(&mut self) -> &mut Xoshiro256PlusPlus {
         &mut self.rng
     }
@@ -273,13 +274,13 @@ impl<P: Protocol> Sim<P> {
         &self.traffic.network
     }
 
-    /// Changes the network from now on. Messages in flight are not affected.
+    /// Changes the network settings. Messages already in flight are not affected.
     pub fn set_network(&mut self, network: Network) {
         self.traffic.delays = Delays::new(network.latency.clone(), self.seed);
         self.traffic.network = network;
     }
 
-    /// Slows a peer down: every message from or to it takes `extra` longer. Zero resets it.
+    /// Adds `extra` latency to every message to or from a peer. Pass zero to reset.
     pub fn slow(&mut self, node: Node, extra: Duration) {
         self.traffic.all_well = false;
         self.traffic.conditions[node.index()].slow = u32::try_from(micros(extra)).unwrap_or(u32::MAX);
@@ -291,8 +292,7 @@ impl<P: Protocol> Sim<P> {
         self.traffic.conditions[node.index()].group = group;
     }
 
-    /// The one-way latency of a message sent now in microseconds, without jitter, loss and
-    /// queueing.
+    /// The current one-way latency in microseconds, excluding jitter, loss and queueing.
     pub fn delay(&self, from: Node, to: Node) -> u64 {
         self.traffic.delay(from, to)
     }
@@ -305,8 +305,7 @@ impl<P: Protocol> Sim<P> {
         })
     }
 
-    /// Memory of the simulator itself in bytes, without the states of peers and the contents of
-    /// messages.
+    /// The simulator's own memory usage in bytes, excluding peer states and message contents.
     pub fn bytes(&self) -> usize {
         let each =
             size_of::<Option<P>>() + size_of::<Condition>() + size_of::<Connections>() + size_of::<u64>();
@@ -369,7 +368,7 @@ impl<P: Protocol> Sim<P> {
     }
 
     fn fail(&mut self, node: Node, of: Node, connection: u32, why: Unreachable) -> Stepped {
-        // The failure does not concern a newer connection to the same peer.
+        // The failure does not affect a newer connection to the same peer.
         let connections = &mut self.traffic.connections[node.index()];
         if self.peers[node.index()].is_none() || !connections.remove(of, connection) {
             return Stepped::Unseen;
@@ -388,7 +387,7 @@ impl<P: Protocol> Sim<P> {
         }
         self.armed[node.index()] = u64::MAX;
         let Some(protocol) = &self.peers[node.index()] else { return Stepped::Unseen };
-        // The deadline was moved to a later time, as most are.
+        // The deadline was postponed, which is the common case.
         if protocol.next_deadline().is_none_or(|at| at > self.traffic.now) {
             self.arm(node);
             return Stepped::Unseen;

@@ -76,7 +76,7 @@ impl Flood {
         Self { sim, rounds: 0 }
     }
 
-    /// Floods one more message, 64 at most; returns the total number of events.
+    /// Floods another message, up to a total of 64. Returns the total number of events.
     pub fn round(&mut self) -> u64 {
         let payload = Bytes::from(vec![self.rounds; 64]);
         let from = Node(u32::from(self.rounds) % self.sim.len().max(1) as u32);
@@ -95,8 +95,8 @@ mod tests {
         flood.round();
         flood.round();
         let events = flood.round();
-        // The starts, and per round two messages per link, without those that would return to the
-        // first sender.
+        // Expect the start events, plus two messages per link per round, minus those that would go
+        // back to the first sender.
         let (most, fewest) = (200 + 3 * (200 * 5 - 199), 200 + 3 * (200 * 5 - 8 - 199));
         assert!((fewest..=most).contains(&events), "{events}");
     }

@@ -16,8 +16,7 @@ use std::time::Duration;
 
 /// The length prefix that the transport adds to each message, in bytes.
 const FRAME_BYTES: usize = 2;
-/// The kinds under which broadcasts of the node's own components are counted, apart from those of
-/// its user.
+/// The message kinds used to count the node's internal broadcasts separately from user broadcasts.
 const OWN_PAYLOADS: u8 = 0xF0;
 const PORT: u16 = 7_400;
 /// Simulated peers have addresses in 10.0.0.0/8.
@@ -153,7 +152,7 @@ impl Protocol for GossipPeer {
 
     fn kind(message: &Frame) -> u8 {
         match (message.get(0).unwrap_or_default(), message.get(1).map(|channel| channel & 0x0F)) {
-            // Payloads of the node's own components are counted apart from the user's.
+            // The node's internal payloads are counted separately from user payloads.
             (0x20 | 0x21, Some(channel)) if channel != 0 => OWN_PAYLOADS | channel,
             (tag, _) => tag,
         }
@@ -170,8 +169,8 @@ impl Protocol for GossipPeer {
             word[..bytes.len()].copy_from_slice(bytes);
             u64::from_le_bytes(word)
         };
-        // Hashes words of eight bytes, the last one padded with zeros. One word may straddle the
-        // head and the body.
+        // Hash eight-byte words, zero-padding the last. One word may straddle the head and the
+        // body.
         let (head, mut body) = (message.head(), message.body());
         let mut hash = message.len() as u64;
         if body.is_empty() {

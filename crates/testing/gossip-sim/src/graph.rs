@@ -1,10 +1,10 @@
-//! Graph algorithms for overlays, which the simulator can see as a whole.
+//! Graph algorithms that use the simulator's global view of an overlay.
 
 use rand::{Rng, RngExt};
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A graph over the vertices below [`Graph::len`].
+/// A graph with [`Graph::len`] vertices, numbered from 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Graph {
     /// The index of each vertex's first neighbour in `neighbours`, and the total at the end.
@@ -31,8 +31,8 @@ impl Graph {
         Self::random(&vec![degree as u32; len], rng)
     }
 
-    /// A random graph with these degrees. A few links are omitted that would be loops or
-    /// duplicates.
+    /// Generates a random graph with the given degrees, omitting the few links that would be
+    /// self-loops or duplicates.
     /// * Source: Bollobás's configuration model (1980); loops and double links are redrawn by
     ///   swapping.
     pub fn random(degrees: &[u32], rng: &mut impl Rng) -> Self {

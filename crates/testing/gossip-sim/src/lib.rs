@@ -1,17 +1,17 @@
-//! A deterministic simulator for whole overlays: one seed gives one history, on a simulated network
-//! and clock.
+//! A deterministic simulator for gossip overlays, with a simulated network and clock. The same seed
+//! always produces the same history.
 //!
 //! * [`wheel`]: the event queue, a hierarchy of timing wheels.
 //! * [`network`]: latency, loss and partitions.
 //! * [`engine`]: peers, connections and messages in flight, for any [`engine::Protocol`].
-//! * [`graph`]: properties of an overlay: components, path lengths, the lower bound for the time of
-//!   any broadcast.
-//! * [`subject`]: the interface of a gossip protocol under measurement; [`gossip_peer`]: its
-//!   implementation for Skein's gossip.
+//! * [`graph`]: overlay properties, such as components, path lengths and the lower bound on
+//!   broadcast time.
+//! * [`subject`]: the interface to the gossip protocol under test. [`gossip_peer`] implements it
+//!   for Skein.
 //! * [`cluster`]: a whole overlay under test, with operations such as join, broadcast and kill.
 //! * [`scenario`]: files with events and targets; [`run`] executes them and [`measure`] lists what
 //!   is measured.
-//! * [`engine_speed`]: the speed of the engine alone.
+//! * [`engine_speed`]: a benchmark of the engine alone.
 //! * [`lab`]: an interactive overlay for `skein-tools gossip-lab`.
 #![forbid(unsafe_code)]
 

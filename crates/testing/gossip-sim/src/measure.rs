@@ -12,17 +12,17 @@ macro_rules! measures {
         }
 
         impl Measure {
-            /// Its name in scenario files.
+            /// The metric name used in scenario files.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)+ }
             }
 
-            /// A description for users.
+            /// A human-readable description.
             pub fn text(self) -> &'static str {
                 match self { $(Self::$variant => $text,)+ }
             }
 
-            /// Its unit; empty for a plain number.
+            /// The unit, or an empty string for a dimensionless metric.
             pub fn unit(self) -> &'static str {
                 match self { $(Self::$variant => $unit,)+ }
             }
@@ -51,9 +51,9 @@ measures! {
     LastIn, "last_in", "last one in after the last join", "s";
     /// The mean path length divided by that of a random graph with the same degrees.
     MeanPathOverRandom, "mean_path_over_random", "mean path ÷ random graph's", "×";
-    /// The minimum number of links of a peer.
+    /// The minimum number of links per peer.
     DegreeMin, "degree_min", "fewest links", "";
-    /// The maximum number of links of a peer.
+    /// The maximum number of links per peer.
     DegreeMax, "degree_max", "most links", "";
     /// Links that exist at one end only.
     OneSided, "one_sided", "links known at one end only", "";
@@ -61,11 +61,11 @@ measures! {
     Components, "components", "components", "";
     /// Overlay and tree state per peer.
     StateBytes, "state_bytes", "overlay and tree state per peer", "B";
-    /// The growth of that state while idle.
+    /// The growth in overlay and tree state while idle.
     StateGrowth, "state_growth", "growth of that state while idle", "B";
-    /// Bytes per peer and second while idle, without heartbeats.
+    /// Idle traffic in bytes per peer per second, excluding heartbeats.
     IdleBytes, "idle_bytes", "idle traffic per peer without heartbeats", "B/s";
-    /// Bytes per peer and second while idle.
+    /// Idle traffic in bytes per peer per second, including heartbeats.
     IdleBytesWithHeartbeats, "idle_bytes_with_heartbeats", "idle traffic per peer with heartbeats", "B/s";
     /// Seconds from a kill until the survivors form one component.
     OneComponent, "one_component", "survivors in one component", "s";
@@ -76,15 +76,15 @@ measures! {
     Acquainted, "acquainted", "survivors whom remembered contacts could connect", "";
     /// Seconds until half of the neighbours of silently killed peers had detected the failure.
     NoticedP50, "noticed_p50", "silent death noticed, median", "s";
-    /// Seconds until 99 % of those neighbours had detected the failure.
+    /// Seconds until 99 % of the neighbours of silently killed peers had detected the failure.
     NoticedP99, "noticed_p99", "silent death noticed, 99th percentile", "s";
-    /// Links to live peers that were closed as dead in the meantime.
+    /// False positives: links to live peers that were closed as dead during the measurement.
     FalseAlarms, "false_alarms", "links to the living dropped meanwhile", "";
     /// The number of broadcasts until the slow peers no longer delay the delivery to others.
     RoutedAround, "routed_around", "slow peers routed around after messages", "";
     /// The fraction of broadcasts that reached every stable peer.
     StableReached, "stable_reached", "broadcasts that reach every stable peer", "";
-    /// The fraction of the expected deliveries to stable peers.
+    /// The fraction of expected deliveries to stable peers that took place.
     StableDelivered, "stable_delivered", "deliveries to stable peers", "";
     /// Messages per join, summed over all peers.
     JoinMessages, "join_messages", "messages per join", "";
@@ -92,10 +92,10 @@ measures! {
     JoinBytes, "join_bytes", "bytes per join", "B";
     /// Seconds from the end of a partition until there is one component.
     Healed, "healed", "one component after a partition", "s";
-    /// Bytes of one anti-entropy exchange between two peers with equal node attributes.
+    /// The size in bytes of one anti-entropy exchange between two peers that are already in sync.
     ExchangeBytes, "exchange_bytes", "anti-entropy exchange when nothing changed", "B";
-    /// Bytes of node attribute messages from and to a peer after its isolation, per byte that it
-    /// missed.
+    /// The node attribute traffic to and from a peer after its isolation ends, divided by the bytes
+    /// that it missed.
     CatchUpRatio, "catch_up_ratio", "bytes of catching up ÷ bytes missed", "×";
     /// Seconds until the isolated peer had all node attributes of the other peers.
     CatchUp, "catch_up", "caught up after", "s";
@@ -107,7 +107,8 @@ measures! {
     QueryMessages, "query_messages", "messages per peer and question", "";
     /// The fraction of survivors counted when peers die during a query.
     QueryCounted, "query_counted", "survivors counted", "";
-    /// Results that count more peers than exist, or that have a wrong sum for the counted ones.
+    /// The number of results that count more peers than exist, or report the wrong sum for the
+    /// peers counted.
     QueryFalse, "query_false", "answers that say what is not so", "";
     /// Events processed per second on one core.
     EventsPerSecond, "events_per_second", "simulated events per second", "";

@@ -1,11 +1,11 @@
-//! The model of the network: latency, loss and connection failures.
+//! The network model: latency, loss and connection failures.
 
 use crate::engine::Node;
 use skein_model::splitmix::mix;
 use std::time::Duration;
 
-/// The one-way latency between two peers that are not slowed down. It is equal in both directions
-/// and constant, so that shortest paths can be computed.
+/// The base one-way latency between two peers. It is symmetric and constant, so that shortest paths
+/// can be computed.
 #[derive(Clone, Debug)]
 pub enum Latency {
     /// The same for every pair.
@@ -14,8 +14,8 @@ pub enum Latency {
     Lognormal {
         /// The median.
         median: Duration,
-        /// Standard deviation of the logarithm; 0.5 gives a 95th percentile of 2.3 medians. 0 to
-        /// 1.5.
+        /// The standard deviation of the logarithm, from 0 to 1.5. At 0.5, the 95th percentile is
+        /// 2.3 times the median.
         sigma: f64,
     },
     /// Three regions; the region of a peer is its number modulo three.
@@ -27,21 +27,20 @@ pub enum Latency {
 pub struct Network {
     /// The latency of messages.
     pub latency: Latency,
-    /// The maximum random addition to the latency, as a fraction of it. 0 to 1.
+    /// The maximum jitter as a fraction of the latency, from 0 to 1.
     pub jitter: f64,
-    /// The probability that a message is lost below the connection, which then retransmits it. 0 to
-    /// 0.5.
+    /// The probability that a message is lost and retransmitted by the transport, from 0 to 0.5.
     pub loss: f64,
-    /// The wait before a retransmission; doubles with each further loss.
+    /// The retransmission timeout, which doubles with each successive loss.
     pub resend_after: Duration,
-    /// The probability that the connection breaks with a message; both ends are informed. 0 to 0.1.
+    /// The per-message probability that the connection breaks, from 0 to 0.1. Both ends are
+    /// notified.
     pub breaks: f64,
     /// The time after which an unanswered dial fails.
     pub dial_timeout: Duration,
     /// The time without an acknowledgement after which a connection counts as lost.
     pub silence_timeout: Duration,
-    /// The time without use after which the transport closes a connection. The peers are not
-    /// informed.
+    /// The idle timeout after which the transport closes a connection. The peers are not notified.
     pub idle_close: Duration,
 }
 

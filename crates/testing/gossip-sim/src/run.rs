@@ -1,4 +1,4 @@
-//! Executes a scenario: its phases in order, and the measurements.
+//! Runs a scenario's phases in order and collects the measurements.
 
 use crate::cluster::Cluster;
 use crate::engine::{Counters, Node, Protocol, Tally};
@@ -19,7 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Its seed.
+    /// The seed used for the run.
     pub seed: u64,
     /// Values in the order of measurement. If several phases measure the same quantity, the worst
     /// value counts.
@@ -73,7 +73,7 @@ struct Run<'a, P: Subject> {
     scenario: &'a Scenario,
     /// The peers in the order in which they become origins.
     origins: Vec<Node>,
-    /// How many of them have been origins.
+    /// The number of entries in `origins` used so far.
     used: usize,
 }
 
@@ -249,8 +249,8 @@ impl<P: Subject> Run<'_, P> {
         self.note(Measure::RoutedAround, last_late as f64);
     }
 
-    /// Measures the cost of joins, without that of regular view maintenance, which is estimated
-    /// from equally long periods before and after. Heartbeats are excluded, because each peer sends
+    /// Measures the cost of joins, excluding routine view maintenance, which is estimated from
+    /// periods of equal length before and after. Heartbeats are also excluded, because peers send
     /// them regardless of joins.
     fn joins(&mut self, joins: &Joins) {
         let length = joins.over.0 + Duration::from_secs(5);
@@ -291,8 +291,8 @@ impl<P: Subject> Run<'_, P> {
             self.cluster.run(Duration::from_millis(20));
         }
         self.cluster.settle(60);
-        // Nothing changes for a minute. An exchange then consists of a digest and the response that
-        // it is equal.
+        // Nothing changes for a minute, so each exchange is just a digest and a reply confirming
+        // that it matches.
         let before = self.cluster.sim.counters().clone();
         self.cluster.settle(60);
         let quiet = self.cluster.sim.counters().since(&before);

@@ -1,5 +1,5 @@
-//! Scenario files: what happens to an overlay, what is measured, and the target values. TOML, one
-//! file per question; the folder `scenarios` contains the standard ones.
+//! Scenario files, which define the events in an overlay, the metrics and their targets. Each TOML
+//! file covers one experiment. The standard scenarios are in the `scenarios` directory.
 //!
 //! ```toml
 //! about = "Half of all peers die."
@@ -38,7 +38,7 @@ pub use units::{Count, Share, Wait};
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// The purpose in one sentence.
+    /// A one-sentence description of the scenario.
     pub about: String,
     /// The number of peers.
     pub peers: Count,
@@ -54,7 +54,7 @@ pub struct Scenario {
     pub targets: BTreeMap<Measure, Target>,
 }
 
-/// The target of a measure.
+/// The target value for a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
@@ -102,7 +102,7 @@ impl From<DeathFile> for Death {
 pub enum Phase {
     /// All peers join, by default through the first. Measures `last_in`.
     Join(Join),
-    /// Time passes.
+    /// Lets the simulation run for a while.
     Settle(Wait),
     /// Some peers send broadcasts. Measures `rmr`, `ldt_over_bound`, `hops`, `delivered`,
     /// `control_bytes`, `again`.
@@ -139,7 +139,7 @@ pub enum Phase {
 pub struct Join {
     /// The time between the first and the last join.
     pub over: Wait,
-    /// The contacts.
+    /// How joining peers choose a contact.
     #[serde(default)]
     pub through: Through,
 }
@@ -148,10 +148,10 @@ pub struct Join {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Through {
-    /// The first peer, for all.
+    /// Every peer joins through the first peer.
     #[default]
     First,
-    /// A random earlier peer, which may not have joined completely itself.
+    /// Each peer joins through a random earlier peer, which may itself still be joining.
     Earlier,
 }
 
@@ -168,7 +168,7 @@ pub struct Look {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Broadcasts {
-    /// The number of origins. They are the same in all phases, unless `fresh`.
+    /// The number of origins. All phases use the same origins unless `fresh` is set.
     pub origins: Count,
     /// The number of broadcasts per origin.
     pub rounds: Count,
@@ -193,9 +193,9 @@ pub struct Broadcasts {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kill {
-    /// The fraction of the live peers.
+    /// The fraction of live peers to kill.
     pub part: Share,
-    /// How they die.
+    /// How the peers are killed.
     pub death: DeathFile,
     /// The number of broadcasts by survivors, starting at the moment of the kill.
     #[serde(default)]
@@ -212,7 +212,7 @@ pub struct Kill {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Silence {
-    /// The fraction of the live peers.
+    /// The fraction of live peers to kill silently.
     pub part: Share,
     /// How long to wait for the neighbours to detect the failures.
     #[serde(default = "half_a_minute")]
@@ -225,7 +225,7 @@ pub struct Silence {
 pub struct Slow {
     /// The number of peers that become slow.
     pub peers: Count,
-    /// The additional latency of every message from or to them.
+    /// The extra latency for every message to or from a slow peer.
     pub extra: Wait,
     /// The number of broadcasts that one origin sends afterwards.
     #[serde(default = "twenty")]
@@ -247,7 +247,7 @@ pub struct Churn {
     /// The duration.
     #[serde(rename = "for")]
     pub length: Wait,
-    /// How they die.
+    /// How the peers are killed.
     pub death: DeathFile,
     /// How long each peer is down.
     pub gone: Wait,
@@ -256,7 +256,7 @@ pub struct Churn {
     /// A peer counts as stable if it is up from this long before a broadcast until `within` after
     /// it.
     pub margin: Wait,
-    /// The time for the delivery of each broadcast.
+    /// The time allowed for delivering each broadcast.
     pub within: Wait,
 }
 
@@ -266,7 +266,8 @@ pub struct Churn {
 pub struct Joins {
     /// The number of joins.
     pub count: Count,
-    /// The time over which they are evenly distributed; each peer joins through a random contact.
+    /// The period across which the joins are evenly spaced. Each peer joins through a random
+    /// contact.
     pub over: Wait,
 }
 
@@ -291,7 +292,7 @@ pub struct Facts {
     /// The number of peers that publish a node attribute before one peer is isolated; the others
     /// never publish any.
     pub known: Count,
-    /// How many of these change their node attribute during the isolation.
+    /// The number of publishing peers that change their node attribute during the isolation.
     pub missed: Count,
     /// The size of each node attribute in bytes.
     pub bytes: Count,
@@ -303,17 +304,17 @@ pub struct Facts {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Query {
-    /// The number of queries, one after the other.
+    /// The number of sequential queries.
     pub rounds: Count,
-    /// The number of unmeasured queries before them, by the first peer.
+    /// The number of unmeasured warm-up queries, issued by the first peer.
     #[serde(default)]
     pub warm: usize,
-    /// The time limit of each query.
+    /// The timeout for each query.
     pub within: Wait,
-    /// The fraction of live peers that die with each query, right after its start.
+    /// The fraction of live peers killed just after each query starts.
     #[serde(default)]
     pub killed: Option<Share>,
-    /// How they die.
+    /// How the peers are killed.
     #[serde(default = "reset")]
     pub death: DeathFile,
 }
@@ -361,12 +362,12 @@ pub enum ScenarioError {
         /// The cause.
         source: std::io::Error,
     },
-    /// The file is not a valid scenario; the text names the line.
+    /// The file is not a valid scenario. The message identifies the line.
     #[error("scenario {}: {text}", path.display())]
     Parse {
         /// The file.
         path: PathBuf,
-        /// The message of the TOML parser.
+        /// The TOML parser's error message.
         text: String,
     },
 }

@@ -1,11 +1,11 @@
-//! The interface of a gossip protocol under measurement. [`GossipPeer`](crate::GossipPeer)
-//! implements it; another protocol can be compared.
+//! The interface to the gossip protocol under test. [`GossipPeer`](crate::GossipPeer) implements
+//! it, and other protocols can implement it for comparison.
 
 use crate::engine::{Io, Node, Protocol};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::time::Duration;
 
-/// The purpose of a kind of message.
+/// A category of message kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
     /// Heartbeats.
@@ -14,7 +14,7 @@ pub enum Class {
     Membership,
     /// A broadcast's payload.
     Payload,
-    /// Other messages of broadcasts: announcements, grafts, prunes.
+    /// Broadcast control messages: announcements, grafts and prunes.
     Control,
     /// Node attributes and settings.
     Facts,
@@ -29,7 +29,7 @@ pub enum Class {
 pub enum Report {
     /// A broadcast arrived at a peer other than its origin.
     Delivered {
-        /// Its number; see [`payload`].
+        /// The broadcast number; see [`payload`].
         number: u32,
         /// The hop count.
         hops: u8,
@@ -38,7 +38,7 @@ pub enum Report {
     LinkUp(Node),
     /// A link was closed because the neighbour seems dead.
     LinkDown(Node),
-    /// A query has its result; reported by the initiator.
+    /// A query completed. Reported by the initiator.
     Answer {
         /// The number of peers counted.
         counted: usize,
@@ -49,11 +49,11 @@ pub enum Report {
     },
 }
 
-/// A peer of a protocol under measurement.
+/// A peer running the protocol under test.
 pub trait Subject: Protocol<Report = Report> {
-    /// Creates a peer that has not started, with the contacts of earlier runs, or with a single
-    /// one.
-    /// * `run`: 0 at first, one more with each restart.
+    /// Creates a peer without starting it, given either the contacts saved by earlier runs or a
+    /// single contact.
+    /// * `run`: starts at 0 and increases by one with each restart.
     fn create(shared: &mut Self::Shared, me: Node, run: u32, contacts: &[Node]) -> Self;
     /// Sends a broadcast to all peers.
     fn broadcast(&mut self, payload: Bytes, io: &mut Io<'_, Self>);
@@ -63,8 +63,8 @@ pub trait Subject: Protocol<Report = Report> {
     fn neighbours(&self, out: &mut Vec<Node>);
     /// The contacts to save for a restart; at most a few hundred.
     fn remembered(&self) -> Vec<Node>;
-    /// Starts a query for the sum of the numbers of links of all peers; the result is a
-    /// [`Report::Answer`]. `false` if the protocol has no queries.
+    /// Starts a query that sums the link counts of all peers. The result is a [`Report::Answer`].
+    /// Returns `false` if the protocol does not support queries.
     fn ask_links(&mut self, within: Duration, io: &mut Io<'_, Self>) -> bool {
         let _ = (within, io);
         false
@@ -75,14 +75,14 @@ pub trait Subject: Protocol<Report = Report> {
         let _ = (version, bytes, io);
         false
     }
-    /// A checksum of all known node attributes; equal at peers with equal node attributes.
+    /// A checksum of all known node attributes. Peers that are in sync have the same checksum.
     fn facts_sum(&self) -> u64 {
         0
     }
-    /// The memory of overlay and tree state in bytes, inline and on the heap, without node
+    /// The inline and heap memory used by overlay and tree state, in bytes. Excludes node
     /// attributes and retained payloads.
     fn state_bytes(&self) -> usize;
-    /// The purpose of a kind of message.
+    /// Returns the category of a message kind.
     fn class(kind: u8) -> Class;
 }
 

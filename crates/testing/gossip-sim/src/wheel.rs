@@ -1,10 +1,10 @@
 //! The event queue, a hierarchical timing wheel: ordered by time, and first in, first out within a
 //! microsecond.
 //!
-//! It is a hierarchy of timing wheels with 2048 slots each. Insertion and removal take constant
-//! time, whereas a binary heap costs a logarithmic number of cache misses. The events of a slot lie
-//! in few blocks of memory, so reading them in order rarely waits for memory. The lowest level is
-//! not a wheel: the events of the next 2048 microseconds are sorted when their slot is reached.
+//! Each wheel in the hierarchy has 2048 slots. Insertion and removal take constant time, whereas a
+//! binary heap incurs a logarithmic number of cache misses. A slot's events occupy only a few
+//! memory blocks, so reading them in order rarely stalls. The lowest level is not a wheel: the
+//! events in the next 2048 microseconds are sorted when their slot is reached.
 //! * Source: Varghese and Lauck, "Hashed and Hierarchical Timing Wheels" (SOSP 1987), scheme 7.
 
 use std::cmp::Ordering;
@@ -19,7 +19,7 @@ const LEVELS: usize = 6;
 /// The number of events per chunk: enough to read memory sequentially, few enough to waste little
 /// in a slot with a single event.
 const CHUNK: usize = 32;
-/// Stands for no chunk.
+/// A sentinel meaning "no chunk".
 const NONE: u32 = u32::MAX;
 /// The number of empty chunks whose memory is kept, in addition to one per used chunk.
 const SPARE: usize = 64;
@@ -32,7 +32,7 @@ struct Chunk<T> {
     next: u32,
 }
 
-/// The events of one slot, as its first and last chunk.
+/// A slot's event list, represented by its first and last chunks.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     first: u32,
@@ -41,8 +41,8 @@ struct Slot {
 
 const EMPTY: Slot = Slot { first: NONE, last: NONE };
 
-/// The memory of all events, in chunks of equal size. Slots that fill and empty in turn reuse the
-/// same memory, and no event moves when a slot grows.
+/// Event storage, in fixed-size chunks. Slots reuse the same memory as they fill and drain, and
+/// growing a slot never moves an event.
 #[derive(Debug)]
 struct Store<T> {
     chunks: Vec<Chunk<T>>,
@@ -111,7 +111,7 @@ impl Level {
     }
 }
 
-/// An event whose slot had been reached already when it was inserted.
+/// An event inserted after its slot became current.
 #[derive(Debug)]
 struct Soon<T> {
     at: u64,
@@ -140,7 +140,7 @@ impl<T> PartialEq for Soon<T> {
 
 impl<T> Eq for Soon<T> {}
 
-/// Events of type `T` by time in microseconds.
+/// A queue of events of type `T`, ordered by time in microseconds.
 #[derive(Debug)]
 pub struct Wheel<T> {
     store: Store<T>,
@@ -149,12 +149,12 @@ pub struct Wheel<T> {
     /// The order of the events in the current slot: the lowest digit of the time in the upper half,
     /// the index in `due` in the lower.
     order: Vec<u64>,
-    /// How many of these have been removed.
+    /// The number of entries in `order` already popped.
     taken: usize,
     /// Events inserted for the current slot after it was reached.
     soon: BinaryHeap<Soon<T>>,
     serial: u64,
-    /// The wheels, from the second digit on.
+    /// One wheel per digit, starting with the second.
     levels: Vec<Level>,
     now: u64,
     len: usize,
@@ -177,18 +177,18 @@ impl<T> Default for Wheel<T> {
     }
 }
 
-/// A digit of a time.
+/// Extracts the digit of `at` for the given level.
 fn digit(at: u64, level: usize) -> usize {
     (at >> (level as u32 * BITS)) as usize & (SLOTS - 1)
 }
 
 impl<T> Wheel<T> {
-    /// The number of waiting events.
+    /// The number of queued events.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether no event is waiting.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -257,7 +257,7 @@ impl<T> Wheel<T> {
         waiting.chain(self.soon.iter().map(|soon| (soon.at, &soon.value)))
     }
 
-    /// Memory in use in bytes, without the heap memory of the events.
+    /// Memory usage in bytes, excluding heap memory owned by the events.
     pub fn bytes(&self) -> usize {
         let chunks = self.store.chunks.iter().map(|chunk| chunk.events.capacity()).sum::<usize>();
         chunks * size_of::<(u64, Option<T>)>()
@@ -339,7 +339,7 @@ impl<T> Wheel<T> {
         due
     }
 
-    /// Determines the order of the events in the slot that has been reached.
+    /// Sorts the events in the slot that has just become current.
     fn set_order(&mut self, slot: Slot) {
         self.order.clear();
         self.taken = 0;

@@ -35,9 +35,9 @@ type Json = serde_json::Value;
 
 /// The name of the app.
 const APP: &str = "shop";
-/// The table of the rows that handlers read and change.
+/// The table that handlers read and modify.
 const STATE: TableId = TableId(20);
-/// The table of the effects.
+/// The table that records effects.
 const EFFECTS: TableId = TableId(21);
 /// The table with the triggers.
 const NOTES: TableId = TableId(22);
@@ -89,7 +89,7 @@ struct Asked {
     after: usize,
 }
 
-/// What clients and the operator have done and seen.
+/// A record of the actions and observations of the clients and the operator.
 #[derive(Debug, Default)]
 struct Ledger {
     /// The requests. Each request's data contains its position as `id`.
@@ -101,7 +101,7 @@ struct Ledger {
     has_triggers: bool,
     /// The number of requests in progress.
     under_way: usize,
-    /// What the operator waits for.
+    /// What the operator is currently waiting for.
     waiting_for: String,
     is_judged: bool,
 }
@@ -141,13 +141,13 @@ impl System for CellWithApp {
             spawn_local(Box::pin(site.clone().be_client(rng("client", number))));
         }
         let has_rival = shared.plan.seed % 6 == 1;
-        // The peers without workers must borrow them.
+        // Peers without workers must borrow them from other peers.
         if has_rival || index == 1 || shared.rng.fork("has workers", index as u64).one_in(2) {
             for number in 0..WORKERS {
                 spawn_local(Box::pin(site.clone().be_worker(rng("worker", number))));
             }
-            // An old and a new leader dispatch the same events only for a moment. A second runtime
-            // on the same peer does so all the time.
+            // An old and a new leader only briefly dispatch the same events. A second runtime on
+            // the same peer makes this race continuous.
             if has_rival {
                 let rival =
                     Site { apps: Apps::start(peer.cell.clone(), Box::new(NoProcesses)), ..site.clone() };

@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// The client number of restores in the history.
+/// The client number under which restores are recorded in the history.
 const RESTORER: u64 = u64::MAX - 1;
-/// A run begins no more backups when it has this many.
+/// The maximum number of backups started per run.
 const BACKUPS_MAX: u64 = 25;
 
 impl<P: Peer> Client<P> {

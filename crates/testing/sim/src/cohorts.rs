@@ -38,7 +38,7 @@ const CELL: CellId = CellId(0x5e11);
 const SEGMENT_BYTES: u64 = 256 << 10;
 const CHECKPOINT_BYTES: u64 = 400 << 10;
 
-/// The cohorts of a run; clones share them.
+/// The cohorts in a run. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Cohorts {
     board: Arc<Mutex<Board>>,
@@ -59,7 +59,7 @@ struct Inner {
     /// The last known leader of each cohort.
     hints: Mutex<BTreeMap<usize, HostId>>,
     draining: AtomicBool,
-    /// The number of replicas opened so far. It gives each replica its own random numbers.
+    /// The number of replicas opened so far, used to give each replica its own random stream.
     opened: AtomicU64,
     failure: Mutex<Option<String>>,
 }
@@ -116,7 +116,7 @@ impl System for Cohorts {
     fn crashed(&self, _: &Machine) {}
 }
 
-/// Converts the error of a log that does not open.
+/// Converts an error from opening the log.
 pub fn no_start(error: LogError) -> NoStart {
     NoStart { damaged: error.is_damage(), why: error.to_string() }
 }
@@ -136,7 +136,7 @@ pub async fn run_log(driver: ManualDriver, machine: Machine) {
             while let Some(left) = Duration::from_micros(machine.sync.get()).checked_sub(began.elapsed())
                 && !left.is_zero()
             {
-                // A hanging disk may recover before the time is over.
+                // A hung disk may recover before the delay has elapsed.
                 tokio::time::sleep(left.min(LOOK)).await;
             }
             driver.sync();

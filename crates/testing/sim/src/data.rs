@@ -1,8 +1,8 @@
 //! Deterministic simulation of the whole cell with indexes and large values, under the faults of
 //! the [nemesis](crate::nemesis).
 //!
-//! Each query is compared with a filtered scan at the same timestamp. Each large value is read
-//! whole, and in the end the cell must keep no chunk that it does not need.
+//! Each query is compared with a filtered scan at the same timestamp. Each large value is read in
+//! full, and no unneeded chunks may remain at the end.
 
 mod documents;
 mod files;
@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 const DOCUMENTS: TableId = TableId(30);
 const FILES: TableId = TableId(31);
 
-/// The plan of a seed. It has the faults of a cell with an app.
+/// The plan for a seed, with the same faults as the app simulation.
 pub fn plan(seed: u64) -> Plan {
     super::apps::short_plan(seed)
 }

@@ -16,12 +16,12 @@ const COUNTERS: TableId = TableId(8);
 /// The table of rows that expire.
 const LEASES: TableId = TableId(9);
 
-/// What clients have added to counters.
+/// Tracks the increments that clients have applied to counters.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// The sum of the committed increments, by key.
     committed: BTreeMap<Bytes, i64>,
-    /// Transactions whose outcome is not known yet. A client may end before it learns it.
+    /// Transactions whose outcome is not yet known. A client may exit before learning the outcome.
     open: Vec<(TxId, Vec<(Bytes, i64)>)>,
     /// The transactions in `committed`. Both a client and the final check may learn of a commit.
     counted: BTreeSet<TxId>,

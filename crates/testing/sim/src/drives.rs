@@ -36,8 +36,8 @@ pub async fn shuffle(cell: Cell, machine: Machine, seed: u64) {
     }
 }
 
-/// The drives of a stopped machine after its data directory has failed and an operator has created
-/// a new one. `None` if no additional drive has a copy of it.
+/// A stopped machine's drives after an operator has replaced its failed data directory. Returns
+/// `None` if no additional drive has a copy of the directory.
 pub fn recovered(old: &MemDrives) -> Option<MemDrives> {
     let new = MemDrives::new();
     new.additional().clone_from(&old.additional());

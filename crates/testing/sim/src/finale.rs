@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The client number of the final checks in the history.
+/// The client number under which the final checks are recorded in the history.
 const ASKER: u64 = u64::MAX;
 
 /// Waits until all peers have the intended atlas, queries all undecided transactions, and reads all
@@ -25,8 +25,8 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
             ending.waiting_for = what;
         }
     };
-    // An atlas that was submitted during the chaos may only take effect now, and could become the
-    // last one.
+    // An atlas submitted during the chaos phase may take effect only now, and could end up as the
+    // final atlas.
     while 0 < shared.under_way.get() {
         waiting("the orders that are under way".into());
         sleep(Duration::from_millis(100)).await;
@@ -46,7 +46,7 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
             }
             None => break,
         }
-        // Atlases that were submitted during the chaos may have arrived in another order.
+        // Atlases submitted during the chaos phase may have arrived out of order.
         let newest = shared.atlas.borrow().clone();
         if Instant::now() >= put_again && newest.cohorts.iter().map(|c| c.target()).ne(&goal) {
             put_again = Instant::now() + Duration::from_secs(3);
@@ -133,7 +133,7 @@ async fn everything<P: Peer>(peer: &P) -> Result<Truth, Trouble> {
     }
 }
 
-/// Compares the replicas of each group. Returns what is still missing before they are identical.
+/// Compares the replicas in each group, and describes any remaining difference.
 fn compare(shared: &Shared) -> Option<String> {
     let all = shared.digests.borrow();
     let mut groups: BTreeMap<RaftGroupId, BTreeMap<StoreId, &Digest>> = BTreeMap::new();

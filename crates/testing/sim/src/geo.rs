@@ -41,7 +41,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::spawn_local;
 
-/// A one-line summary of the plan of a seed.
+/// A one-line summary of a seed's plan.
 pub fn brief(what: What, seed: u64) -> String {
     format!("{:?}", GeoPlan::draw(what, seed))
 }
@@ -108,7 +108,7 @@ fn execute(stage: &Rc<Stage>) -> Result<(), String> {
     }
 }
 
-/// The process of a peer.
+/// Runs a simulated peer process.
 async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
     let number = stage.regions.iter().position(|it| it.machines.contains(&index)).ok_or("no region")?;
     let region = &stage.regions[number];

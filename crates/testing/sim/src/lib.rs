@@ -3,11 +3,11 @@
 //!
 //! * [`rng`]: all random numbers, in independent streams.
 //! * [`trace`]: a hash of all events, which is the same for two runs of one seed.
-//! * [`net`]: the network of [turmoil](https://docs.rs/turmoil) as the transport uses it.
+//! * [`net`]: adapts the [turmoil](https://docs.rs/turmoil) network to the transport.
 //! * [`machine`]: the parts of a server that outlive a process: drives and a wall clock that may be
 //!   wrong.
-//! * [`system`]: the interface of a database under test. `tests/simulator` has one that is correct
-//!   by construction, and plants bugs in it.
+//! * [`system`]: the interface to the database under test. `tests/simulator` has an implementation
+//!   that is correct by construction, and injects bugs into it.
 //! * [`cohorts`]: only replicated cohorts, with the real log, Raft and transport.
 //! * [`whole`]: the whole cell.
 //! * [`geo`]: several cells that replicate tables to each other.
@@ -16,9 +16,9 @@
 //! * [`rollbacks`]: the whole cell with restored snapshots, long outages and forced recoveries.
 //! * [`plan`]: the plan of a run, generated from its seed: the number of peers, cohorts and
 //!   clients, and the faults.
-//! * [`workload`]: clients; [`watcher`]: clients that watch; [`nemesis`]: faults; [`finale`]: the
-//!   final checks once everything has healed.
-//! * [`shared`]: the state that these share; [`panics`]: detects tasks that panic.
+//! * [`workload`]: clients; [`watcher`]: watch clients; [`nemesis`]: fault injection; [`finale`]:
+//!   the final checks after all faults have healed.
+//! * [`shared`]: state shared by those modules; [`panics`]: detects task panics.
 //! * [`tally`]: counts events; a run in which too little happens counts as failed.
 //! * [`say!`]: prints a line.
 //! * [`world`]: a run; [`process`]: runs each seed in a process of its own, so that it always has

@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 /// 2026-01-01 in microseconds: the time at which every run begins.
 pub const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
 
-/// How many random bits are tried when a bit must be flipped.
+/// The number of random positions to try when flipping a bit.
 const TRIES_TO_FLIP: usize = 20;
 
-/// Duration of a sync on a disk without faults.
+/// The sync latency of a healthy disk.
 const SYNC_MICROS: u64 = 300;
 
 /// A wall clock. Its error consists of an offset and a drift, and it may jump.
@@ -29,12 +29,12 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Creates a correct clock for this true time.
+    /// Creates an accurate clock that follows the true time `now`.
     pub fn new(now: Arc<AtomicU64>) -> Clock {
         Clock { now, offset: Arc::default(), drift: Arc::default() }
     }
 
-    /// The time it shows, in microseconds since 1970.
+    /// Reads the clock, in microseconds since the Unix epoch.
     pub fn read(&self) -> u64 {
         let now = self.now.load(Ordering::Relaxed);
         let drifted = (now as i64).saturating_mul(self.drift.load(Ordering::Relaxed)) / 1_000_000;
@@ -60,17 +60,17 @@ impl Clock {
 pub struct SyncMicros(Arc<AtomicU64>);
 
 impl SyncMicros {
-    /// A disk with this sync duration.
+    /// Creates a sync latency of `micros` microseconds.
     pub fn new(micros: u64) -> SyncMicros {
         SyncMicros(Arc::new(AtomicU64::new(micros)))
     }
 
-    /// The current duration.
+    /// The current sync latency, in microseconds.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Changes the duration.
+    /// Sets the sync latency, in microseconds.
     pub fn set(&self, micros: u64) {
         self.0.store(micros, Ordering::Relaxed);
     }
@@ -79,21 +79,21 @@ impl SyncMicros {
 /// A server. Clones share its clock and disk until it crashes.
 #[derive(Clone)]
 pub struct Machine {
-    /// Its index among the machines, which is also the number in its host name.
+    /// The machine index, which also appears in the hostname.
     pub index: usize,
-    /// Its ID.
+    /// The host ID.
     pub host: HostId,
-    /// The ID of its directory.
+    /// The data directory ID.
     pub store: StoreId,
-    /// Its drives.
+    /// The machine's drives.
     pub drives: MemDrives,
-    /// Its wall clock.
+    /// The machine's wall clock.
     pub clock: Clock,
-    /// The duration of a sync on its disk.
+    /// The disk's sync latency.
     pub sync: SyncMicros,
-    /// The number of restarts of its process.
+    /// The number of times the process has restarted.
     pub starts: u64,
-    /// Until this true time, in µs, an operator replaces its drives.
+    /// The true time, in µs, at which the operator stops replacing this machine's drives.
     pub drives_change_until: u64,
 }
 
@@ -113,17 +113,17 @@ impl Machine {
         }
     }
 
-    /// Whether an operator still replaces its drives.
+    /// Whether the operator is still replacing this machine's drives.
     pub fn changes_drives(&self) -> bool {
         self.clock.now.load(Ordering::Relaxed) < self.drives_change_until
     }
 
-    /// Its name on the network.
+    /// The hostname of the machine at `index`.
     pub fn name(index: usize) -> String {
         format!("peer-{index}")
     }
 
-    /// From now on no sync returns.
+    /// Makes all subsequent syncs hang.
     pub fn hang(&self) {
         self.sync.set(u64::MAX);
     }
@@ -153,8 +153,8 @@ impl Machine {
         self.drives = copy;
     }
 
-    /// Flips a random bit in the log or a small file. Returns whether it did. It never damages the
-    /// last writes of the log, because such damage looks like an incomplete write.
+    /// Flips a random bit in the log or a small file, and returns whether a bit was flipped. The
+    /// tail of the log is never damaged, because that would look like a torn write.
     pub fn flip_a_bit(&self, rng: &mut Rng) -> bool {
         let is_log = !rng.one_in(4);
         let disk = if is_log { self.drives.log() } else { self.drives.files() };
@@ -181,8 +181,8 @@ impl Machine {
         false
     }
 
-    /// Loses up to `bytes` bytes from the end of its log, although they were synced. Returns
-    /// whether an entry was lost.
+    /// Discards up to `bytes` already synced bytes from the end of the log. Returns whether an
+    /// entry was lost.
     pub fn tear_log(&self, bytes: usize) -> bool {
         let disk = self.drives.log();
         let end = || Log::verify(disk).ok().map(|found| found.last_sequence);
@@ -210,7 +210,7 @@ impl Machine {
         false
     }
 
-    /// Replaces the disk by an empty one with another ID.
+    /// Replaces the disk with an empty disk that has a different ID.
     pub fn be_wiped(&mut self) {
         self.drives = MemDrives::new();
         self.store = StoreId(self.store.0 + 1);

@@ -20,28 +20,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The end of a fault.
+/// An action that heals a fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Cure {
-    /// The machine starts again.
+    /// Restart the machine.
     Start(usize),
-    /// Messages from one machine to another pass again.
+    /// Restore the link from one machine to another.
     Link(usize, usize),
-    /// Delayed messages between two machines arrive now.
+    /// Deliver the messages held between two machines.
     Release(usize, usize),
-    /// The link has normal latency and loss again.
+    /// Restore the link's normal latency and loss rate.
     Normal(usize, usize),
-    /// The disk syncs at normal speed again.
+    /// Restore the disk's normal sync speed.
     FastDisk(usize),
-    /// The drive has room again.
+    /// Free up space on the drive.
     Space(usize),
-    /// The wall clock moves by this many microseconds.
+    /// Shift the wall clock by this many microseconds.
     Clock(usize, i64),
-    /// The drain of the peer ends.
+    /// Stop draining the peer.
     Undrain(usize),
-    /// An atlas is submitted, with new hosts or with the previous ones.
+    /// Submit an atlas, with either new hosts or the previous hosts.
     Aim(Vec<BTreeSet<usize>>),
-    /// The host that lost its disk is forgotten, and restarts.
+    /// Forget the host that lost its disk, and restart it.
     Forget(usize),
 }
 
@@ -50,20 +50,20 @@ enum Cure {
 struct Amnesia {
     fault: Fault,
     victim: usize,
-    /// If there is no calm period by this time, nothing is lost.
+    /// The fault is abandoned if no fault-free period occurs by this time.
     until: u64,
     /// The start of the current fault-free period.
     calm_since: Option<u64>,
-    /// An older copy of its drives, and the time of the copy.
+    /// An older copy of the machine's drives, and when it was taken.
     copy: Option<(u64, MemDrives)>,
 }
 
-/// The age at which a copy is older than the marks that other peers remember of its directory.
+/// The age beyond which a directory copy predates the marks that other peers have recorded for it.
 const OLD_MILLIS: u64 = 13_000;
 /// The time that replicas need to catch up once there are no faults.
 const CALM_MILLIS: u64 = 3000;
-/// How long a machine that has lost data may take until it has recovered everything that it
-/// acknowledged, or can no longer vote.
+/// The time allowed for a machine that lost data to either recover everything it acknowledged or
+/// stop voting.
 const KNOWN_MILLIS: u64 = 5000;
 
 /// Chooses and injects faults.
@@ -87,9 +87,9 @@ pub struct Nemesis<S> {
     aim: Vec<BTreeSet<usize>>,
     /// The machine that has lost its disk, if any.
     wiped: Option<usize>,
-    /// The machine with a flipped bit on its disk, until it has started from it.
+    /// The machine whose disk has a flipped bit. Cleared once it has started from that disk.
     rotten: Option<usize>,
-    /// The loss of data to inject in the next calm period.
+    /// The data loss to inject during the next fault-free period.
     amnesia: Option<Amnesia>,
     /// Whether a machine has lost or damaged data. Rebuilding its replicas may take a long time, so
     /// no other disk may be lost.
@@ -101,7 +101,7 @@ pub struct Nemesis<S> {
 }
 
 impl<S: System> Nemesis<S> {
-    /// Creates a nemesis that has not injected anything.
+    /// Creates a nemesis with no active faults.
     pub fn new(shared: Rc<Shared>, system: Rc<S>) -> Nemesis<S> {
         let mut rng = shared.rng.fork("nemesis", 0);
         let aim = shared.plan.atlas.clone();
@@ -193,12 +193,12 @@ impl<S: System> Nemesis<S> {
         self.lose_coordinator(sim);
     }
 
-    /// Whether the plan's incident, if it has one, has been staged to its end.
+    /// Whether the plan's incident, if any, has run to completion.
     pub fn is_done(&self) -> bool {
         self.incident.is_over()
     }
 
-    /// Ends faults that are due, and injects a new one if it is time.
+    /// Heals expired faults, and injects a new fault if one is due.
     pub fn act(&mut self, sim: &mut turmoil::Sim<'_>) {
         self.nurse(sim);
         if self.shared.plan.rollback.is_some() {
@@ -227,7 +227,7 @@ impl<S: System> Nemesis<S> {
             if let Some(fault) = fresh.or_else(|| self.rng.pick(&self.shared.plan.faults).copied()) {
                 match self.harm(sim, fault) {
                     true => self.shared.count(fault.name()),
-                    // The fault was not possible now; try again later.
+                    // The fault cannot be injected right now, so try again later.
                     false if fresh.is_some() => self.fresh.insert(0, fault),
                     false => {}
                 }
@@ -251,7 +251,7 @@ impl<S: System> Nemesis<S> {
         for index in 0..self.shared.plan.peers {
             self.order(index, Order::Drain(false));
         }
-        // The peer that was ordered to forget a host may have crashed during it.
+        // The peer that was told to forget a host may have crashed while doing so.
         if let Some(index) = self.wiped {
             let host = self.shared.machines.borrow()[index].host;
             if !self.shared.forgotten.borrow().contains(&host) {
@@ -293,7 +293,7 @@ impl<S: System> Nemesis<S> {
         }
     }
 
-    /// A machine that leads a cohort, if it runs.
+    /// Picks a cohort leader's machine, if it is running.
     fn leader(&mut self) -> Option<usize> {
         let leaders: Vec<usize> =
             self.shared.leaders.borrow().iter().flatten().map(|host| host.0 as usize - 1).collect();
@@ -305,7 +305,7 @@ impl<S: System> Nemesis<S> {
         if self.rng.one_in(4) { self.rng.between(4000, 12_000) } else { self.rng.between(100, 4000) }
     }
 
-    /// Injects a fault. Returns false if it is not possible now.
+    /// Injects a fault. Returns false if the fault is not currently possible.
     fn harm(&mut self, sim: &mut turmoil::Sim<'_>, fault: Fault) -> bool {
         let Some(victim) = self.running() else { return false };
         let lasting = self.lasting();
@@ -535,7 +535,7 @@ impl<S: System> Nemesis<S> {
             self.shared.count(step.name());
             self.fresh.retain(|fault| *fault != Fault::CoordinatorLoss);
             let soon = match step {
-                // By then some of the others have received the new voters.
+                // By then, some of the other peers have received the new voter set.
                 Step::VotersChanging => self.rng.below(3 * self.shared.plan.latency_millis),
                 _ => 0,
             };
@@ -550,8 +550,8 @@ impl<S: System> Nemesis<S> {
         }
     }
 
-    /// Submits an atlas with other hosts for some cohorts. Sometimes another atlas, or the previous
-    /// one, follows soon.
+    /// Submits an atlas that moves some cohorts to different hosts. It is sometimes followed
+    /// shortly by another atlas or by a revert.
     fn aim_elsewhere(&mut self, asked: usize) {
         let before = self.aim.clone();
         if S::RENUMBERS && self.rng.one_in(2) {
@@ -625,7 +625,7 @@ impl<S: System> Nemesis<S> {
         match cure {
             Cure::Start(index) => {
                 if !self.down.remove(&index) {
-                    // The machine runs on a failed disk, so restart it.
+                    // The machine is running on a failed disk, so restart it.
                     self.stop(sim, index, true);
                     self.down.remove(&index);
                 }

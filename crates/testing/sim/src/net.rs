@@ -1,5 +1,5 @@
-//! Adapts turmoil's simulated network to the interface of the transport. All received bytes are
-//! part of the run's trace.
+//! Adapts turmoil's simulated network to the transport interface. All received bytes are added to
+//! the run's trace.
 
 use super::trace::Trace;
 use futures_util::future::BoxFuture;
@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use turmoil::net::{TcpListener, TcpStream};
 
-/// The network as one peer uses it.
+/// One peer's view of the network.
 #[derive(Clone)]
 pub struct SimNetwork {
     /// The peer's index.

@@ -10,7 +10,8 @@ thread_local! {
 
 static HOOK: Once = Once::new();
 
-/// Starts to record the first panic on this thread, for [`take`]. Other threads are not affected.
+/// Installs a recorder for the first panic on this thread; see [`take`]. Other threads are not
+/// affected.
 pub fn watch() {
     HOOK.call_once(|| {
         let before = std::panic::take_hook();

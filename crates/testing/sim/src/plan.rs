@@ -1,4 +1,4 @@
-//! The plan of a run, generated from its seed.
+//! The plan for a run, generated from its seed.
 
 use super::machine::Machine;
 use super::rng::Rng;
@@ -16,12 +16,12 @@ skein_model::named! {
         Kill = "kill",
         /// The machine that leads a cohort loses power.
         LeaderLoss = "leader loss",
-        /// A machine stops at a chosen step of a transaction over several cohorts, or of a change
-        /// of members or cohorts.
+        /// A machine stops at a chosen step in a multi-cohort transaction, a membership change or a
+        /// resharding.
         CoordinatorLoss = "coordinator loss",
         /// All machines lose power at once.
         Blackout = "blackout",
-        /// No messages pass between some of the peers and the others.
+        /// The peers are split into two groups that cannot communicate.
         Partition = "partition",
         /// Like `Partition`, but the links recover one by one.
         Swizzle = "swizzled partition",
@@ -37,9 +37,9 @@ skein_model::named! {
         SlowLink = "slow link",
         /// A disk is slow to sync.
         SlowDisk = "slow disk",
-        /// A disk fails to sync, permanently for that process.
+        /// Syncs on a disk fail for the rest of the process's lifetime.
         FailingSync = "failing sync",
-        /// A drive has no room.
+        /// A drive runs out of space.
         FullDisk = "full disk",
         /// A wall clock jumps.
         ClockJump = "clock jump",
@@ -47,15 +47,15 @@ skein_model::named! {
         ClockOff = "clock off for a while",
         /// A wall clock runs fast or slow.
         ClockDrift = "clock drift",
-        /// An atlas with other hosts is submitted, perhaps followed by another one, or by the old
-        /// one, before the change is complete.
+        /// An atlas with different hosts is submitted. Before the move completes, it may be
+        /// superseded by another atlas or reverted.
         Move = "atlas put",
         /// A peer is drained: for a while it must not lead.
         Drain = "drain",
         /// A machine loses its disk and returns with an empty one.
         Wipe = "wiped disk",
-        /// A schema with another retention is submitted, so that history is discarded after
-        /// seconds.
+        /// A schema with a different retention period is submitted, so that history is discarded
+        /// within seconds.
         Schema = "schema put",
         /// A bit on the disk of a stopped machine flips.
         Rot = "flipped bit",
@@ -63,17 +63,17 @@ skein_model::named! {
         Displaced = "replaced directory",
         /// A sync hangs until the disk recovers, or forever.
         HungDisk = "hung disk",
-        /// A peer restarts with a log that lacks its synced end.
+        /// A peer restarts with synced entries missing from the end of its log.
         Torn = "torn log",
         /// A peer restarts with an older copy of its directory.
         OlderCopy = "older copy",
-        /// A leader is cut off. Clients hurry to read there and to write elsewhere.
+        /// A leader is isolated. Clients race to read from it while writing through other peers.
         IsolatedLeader = "isolated leader",
     }
 }
 
 skein_model::named! {
-    /// The kinds of requests of the general workload.
+    /// The request types in the general workload.
     Request {
         /// A read of the latest version.
         Read = "read",
@@ -81,17 +81,17 @@ skein_model::named! {
         ReadRecent = "recent read",
         /// A read at a timestamp.
         ReadPast = "historical read",
-        /// An unconditional write of one row.
+        /// An unconditional single-row write.
         Put = "put",
         /// A transaction between accounts.
         Transfer = "transfer",
-        /// A write of one row that requires a version.
+        /// A single-row write that is conditional on the row's version.
         PutIf = "conditional put",
-        /// A write of a row that must not exist.
+        /// A write that requires the row not to exist.
         Create = "create",
-        /// A deletion of one row.
+        /// A single-row deletion.
         Delete = "delete",
-        /// A write of several rows.
+        /// A multi-row write.
         Batch = "batch",
         /// A scan at the current timestamp.
         Scan = "scan",
@@ -101,9 +101,9 @@ skein_model::named! {
         ScanSlice = "scan of a slice",
         /// A query for the outcome of a transaction.
         Status = "status",
-        /// A retry of a transaction.
+        /// A transaction retry.
         Repeat = "repeat",
-        /// An addition to counters.
+        /// A counter increment.
         Count = "count",
         /// A write or read of a row with a TTL.
         Lease = "lease",
@@ -136,7 +136,7 @@ impl Request {
     }
 }
 
-/// The requests that a guided search prefers, because they can show a planted bug.
+/// The requests that a guided search favours because they can expose a planted bug.
 fn provoking(bug: Bug) -> &'static [Request] {
     match bug {
         Bug::SkippedCut => &[Request::Put, Request::Scan],
@@ -148,8 +148,8 @@ fn provoking(bug: Bug) -> &'static [Request] {
     }
 }
 
-/// The faults without which a planted bug does no harm. A guided search has only these, because it
-/// tests the checkers, and must not depend on lucky seeds.
+/// The faults needed to trigger a planted bug. A guided search injects only these faults, because
+/// it tests the checkers and must not depend on lucky seeds.
 fn exposing(bug: Bug) -> Option<&'static [Fault]> {
     match bug {
         Bug::TrustedClock => Some(&[Fault::ClockOff, Fault::Schema]),
@@ -168,7 +168,7 @@ fn exposing(bug: Bug) -> Option<&'static [Fault]> {
 pub enum ClockErrors {
     /// One peer at a time.
     Single,
-    /// Most peers at once, as if their source of time were wrong.
+    /// Most peers at once, as if their time source were wrong.
     Common,
 }
 
@@ -181,17 +181,17 @@ pub struct Plan {
     pub seed: u64,
     /// The number of peers.
     pub peers: usize,
-    /// The hosts of each cohort of the first atlas, by index of their machine.
+    /// The hosts for each cohort in the initial atlas, as machine indexes.
     pub atlas: Vec<BTreeSet<usize>>,
     /// The number of clients on each peer.
     pub clients: usize,
-    /// The number of rows on which the clients conflict.
+    /// The number of rows that the clients contend for.
     pub keys: u64,
-    /// Longest pause of a client between two calls, in ms.
+    /// The maximum client think time between calls, in ms.
     pub think_millis: u64,
     /// Duration of load and faults, in ms of simulated time.
     pub chaos_millis: u64,
-    /// Longest latency of a message without faults, in ms.
+    /// The maximum message latency in the absence of faults, in ms.
     pub latency_millis: u64,
     /// Mean time between two faults, in ms.
     pub pause_millis: u64,
@@ -205,14 +205,14 @@ pub struct Plan {
     pub clock_errors: ClockErrors,
     /// Simulated time between two steps of the network, in ms.
     pub tick_millis: u64,
-    /// Longest time that healing may take, in ms.
+    /// The time limit for healing, in ms.
     pub heal_millis: u64,
     /// The incident that takes the place of randomly chosen faults, if any.
     pub rollback: Option<Rollback>,
 }
 
 impl Plan {
-    /// Generates the plan of a seed.
+    /// Generates the plan for a seed.
     pub fn draw(seed: u64) -> Plan {
         let mut rng = Rng::new(seed).fork("plan", 0);
         let peers = rng.between(3, 7) as usize;
@@ -235,7 +235,7 @@ impl Plan {
             atlas[0] = rng.sample(&all, 5).into_iter().collect();
         }
         let mut chaos_millis = rng.between(20, 40) * 1000;
-        // This gives each kind a turn, and some kinds several.
+        // This leaves time for every kind of fault to occur once, and for some to repeat.
         let pause_max = chaos_millis / (2 * faults.len() as u64 + 2).max(12);
         // While a machine loses data, no other faults happen, so extend the run.
         let forgets = |fault: &&Fault| matches!(fault, Fault::Torn | Fault::OlderCopy);

@@ -1,13 +1,13 @@
 //! The seeded pseudorandom number generator of a run: SplitMix64, with an independent stream for
 //! each component.
 
-/// A stream of random numbers. Each part of a run forks a stream of its own by name, so that the
-/// numbers of one part do not depend on what the others do.
+/// A stream of random numbers. Each component forks its own named stream, so that its numbers do
+/// not depend on what other components do.
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The stream of a seed.
+    /// Creates a stream from a seed.
     pub fn new(seed: u64) -> Rng {
         // Scramble the seed, so that neighbouring seeds have unrelated states.
         let mut rng = Rng(seed ^ 0x5ee1_c0de_5ee1_c0de);

@@ -1,9 +1,9 @@
 //! Fault scenarios (incidents) in which peers are rolled back to snapshots of their machines, or
 //! never return, while the peers with the newest writes are down for a long time.
 //!
-//! Every incident leaves an intact copy of each acknowledged write. As a result, the usual checkers
-//! apply without any allowance: nothing may be lost, whether or not an operator has to step in.
-//! `nemesis/rollback.rs` stages the incidents.
+//! Every incident leaves an intact copy of each acknowledged write, so the usual checkers apply
+//! unchanged: nothing may be lost, whether or not an operator must intervene. `nemesis/rollback.rs`
+//! stages the incidents.
 
 use super::plan::{Fault, Plan};
 use super::rng::Rng;
@@ -24,7 +24,7 @@ skein_model::named! {
     }
 }
 
-/// Generates the plan of a seed. The load is light, because most of a run is spent waiting.
+/// Generates the plan for a seed. The load is light, because most of a run is spent waiting.
 pub fn plan(seed: u64) -> Plan {
     let mut rng = Rng::new(seed).fork("rollback", 0);
     let peers = if rng.one_in(4) { 5 } else { 3 };

@@ -39,7 +39,7 @@ pub enum Order {
     Schema(String),
     /// Start or end a drain.
     Drain(bool),
-    /// Allow another directory to replace that of this host.
+    /// Allow this host's data directory to be replaced.
     Forget(HostId),
     /// Force a recovery that keeps the writes of this host, until nothing is left to recover.
     Recover(HostId),
@@ -47,7 +47,7 @@ pub enum Order {
     Finale,
 }
 
-/// The calls to the catalog's keys, as clients saw them. `None` stands for a call without effect.
+/// The client calls on catalog keys. `None` represents a call that had no effect.
 pub type KeyCalls = BTreeMap<String, Vec<Option<linear::RowCall>>>;
 
 /// A transaction that was sent and may be retried.
@@ -55,7 +55,7 @@ pub type KeyCalls = BTreeMap<String, Vec<Option<linear::RowCall>>>;
 pub struct Sent {
     /// The transaction.
     pub tx: Transaction,
-    /// Its precondition, in the form that the checkers use.
+    /// The precondition, in the form that the checkers use.
     pub demand: Demand,
 }
 
@@ -70,7 +70,7 @@ pub struct Ending {
     pub complete: bool,
 }
 
-/// The state that all parts of a run share. A run has one thread.
+/// State shared by all components of a run. Runs are single-threaded.
 pub struct Shared {
     /// The plan of the run.
     pub plan: Plan,
@@ -86,19 +86,19 @@ pub struct Shared {
     pub has_healed: Cell<bool>,
     /// The calls and responses of all clients.
     pub history: RefCell<History>,
-    /// The calls to the catalog's keys.
+    /// The calls on catalog keys.
     pub keys: RefCell<KeyCalls>,
-    /// What was added to counters.
+    /// The increments applied to counters.
     pub counters: RefCell<Counters>,
-    /// How long the rows with a TTL must live.
+    /// The earliest permitted expiry time for each row with a TTL.
     pub leases: RefCell<super::derived::Leases>,
-    /// What happened to the table with events and to the one in memory.
+    /// The history of the table with lifecycle events and of the in-memory table.
     pub tables: RefCell<Tables>,
-    /// The leader that was cut off last, and when, in ms.
+    /// The most recently isolated leader, and when it was isolated, in ms.
     pub isolated: Cell<Option<(usize, u64)>>,
-    /// The target of backups.
+    /// The backup target.
     pub backups: skein_backup::Target,
-    /// The acknowledged commits whose ID the client chose.
+    /// Acknowledged commits with client-chosen IDs.
     pub commits: RefCell<BTreeMap<TxId, TxClock>>,
     /// The event counts.
     pub tally: RefCell<Tally>,
@@ -112,7 +112,7 @@ pub struct Shared {
     pub recovering: Cell<bool>,
     /// The hosts whose directories a forced recovery has excluded.
     pub excluded: RefCell<BTreeSet<HostId>>,
-    /// Whether processes that start wait before they start their clients.
+    /// Whether newly started processes delay starting their clients.
     pub holds_clients: Cell<bool>,
     /// Recently sent transactions.
     pub sent: RefCell<VecDeque<Sent>>,
@@ -128,15 +128,15 @@ pub struct Shared {
     pub leaders: RefCell<Vec<Option<HostId>>>,
     /// The hosts of each cohort in the last submitted atlas.
     pub goal: RefCell<Vec<BTreeSet<HostId>>>,
-    /// The newest atlas of any peer.
+    /// The newest atlas held by any peer.
     pub atlas: RefCell<Arc<Atlas>>,
     /// The current atlas of each running peer.
     pub atlases: RefCell<Vec<Option<Arc<Atlas>>>>,
     /// The digests of all replicas by peer, in the last phase.
     pub digests: RefCell<Vec<Option<Vec<super::system::Digest>>>>,
-    /// The highest number of voting replicas of the catalog so far.
+    /// The peak number of voting catalog replicas so far.
     pub catalog_copies: Cell<usize>,
-    /// Hosts whose lost directory may be replaced, as ordered.
+    /// Hosts that were forgotten by command, so that their lost directories may be replaced.
     pub forgotten: RefCell<BTreeSet<HostId>>,
     /// Peers whose process exited on its own and must be restarted.
     pub ended: RefCell<BTreeSet<usize>>,
@@ -204,8 +204,8 @@ impl Shared {
         self.now.load(Ordering::Relaxed) / 1000
     }
 
-    /// The time of a call that begins now. All hosts run one after the other within a tick, so a
-    /// call is as early as the start of the tick, and a response as late as its end.
+    /// The start time to record for a call made now. Hosts run sequentially within a tick, so call
+    /// times are rounded down to the start of the tick, and response times up to its end.
     pub fn invoked(&self) -> Moment {
         self.now.load(Ordering::Relaxed)
     }
@@ -238,8 +238,8 @@ impl Shared {
         self.history.borrow_mut().end(call, self.answered(), answer);
     }
 
-    /// Records a timestamp at which other clients may read. Timestamp zero is left out: a cohort
-    /// without writes promises it while it cannot write, and no history reaches back to it.
+    /// Records a timestamp at which other clients may read. Timestamp zero is ignored: a cohort
+    /// with no writes reports it while unable to write, but no history goes back that far.
     pub fn saw_time(&self, time: TxClock) {
         if time == TxClock::ZERO {
             return;
@@ -277,7 +277,7 @@ fn brief(answer: &Answer) -> String {
 }
 
 impl Shared {
-    /// The hosts of each cohort in the last submitted atlas, which is the one to reach.
+    /// The target hosts for each cohort, from the most recently submitted atlas.
     pub fn goal(&self) -> Vec<BTreeSet<HostId>> {
         self.goal.borrow().clone()
     }

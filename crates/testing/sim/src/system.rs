@@ -1,4 +1,4 @@
-//! The interface of a database under test.
+//! The interface to the database under test.
 
 use super::machine::Machine;
 use super::net::SimNetwork;
@@ -17,19 +17,19 @@ use tokio::time::Instant;
 /// The environment of a peer's process.
 #[derive(Clone)]
 pub struct Place {
-    /// Its machine.
+    /// The machine that the process runs on.
     pub machine: Machine,
-    /// The address on which it accepts connections from peers.
+    /// The listen address for peer connections.
     pub addr: SocketAddr,
-    /// The addresses of all peers, including its own.
+    /// The addresses of all peers, including this peer.
     pub peers: Vec<(HostId, SocketAddr)>,
-    /// Its network.
+    /// The peer's view of the network.
     pub network: SimNetwork,
-    /// The seed of random numbers for this run of the process.
+    /// The random seed for this run of the process.
     pub seed: u64,
     /// Whether history may be discarded during the run.
     pub forgets: bool,
-    /// The maximum number of cohorts that the cell may get.
+    /// The maximum number of cohorts that the cell may grow to.
     pub cohorts_max: usize,
 }
 
@@ -51,17 +51,17 @@ impl From<String> for NoStart {
 /// The reason why a call has no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trouble {
-    /// The call certainly had no effect, and a retry may succeed.
+    /// The call definitely had no effect, and a retry may succeed.
     Nothing(String),
     /// The requested history is older than the retention and has been discarded.
     Gone(String),
     /// The call may have had an effect, or may still have one.
     Unknown(String),
-    /// An error that no fault can excuse: the run has failed.
+    /// An error that no injected fault can explain, which fails the run.
     Broken(String),
 }
 
-/// A row of a scan: key, timestamp and value.
+/// A scanned row: key, timestamp and value.
 pub type Found = (Bytes, TxClock, Option<Bytes>);
 
 /// A summary of what one replica of a group stores, for comparison with the others.
@@ -73,7 +73,7 @@ pub struct Digest {
     pub store: StoreId,
     /// The last applied entry.
     pub applied: u64,
-    /// A hash of all of its data.
+    /// A hash of all the replica's data.
     pub digest: u64,
 }
 
@@ -85,14 +85,14 @@ pub trait System: 'static {
     /// Whether the number of cohorts can change.
     const RENUMBERS: bool = false;
 
-    /// Whether it has a schema, and discards history according to it.
+    /// Whether the system has a schema and discards history according to it.
     const FORGETS: bool = false;
-    /// Whether it rebuilds replicas that have lost data.
+    /// Whether the system rebuilds replicas that have lost data.
     const REBUILDS: bool = false;
 
     /// The maximum number of cohorts that an administrator asks for. A power of two.
     const COHORTS_MAX: usize = 8;
-    /// The minimum that must happen in a valid run.
+    /// The minimum event counts for a run to be valid.
     const ENOUGH: &[(&str, u64)] = &[
         ("commits", 20),
         ("reads", 20),
@@ -109,12 +109,12 @@ pub trait System: 'static {
     /// Called when a machine has lost power, its process, or its disk.
     fn crashed(&self, machine: &Machine);
 
-    /// Starts the clients of the peer on the machine with this index.
+    /// Starts the clients for the peer on machine `index`.
     fn start_clients(&self, shared: &Rc<Shared>, peer: &Rc<Self::Peer>, index: usize) {
         super::world::start_clients(shared, peer, index);
     }
 
-    /// What its clients still have to do before a phase can end, if anything.
+    /// Describes any client work that must finish before the phase can end.
     fn unfinished(&self, _: Phase) -> Option<String> {
         None
     }
@@ -122,10 +122,10 @@ pub trait System: 'static {
 
 /// A running peer.
 pub trait Peer: 'static {
-    /// Whether a transaction may contain rows of several cohorts.
+    /// Whether multi-cohort transactions are supported.
     const OVER_COHORTS: bool = false;
 
-    /// Whether it supports watching a table.
+    /// Whether table watches are supported.
     const WATCHES: bool = false;
 
     /// Reads a row.
@@ -147,7 +147,8 @@ pub trait Peer: 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<Box<dyn ScanRows>, Trouble>>;
 
-    /// Starts to watch a table: versions after this timestamp, or from now on.
+    /// Starts watching a table for versions after the given timestamp, or after the current time by
+    /// default.
     fn watch(
         &self,
         table: TableId,
@@ -158,7 +159,7 @@ pub trait Peer: 'static {
         std::future::ready(Err(Trouble::Nothing("nobody is told what is written".into())))
     }
 
-    /// The transaction for an event of a table, if the event is possible now.
+    /// Builds the transaction for a table lifecycle event, if the event is currently possible.
     fn table_event(
         &self,
         _: TxId,
@@ -169,12 +170,12 @@ pub trait Peer: 'static {
         std::future::ready(None)
     }
 
-    /// Adds to a counter in memory. Returns the timestamp and the sum, if that succeeded.
+    /// Increments an in-memory counter. On success, returns the timestamp and the new total.
     fn add_in_memory(&self, _: Transaction, _: Instant) -> impl Future<Output = Option<(TxClock, u64)>> {
         std::future::ready(None)
     }
 
-    /// The peer as the source of backups, if it can be one.
+    /// The peer as a backup source, if supported.
     fn source(&self) -> Option<&dyn skein_backup::source::Source> {
         None
     }
@@ -194,7 +195,7 @@ pub trait Peer: 'static {
     /// Drains the peer, so that it leads no cohort, or ends the drain.
     fn drain(&self, on: bool) -> impl Future<Output = Result<(), Trouble>>;
 
-    /// Allows another directory to replace that of a host.
+    /// Allows a host's data directory to be replaced.
     fn forget(&self, host: HostId) -> impl Future<Output = Result<(), Trouble>>;
 
     /// Forces a recovery that keeps the writes of this host. Returns whether one was needed.
@@ -207,8 +208,7 @@ pub trait Peer: 'static {
         async { Err(Trouble::Broken("this system has no forced recovery".into())) }
     }
 
-    /// The number of voting replicas of the catalog, as far as this peer knows. A new cell begins
-    /// with one.
+    /// The number of voting catalog replicas known to this peer. A new cell starts with one.
     fn catalog_copies(&self) -> usize {
         usize::MAX
     }
@@ -216,7 +216,7 @@ pub trait Peer: 'static {
     /// The leader of each cohort, as far as this peer knows.
     fn leaders(&self) -> impl Future<Output = Vec<Option<HostId>>>;
 
-    /// Writes a key of the catalog if it has the expected version (0: absent). Returns the new
+    /// Writes a catalog key if it has the expected version, where 0 means absent. Returns the new
     /// version.
     fn put_key(
         &self,
@@ -226,17 +226,17 @@ pub trait Peer: 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<KeyAnswer, Trouble>>;
 
-    /// Reads a key of the catalog: its version (0: absent) and value.
+    /// Reads a catalog key's version (0 if absent) and value.
     fn get_key(&self, key: &str, deadline: Instant) -> impl Future<Output = Result<(u64, Bytes), Trouble>>;
 
     /// The digests of all replicas on this peer.
     fn digests(&self) -> impl Future<Output = Result<Vec<Digest>, Trouble>>;
 
-    /// The reason why the peer has failed, if it has. In reality its process would end now.
+    /// The peer's fatal error, if any. A real process would exit at this point.
     fn failure(&self) -> Option<String>;
 }
 
-/// The result of a conditional write of a catalog key.
+/// The result of a conditional write to a catalog key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyAnswer {
     /// The key was written and has this version.

@@ -12,12 +12,12 @@ use skein_model::{
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// The table that has events.
+/// The table that undergoes lifecycle events.
 pub const SHELF: TableId = TableId(10);
-/// The table in memory.
+/// The in-memory table.
 const CACHE: TableId = TableId(11);
 
-/// The clauses of the two tables.
+/// The schema definitions for the two tables.
 pub fn schema(retain: &str) -> String {
     let (shelf, cache) = (SHELF.0, CACHE.0);
     format!(
@@ -45,7 +45,7 @@ pub struct Tables {
     pub(super) seen: Vec<(TxClock, Contents)>,
     /// The timestamp of the latest event that was acknowledged.
     last_event: TxClock,
-    /// The number of additions that were sent to the counter in memory, and their timestamps.
+    /// The number of increments sent to the in-memory counter, and their timestamps.
     additions: u64,
     addition_times: BTreeSet<TxClock>,
 }
@@ -183,7 +183,7 @@ pub async fn check_tables<P: Peer>(
         let answer = peer.status(id.clone(), deadline()).await?;
         shared.tables.borrow_mut().settle(&id, &answer);
     }
-    // The table may be dropped, and then the scan fails.
+    // The scan fails if the table has been dropped.
     if P::OVER_COHORTS
         && let Err(broken @ Trouble::Broken(_)) = scan_shelf(shared, peer, deadline()).await
     {

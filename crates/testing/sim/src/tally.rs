@@ -1,5 +1,5 @@
-//! Counts the events of a run. A run in which too little happens proves nothing, and counts as
-//! failed.
+//! Counts the events in a run. A run with too little activity proves nothing, and is treated as a
+//! failure.
 
 use std::collections::BTreeMap;
 

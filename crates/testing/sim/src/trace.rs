@@ -1,5 +1,5 @@
-//! The determinism check: a hash of all events of a run. If two runs of one seed have different
-//! hashes, the simulator is not deterministic.
+//! The determinism check, a hash of all events in a run. If two runs with the same seed have
+//! different hashes, the simulator is not deterministic.
 
 use crate::say;
 use skein_model::locked;
@@ -30,7 +30,7 @@ impl Trace {
         trace
     }
 
-    /// Sets the simulated time of the following events.
+    /// Sets the simulated time for subsequent events.
     pub fn set_now(&self, millis: u64) {
         let mut state = self.lock();
         state.now_millis = millis;

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Watches through one peer, during one run of its process, until the end.
+/// Runs a watch client against one peer, for at most the lifetime of that peer's process.
 pub async fn live<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, number: u64) {
     let mut rng = shared.rng.fork("watcher", number);
     loop {
@@ -40,7 +40,7 @@ pub async fn live<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, number: u64) {
     }
 }
 
-/// The start of a watch: usually a timestamp up to which some watcher has received everything.
+/// Picks a watch's start timestamp, usually one up to which some watcher has received everything.
 fn since(shared: &Shared, rng: &mut Rng) -> Option<TxClock> {
     let (closed, times) = (shared.closed.borrow(), shared.times.borrow());
     let from = if rng.one_in(4) { &times } else { &closed };

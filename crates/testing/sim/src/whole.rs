@@ -39,14 +39,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The ID of the cell.
 const CELL: CellId = CellId(0x5e11);
-/// Size of a log segment; half of it for some seeds. It is small, so that logs are truncated and
-/// segments recycled during a run.
+/// The log segment size, which is halved for some seeds. It is small, so that logs are truncated
+/// and segments recycled during a run.
 const SEGMENT_BYTES: u64 = 256 << 10;
-/// A checkpoint follows after this many bytes of log, or 8 or 64 times as many.
+/// The base checkpoint interval, in log bytes. Some runs use 8 or 64 times this value.
 const CHECKPOINT_BYTES_MIN: u64 = 4 << 10;
 /// The size of the change log that an old cohort keeps for a new one. It is sometimes too small.
 const CHANGE_LOGS_BYTES: [usize; 4] = [4 << 10, 1 << 20, 1 << 20, 1 << 20];
-/// Timeout for a change of the catalog.
+/// The timeout for a catalog change.
 const CHANGE_WITHIN: Duration = Duration::from_secs(20);
 
 /// The whole cell as a [`System`].
@@ -98,10 +98,11 @@ impl System for Whole {
     fn crashed(&self, _: &Machine) {}
 }
 
-/// Opens the log of a peer, and returns it with the options of that peer.
+/// Opens a peer's log, and returns it with the peer's options.
 pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log), NoStart> {
     let machine = &place.machine;
-    // Half the size has space for 20 replicas, which a resharding to 16 cohorts exceeds.
+    // A half-size segment has room for 20 replicas, which is not enough when resharding to 16
+    // cohorts.
     let segment_bytes = SEGMENT_BYTES >> ((place.seed >> 17) & u64::from(place.cohorts_max <= 8));
     let options = LogOptions {
         segment_bytes,
@@ -119,14 +120,14 @@ pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log),
         store: machine.store,
         peer_addr: Some(SocketAddr::new([0, 0, 0, 0].into(), place.addr.port())),
         share_peer_addr: Some(place.addr.to_string()),
-        // One live peer of these is enough, because gossip finds the others.
+        // Only one of these peers needs to be up, because gossip discovers the rest.
         hail: others.take(3).map(|(host, addr)| (*host, addr.to_string())).collect(),
         share_http_addr: format!("{}:7070", Machine::name(machine.index)),
         log_segment_bytes: segment_bytes,
         log_cache_bytes: 1 << 20,
         checkpoint_log_bytes: CHECKPOINT_BYTES_MIN << (3 * (place.seed % 3)),
         change_logs_bytes_max: CHANGE_LOGS_BYTES[(place.seed >> 8) as usize % CHANGE_LOGS_BYTES.len()],
-        // Entries overlap always, or only with many clients.
+        // Depending on the seed, entries overlap either always or only when there are many clients.
         overlap_from: if (place.seed >> 16) & 1 == 0 { 0 } else { 32 },
         disk_reserve_bytes: 1,
         horizon_interval: Duration::from_millis(500),
@@ -403,8 +404,7 @@ impl Peer for WholePeer {
         }
         // A replica that lacks data is rebuilt from the others, or waits for `skein recover`.
         let is_rebuilt = |cohort: &skein_cohort::Cohort, error: &RequestError| {
-            // If the log is lost, the members are unknown as well. Those of an older copy may be
-            // outdated.
+            // If the log is lost, so is the membership. An older copy may have a stale membership.
             let status = cohort.status();
             let is_older_copy = matches!(status.failure, Some(skein_raft::Failure::Forgot(_)));
             matches!(error, RequestError::Damaged { .. }) && (status.members.len() != 1 || is_older_copy)

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The table of all rows.
+/// The table used by the general workload.
 pub const TABLE: TableId = TableId(7);
 
 /// The author of a transaction's versions. Retries of the transaction use the same author.
@@ -44,21 +44,20 @@ const FAVOUR: u64 = 120;
 /// The shortest retention that a run sets.
 const RETAINED: Duration = Duration::from_secs(2);
 
-/// A client of one peer, during one run of the peer's process. It ends with the chaos phase or with
-/// the process.
+/// A client attached to one peer process. It stops when the chaos phase ends or the process exits.
 pub struct Client<P> {
     /// The shared state of the run.
     pub shared: Rc<Shared>,
-    /// The peer to which it sends requests.
+    /// The peer that receives this client's requests.
     pub peer: Rc<P>,
-    /// Its unique number.
+    /// The unique client number.
     pub number: u64,
     pub(super) rng: Rng,
-    /// The versions that it has seen.
+    /// The row versions that this client has seen.
     known: BTreeMap<Row, TxClock>,
-    /// The versions of the catalog's keys that it has seen.
+    /// The catalog key versions that this client has seen.
     keys: BTreeMap<String, u64>,
-    /// Whether it gives up soon, and uses only a few rows.
+    /// Whether this client uses short timeouts and only a few rows.
     hurried: bool,
 }
 
@@ -84,9 +83,9 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Acts only in the moment in which an isolated leader has a successor and does not know it.
-    /// Ordinary clients miss that moment, because they wait for the old leader. `machine` is the
-    /// index of the client's peer.
+    /// Sends requests only in the window when an isolated leader has been replaced but does not
+    /// know it yet. Ordinary clients miss this window because they are waiting for the old leader.
+    /// `machine` is the index of the client's peer.
     pub async fn race_elections(mut self, machine: usize) {
         self.hurried = true;
         while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
@@ -133,7 +132,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Once the faults have ended the mix is the usual one, so that every run has all kinds.
+    /// Revert to the default mix once the faults have ended, so that every run includes all request
+    /// types.
     fn draw_request(&mut self) -> Request {
         let favoured = if self.shared.has_healed.get() { &[][..] } else { &self.shared.plan.favoured };
         let weight = |request: &Request| match request {
@@ -153,7 +153,7 @@ impl<P: Peer> Client<P> {
         Instant::now() + Duration::from_millis(if self.hurried { 80 } else { millis })
     }
 
-    /// A random row; half of the time one of a few contended ones.
+    /// Picks a random row. Half of the picks come from a small set of hot rows.
     fn row(&mut self) -> Row {
         let among = if self.hurried || self.rng.one_in(2) { 8 } else { self.shared.plan.keys };
         Row { table: TABLE, key: Bytes::from(format!("row-{:03}", self.rng.below(among))) }
@@ -199,7 +199,7 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// A read that must show everything acknowledged up to a random age.
+    /// Picks a random staleness bound for a read.
     fn lately(&mut self) -> When {
         When::Within(self.rng.between(0, 5_000) * 1000)
     }
@@ -240,8 +240,8 @@ impl<P: Peer> Client<P> {
         times.get(place).copied()
     }
 
-    /// Generates a transaction ID. For half of them the anchor is the cohort of the first row, as
-    /// for those that servers generate.
+    /// Generates a transaction ID. Half of the IDs are anchored in the first row's cohort, like
+    /// server-generated IDs.
     pub(super) fn id(&mut self, first: &Row) -> TxId {
         let random: [u8; 16] = {
             let (a, b) = (self.rng.draw().to_be_bytes(), self.rng.draw().to_be_bytes());
@@ -290,7 +290,7 @@ impl<P: Peer> Client<P> {
             let at = since.map_or(When::Present, When::At);
             let Some((time, value)) = self.read_row(row.clone(), at).await else { return };
             since = Some(time);
-            // The checkers find invalid values.
+            // Invalid values are caught later by the checkers.
             balances.push(value.and_then(|value| Balance::decode(&value)).unwrap_or_default().amount);
         }
         // These reads may have taken a long time, and there must be no writes after the chaos
@@ -373,8 +373,8 @@ impl<P: Peer> Client<P> {
         }
     }
 
-    /// Reads a row just before one of its versions. The write of that version began at `began`, so
-    /// the older one must still be retained for a while.
+    /// Reads a row at a timestamp just before one of its versions. That version's write started at
+    /// `began`, so the previous version must still be retained for a while.
     async fn look_back(&mut self, row: Row, time: TxClock, began: Instant) {
         let at = When::At(time.prev());
         let call = self.shared.begin(self.number, Asked::Read { row: row.clone(), at });
@@ -522,7 +522,7 @@ impl<P: Peer> Client<P> {
         self.shared.end(self.number, call, Answer::Scanned { until, rows, complete });
     }
 
-    /// Reads or writes a key of the catalog.
+    /// Reads or writes a catalog key.
     async fn key(&mut self) {
         let key = format!("key-{}", self.rng.below(3));
         let invoked = self.shared.invoked();
@@ -617,7 +617,7 @@ impl Kind {
     }
 }
 
-/// Checks that the calls to the catalog's keys are linearizable.
+/// Checks that the calls on catalog keys are linearizable.
 ///
 /// The version of a write with an unknown outcome is unknown. Therefore, every version that was
 /// read, and that no successful write returned, is attributed to one of these writes, as long as

@@ -20,13 +20,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The port on which peers accept connections from peers.
+/// The listen port for peer connections.
 pub(super) const PEER_PORT: u16 = 6278;
 
 /// How long clients continue after all faults have ended, in ms. A cell without faults must serve
 /// requests, whatever happened before.
 const CALM_MILLIS: u64 = 6_000;
-/// How much longer they continue at most, until they have done [`System::ENOUGH`], in ms.
+/// The maximum extra time for clients to reach [`System::ENOUGH`], in ms.
 const CATCH_UP_MILLIS: u64 = 30_000;
 
 /// An incident that takes longer than this, in ms, is stuck.
@@ -116,7 +116,7 @@ fn execute<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), String>
     shared.trace.say(|| "chaos begins".into());
     shared.phase.set(Phase::Chaos);
     let end = shared.millis() + plan.chaos_millis;
-    // By chance, a few kinds of faults may have had all the turns.
+    // By chance, only a few kinds of faults may have been injected so far.
     let is_over = |shared: &Shared| {
         end <= shared.millis()
             && (plan.rollback.is_some()
@@ -185,7 +185,7 @@ fn until<'a>(
     }
 }
 
-/// The process of a peer.
+/// Runs a simulated peer process.
 async fn peer<S: System>(
     system: Rc<S>,
     shared: Rc<Shared>,
@@ -247,7 +247,7 @@ pub(super) fn start_clients<P: Peer>(shared: &Rc<Shared>, peer: &Rc<P>, index: u
     }
 }
 
-/// Checks the state of the peer regularly.
+/// Polls the peer's state.
 async fn watch<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) {
     let mut rounds = 0u64;
     loop {
@@ -349,7 +349,7 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
                     tries -= 1;
                 }
             }
-            // An administrator would also give up an atlas that has been superseded.
+            // An administrator would likewise abandon a superseded atlas.
             let newer = matches!(&order, Order::Atlas(cohorts) if *cohorts != shared.goal());
             if give_up < Instant::now() && matches!(order, Order::Recover(_)) {
                 shared.break_with(format!("the forced recovery does not end: {why}"));
@@ -396,8 +396,8 @@ impl Drop for UnderWay<'_> {
 /// After this many failed attempts to forget a host, the atlas is changed to use other hosts.
 const TRIES_TO_FORGET: u32 = 20;
 
-/// The same atlas with another host instead of `gone`. If no other host is available, the cohort
-/// shrinks by two.
+/// Returns the atlas with `gone` replaced by another host. If no other host is available, the
+/// cohort shrinks by two.
 fn without(goal: &[BTreeSet<HostId>], gone: HostId, hosts: &BTreeSet<HostId>) -> Vec<BTreeSet<HostId>> {
     let one = |cohort: &BTreeSet<HostId>| {
         let mut cohort = cohort.clone();

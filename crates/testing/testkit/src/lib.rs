@@ -1,5 +1,5 @@
-//! Support for the tests of all crates: paths in the repository, and reports of what the standard
-//! harness cannot report. `.ci/run` reads skips and missed latency limits from the output.
+//! Test support shared by all crates: repository paths, and reporting that the standard harness
+//! lacks. `.ci/run` parses the output for skipped tests and missed latency limits.
 #![forbid(unsafe_code)]
 
 use std::fmt::Display;
@@ -28,8 +28,8 @@ pub fn crate_dirs() -> Vec<PathBuf> {
     found
 }
 
-/// Reports that the current test, or a part of it, does not run. `prerequisite` is one word for
-/// what is missing. CI fails unless `.ci/allowed-skips` lists it.
+/// Reports that all or part of the current test was skipped. `prerequisite` is a one-word name for
+/// what is missing. CI fails unless it is listed in `.ci/allowed-skips`.
 pub fn skip(prerequisite: &str, why: impl Display) {
     let (thread, why) = (std::thread::current(), why.to_string().replace('\n', " "));
     let line = format!("SKIPPED {prerequisite}: {}: {}\n", thread.name().unwrap_or("a test"), why.trim());
@@ -50,11 +50,11 @@ pub fn has_programs(programs: &[&str]) -> bool {
     })
 }
 
-/// Checks an upper limit on real time, which a busy machine can exceed without any fault.
+/// Checks a wall-clock latency limit, which even correct code can exceed on a busy machine.
 ///
-/// A miss is reported as a skip, and the test continues, so that its other checks still decide its
-/// result. CI reruns such a test once, and fails if it is late again. Never use this for a result,
-/// or for a condition that must become true.
+/// A missed limit is reported as a skip, and the test continues, so that its other checks still
+/// determine the result. CI reruns the test once, and fails if it misses the limit again. Never use
+/// this to check a result or a condition that must eventually hold.
 #[track_caller]
 pub fn assert_latency(took: Duration, limit: Duration) {
     if limit <= took {

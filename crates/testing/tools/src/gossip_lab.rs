@@ -102,8 +102,8 @@ pub async fn run(args: GossipLabArgs) -> Result<Exit, CliError> {
     }
     stopper.send_replace(());
     let all_gone = async { while connections.join_next().await.is_some() {} };
-    // Then the remaining connections are closed. The page retries its request when a server is
-    // back.
+    // Any connections left after the grace period are closed. The page retries its request once the
+    // server is back.
     let _ = tokio::time::timeout(GRACE, all_gone).await;
     output::out("stopped");
     Ok(Exit::Done)
@@ -122,7 +122,7 @@ fn reachable(addr: SocketAddr) -> String {
 }
 
 async fn serve(lab: Arc<Lab>, stream: TcpStream, mut stop: watch::Receiver<()>) {
-    // If this fails, responses are only slower.
+    // A failure here only affects latency.
     let _ = stream.set_nodelay(true);
     let service = service_fn(move |request| {
         let lab = lab.clone();

@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DifferenceKind {
-    /// This cell has no version of it.
+    /// The row is missing from this cell.
     MissingHere,
     /// This cell has an older version.
     OlderHere,
-    /// The other cell has no version of it.
+    /// The row is missing from the other cell.
     MissingThere,
     /// The other cell has an older version.
     OlderThere,
@@ -28,7 +28,7 @@ impl DifferenceKind {
     }
 }
 
-/// Asks for the next step of a check or a repair.
+/// A request for the next step of a check or repair.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct CheckRequest {
@@ -38,9 +38,10 @@ pub struct CheckRequest {
     pub deep: bool,
     /// The progress returned by the previous step; `None` for the first step.
     pub progress: Option<CheckProgress>,
-    /// The step ends after about this many rows.
+    /// The approximate maximum number of rows to process in this step.
     pub limit: Option<usize>,
-    /// Compares only these rows, each `TABLE/KEY`, with their values.
+    /// Restricts the comparison to these rows, given as `TABLE/KEY`. Their values are also
+    /// compared.
     pub rows: Option<Vec<String>>,
 }
 
@@ -50,7 +51,7 @@ pub struct CheckRequest {
 pub struct CheckProgress {
     /// The row at which the next step begins; `None` at the end.
     pub next: Option<String>,
-    /// The rows that were compared.
+    /// The number of rows compared.
     pub rows: u64,
     /// The number of rows that differ and were not repaired.
     pub differing: u64,
@@ -83,16 +84,16 @@ pub struct CheckStep {
     pub remaining: Vec<String>,
 }
 
-/// A row in which two cells differ.
+/// A row that differs between two cells.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowDifference {
     /// `TABLE/KEY`.
     pub row: String,
-    /// How it differs.
+    /// The kind of difference.
     pub kind: DifferenceKind,
-    /// The origin of its version in this cell.
+    /// The origin of this cell's version of the row.
     pub here: Option<String>,
-    /// The origin of its version in the other cell.
+    /// The origin of the other cell's version of the row.
     pub there: Option<String>,
     /// Whether this cell adopted the other cell's version.
     pub repaired: bool,
@@ -103,9 +104,9 @@ pub struct RowDifference {
 pub struct CheckResult {
     /// The other cell.
     pub with: String,
-    /// When it ended.
+    /// The completion time.
     pub ended: u64,
-    /// The rows that were compared.
+    /// The number of rows compared.
     pub rows: u64,
     /// The number of rows that differ.
     pub differing: u64,
@@ -118,12 +119,12 @@ pub struct CheckResult {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GeoFindings {
-    /// The conflicts in all cells since midnight, UTC.
+    /// The number of conflicts across all cells since midnight UTC.
     pub conflicts_today: u64,
     /// The number of divergent writes that have been neither reapplied nor dropped.
     #[serde(rename = "openStrays")]
     pub open_divergent_writes: u64,
-    /// The last results of checks.
+    /// The most recent check results.
     pub checks: Vec<CheckResult>,
 }
 
@@ -138,11 +139,11 @@ pub struct PeerSums {
     pub at: u64,
     /// The hosts of each cohort of the cell.
     pub cohorts: Vec<(RaftGroupId, BTreeSet<HostId>)>,
-    /// For each replica on this peer, the sums by the name of the range.
+    /// The checksums for each replica on this peer, keyed by range name.
     pub replicas: Vec<(RaftGroupId, BTreeMap<String, ReplicaSum>)>,
 }
 
-/// The rows of a range in one replica.
+/// The row count and checksum for one range in one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReplicaSum {
     /// The number of rows that have a value.

@@ -15,33 +15,34 @@ pub const RANGES_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 const KEEP_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
-/// A group as an administrator writes it. Every cell of the group gets the same document.
+/// A replication group's configuration, written by an administrator. The same document is applied
+/// to every cell in the group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct GeoDocument {
     /// The cells, by their names in the group.
     pub cells: BTreeMap<String, GeoMember>,
-    /// The tables, or ranges of their keys.
+    /// The replicated tables or key ranges.
     pub tables: Vec<SharedTable>,
     /// How long history is retained for an unreachable cell, such as `7d`.
     pub keep: Option<String>,
     /// When the cells compare their rows, such as `daily 03:00`.
     pub check: Option<String>,
-    /// The rate limit of each link, in bytes of rows per second.
+    /// The rate limit for each link, in bytes of row data per second.
     pub bytes_per_second: Option<std::num::NonZeroU64>,
 }
 
-/// A cell of a group.
+/// A cell in a replication group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GeoMember {
-    /// Its ID.
+    /// The cell ID.
     pub cell: CellId,
-    /// URLs of the data ports of some of its peers.
+    /// The data port URLs for some of the cell's peers.
     pub at: Vec<String>,
 }
 
-/// A table in a group, or a range of its keys.
+/// A replicated table or key range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SharedTable {
@@ -51,11 +52,11 @@ pub struct SharedTable {
     pub key: Option<String>,
     /// The first key after the range.
     pub end: Option<String>,
-    /// The cell that accepts writes at first, or [`ALL_CELLS`].
+    /// The cell that initially accepts writes, or [`ALL_CELLS`].
     pub writer: String,
 }
 
-/// A range of a document, with the ID that its table has in one cell.
+/// A range from a group document, with the table name resolved to its ID in one cell.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Share {
     /// The table.
@@ -64,7 +65,7 @@ pub struct Share {
     pub keys: KeyRange,
     /// The table's name.
     pub name: String,
-    /// The writer that the document names; `None` for all cells.
+    /// The writer specified in the document. `None` if all cells accept writes.
     pub writer: Option<String>,
 }
 
@@ -193,7 +194,7 @@ fn parse_keep(text: &str) -> Option<Duration> {
 pub struct Layout {
     /// The IDs of the cells, by name.
     pub cells: BTreeMap<String, CellId>,
-    /// The shared ranges of tables.
+    /// The replicated key ranges.
     pub shares: Vec<Share>,
 }
 

@@ -1,12 +1,12 @@
-//! Lists of conflicts and of divergent writes, and the decisions of operators about them.
+//! Listings of conflicts and divergent writes, and operator decisions on them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A page of a list that all cells of a group contribute to.
+/// One page of a listing gathered from all cells in a replication group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeoListing<T> {
-    /// The entries. A page may be empty although more follow.
+    /// The entries. A page may be empty even if more pages follow.
     pub entries: Vec<T>,
     /// The cursor for the next page.
     pub next: Option<String>,
@@ -17,11 +17,11 @@ pub struct GeoListing<T> {
 /// A client's write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedWrite {
-    /// The cell that accepted it.
+    /// The cell that accepted the write.
     pub cell: String,
     /// The write's timestamp in that cell. Pass it as `Read-TxClock` to read the value.
     pub time: u64,
-    /// Its origin, `TIME@SITE`.
+    /// The write's origin, as `TIME@SITE`.
     pub origin: String,
 }
 
@@ -42,11 +42,11 @@ pub struct ListedConflict {
 pub struct ListedDivergentWrite {
     /// `TABLE/KEY`.
     pub row: String,
-    /// Where and when it was written.
+    /// The cell and timestamp of the write.
     pub written: ListedWrite,
-    /// The type of its value; `None` for a deletion.
+    /// The content type of the value; `None` for a deletion.
     pub content_type: Option<String>,
-    /// Its value, if that is UTF-8.
+    /// The value, if it is valid UTF-8.
     pub value: Option<String>,
     /// The percent-encoded value, if it is not UTF-8.
     pub escaped_value: Option<String>,
@@ -56,7 +56,7 @@ pub struct ListedDivergentWrite {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DivergentWriteDecision {
-    /// Whether to write them again. Otherwise they are dropped.
+    /// Whether to reapply the writes instead of dropping them.
     pub take: bool,
     /// Restricts the decision to one row, `TABLE/KEY`.
     pub row: Option<String>,

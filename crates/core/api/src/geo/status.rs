@@ -5,17 +5,17 @@ use crate::geo::checks::GeoFindings;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A group, as one of its cells sees it.
+/// One cell's view of a replication group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GeoStatus {
     /// The group's name.
     pub name: String,
-    /// The name of this cell in it.
+    /// This cell's name within the group.
     pub cell: String,
     /// The document version: the number of documents applied to the group in this cell.
     pub version: u64,
-    /// Its ranges.
+    /// The replicated ranges.
     pub ranges: Vec<RangeStatus>,
     /// The links from the other cells to this one.
     pub links: Vec<LinkStatus>,
@@ -23,7 +23,7 @@ pub struct GeoStatus {
     pub findings: GeoFindings,
 }
 
-/// A range of a group.
+/// The status of a replicated range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RangeStatus {
@@ -56,7 +56,7 @@ pub struct LinkStatus {
     pub complete_until: Option<u64>,
     /// The replication lag: the age of `complete_until`.
     pub lag_seconds: Option<f64>,
-    /// The rows that arrived in the last second.
+    /// The number of rows received in the last second.
     pub rows_per_second: f64,
     /// Whether the other cell's batches become visible here atomically and in order. False during a
     /// full sync.
@@ -65,7 +65,7 @@ pub struct LinkStatus {
     /// for it.
     #[serde(rename = "lapsed")]
     pub beyond_retention: bool,
-    /// Why the link makes no progress.
+    /// The reason that the link is stalled.
     pub waits: Option<String>,
     /// When the link stalled.
     pub waits_since: Option<u64>,
@@ -74,19 +74,19 @@ pub struct LinkStatus {
     pub full_syncs: Vec<FullSyncStatus>,
 }
 
-/// A full sync of all rows of a range: its initial copy, or a later one after a long absence.
+/// A full sync of a range: either the initial copy, or a resync after a long outage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct FullSyncStatus {
     /// The table and, for a partial range, its key bounds.
     pub range: String,
-    /// The rows of the other cell that were seen so far.
+    /// The number of the other cell's rows processed so far.
     pub rows: u64,
-    /// The rows here that the other cell has deleted.
+    /// The number of local rows that the other cell has deleted.
     pub deletions: u64,
-    /// The keys of the first few of those rows.
+    /// The keys of the first few deleted rows.
     pub first_deletions: Vec<String>,
-    /// Whether these deletions wait for an operator.
+    /// Whether the deletions are awaiting operator approval.
     pub needs_consent: bool,
 }
 
@@ -96,18 +96,18 @@ pub struct FullSyncStatus {
 pub struct NewWriter {
     /// The table and, for a partial range, its key bounds.
     pub range: String,
-    /// The cell that accepts its writes now.
+    /// The cell that now accepts writes to the range.
     pub writer: String,
     /// For each previous writer, the timestamp up to which the new writer has its writes.
     pub has_until: BTreeMap<String, u64>,
 }
 
-/// A group in the list.
+/// An entry in the list of replication groups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeoLine {
-    /// Its name.
+    /// The group name.
     pub name: String,
-    /// The name of this cell in it.
+    /// This cell's name within the group.
     pub cell: String,
     /// The names of the other cells.
     pub others: Vec<String>,

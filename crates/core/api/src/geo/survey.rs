@@ -15,13 +15,13 @@ pub struct GeoPlan {
     pub version: u64,
     /// Whether the document differs from the current one.
     pub changes: bool,
-    /// Its ranges.
+    /// The ranges in the document.
     pub ranges: Vec<RangePlan>,
-    /// Its other cells, by name.
+    /// The other cells in the document, by name.
     pub others: BTreeMap<String, MemberPlan>,
 }
 
-/// A range of a planned document.
+/// A range in a proposed document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RangePlan {
@@ -33,13 +33,13 @@ pub struct RangePlan {
     pub id: TableId,
     /// Whether the range is new in this cell.
     pub is_new: bool,
-    /// Its rows in this cell. `None` if they could not be counted in time.
+    /// The range's row count in this cell. `None` if counting timed out.
     pub rows: Option<u64>,
-    /// The size of their keys and values, estimated from the first rows.
+    /// The total size of the keys and values, extrapolated from the first rows.
     pub bytes: Option<u64>,
 }
 
-/// Another cell of a planned document.
+/// A remote cell in a proposed document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MemberPlan {
@@ -55,25 +55,26 @@ pub struct MemberPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CellRoutes {
-    /// Its name in the group.
+    /// The cell's name within the group.
     pub name: String,
-    /// Its ID.
+    /// The cell ID.
     pub cell: CellId,
-    /// Its cohorts, in atlas order.
+    /// The cell's cohorts, in atlas order.
     pub cohorts: Vec<CohortRoute>,
-    /// How far it is behind each other cell. `None` before the initial copy is complete.
+    /// The replication lag behind each of the other cells. `None` until the initial copy is
+    /// complete.
     pub lag_millis: BTreeMap<String, Option<u64>>,
     /// The error that prevented fetching the cell's routes.
     pub trouble: Option<String>,
 }
 
-/// A cohort of some cell.
+/// The routing information for one cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CohortRoute {
-    /// Its hosts.
+    /// The cohort's hosts.
     pub hosts: BTreeSet<HostId>,
-    /// Its leader.
+    /// The cohort's leader.
     pub leader: Option<HostId>,
     /// The address of the leader's data port.
     pub addr: Option<String>,

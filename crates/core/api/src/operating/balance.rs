@@ -56,7 +56,7 @@ pub struct Balanced {
     pub summary: String,
 }
 
-/// Parses the peers of `--spread`, and checks that the cell knows them.
+/// Parses the peers given to `--spread`, and checks that they are known to the cell.
 pub(super) fn peers_of(status: &CellStatus, spread: &[String]) -> Result<Vec<Over>, PlanError> {
     let wrong = |why: String| PlanError::new(why, "correct --spread");
     let over: Vec<Over> = spread.iter().map(|peer| peer.parse()).collect::<Result<_, _>>().map_err(wrong)?;
@@ -146,8 +146,9 @@ fn copied(share: &Share, to: &BTreeSet<HostId>) -> f64 {
     share.bytes as f64 * to.difference(&share.hosts).count() as f64
 }
 
-/// Takes the moves of `goal` that fit into `budget` bytes, the most useful per byte first. A cohort
-/// makes its whole move or none, because a part might put two replicas into one failure domain.
+/// Selects the moves from `goal` that fit within `budget` bytes, in order of benefit per byte. Each
+/// cohort's move is all-or-nothing, because a partial move might put two replicas in one failure
+/// domain.
 fn step(now: &[Share], goal: &[BTreeSet<HostId>], mut budget: f64) -> Vec<BTreeSet<HostId>> {
     // The change in bytes on each host that a move causes.
     let shifts = |at: usize| {
@@ -183,7 +184,7 @@ mod tests {
     use crate::operating::plan::tests::status;
     use serde_json::json;
 
-    /// A cell of four peers, whose cohorts of 1 GiB are all on these hosts.
+    /// A four-peer cell with 1 GiB cohorts, all placed on the given hosts.
     fn cell(cohorts: usize, hosts: &[&str]) -> CellStatus {
         let cohort = |index: usize| {
             json!({"index": index, "group": index + 1, "state": "settled", "origin": hosts, "target": hosts,

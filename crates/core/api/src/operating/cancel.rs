@@ -1,4 +1,4 @@
-//! Plans the cancellation of the cohort moves or the resharding that a status shows in progress.
+//! Plans the cancellation of in-progress cohort moves or resharding.
 
 use super::{PlanError, reshard};
 use crate::format::count;
@@ -6,10 +6,11 @@ use crate::status::{CellStatus, CohortState};
 use skein_model::HostId;
 use std::collections::BTreeSet;
 
-/// What a cancellation does.
+/// A cancellation plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cancellation {
-    /// The atlas to apply on the version of the status. `None` if there is nothing to cancel.
+    /// The atlas to apply, conditional on the atlas version in the status. `None` if there is
+    /// nothing to cancel.
     pub targets: Option<Vec<BTreeSet<HostId>>>,
     /// The message to print after the cancellation.
     pub message: String,

@@ -9,7 +9,7 @@ use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-/// With more old cohorts than this, only their number is shown.
+/// The maximum number of old cohorts to list individually. Above this, only a count is shown.
 const NAMED_MAX: usize = 8;
 
 /// The hosts of each cohort in the target atlas.

@@ -20,25 +20,25 @@ pub struct BalanceSchedule {
     pub at: TimeOfDay,
     /// The maximum amount of data that a run copies.
     pub move_max: MoveLimit,
-    /// The peers, as `--spread` names them.
+    /// The peers, in `--spread` syntax.
     pub spread: Vec<String>,
 }
 
 impl BalanceSchedule {
-    /// Checks that the schedule names peers of this cell.
+    /// Checks that the peers in the schedule belong to this cell.
     pub fn check(&self, status: &CellStatus) -> Result<(), PlanError> {
         peers_of(status, &self.spread).map(drop)
     }
 }
 
-/// A run of the schedule.
+/// A scheduled rebalancing run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalanceRun {
-    /// When it began, in microseconds since 1970.
+    /// The start time, in microseconds since 1970.
     pub time: u64,
     /// The peer that performed the run.
     pub host: HostId,
-    /// What it did, or why it did nothing.
+    /// A summary of the run, or the reason that it made no changes.
     pub outcome: String,
 }
 

@@ -33,9 +33,9 @@ pub enum Over {
     All,
     /// One peer: `HOST[=CAPACITY][@ZONE[/RACK…]]`.
     One {
-        /// Its ID.
+        /// The host ID.
         host: HostId,
-        /// Its capacity in bytes. `None` if all peers have the same.
+        /// The capacity in bytes. `None` if all peers have equal capacity.
         capacity: Option<u64>,
         /// See [`Site::domains`].
         domains: Vec<String>,
@@ -77,9 +77,11 @@ impl FromStr for Over {
 pub struct SpreadRequest {
     /// The peers.
     pub spread: Vec<Over>,
-    /// Replicas per cohort. By default as many as now, and at least 3 if there are enough peers.
+    /// Replicas per cohort. Defaults to the current count, with a minimum of 3 if there are enough
+    /// peers.
     pub replicas: Option<usize>,
-    /// The number of cohorts. By default as many as now, or about four per peer in a first atlas.
+    /// The number of cohorts. Defaults to the current count, or about four per peer for the initial
+    /// atlas.
     pub cohorts: Option<usize>,
 }
 
@@ -88,8 +90,8 @@ pub struct SpreadRequest {
 pub struct Proposal {
     /// The hosts of each cohort.
     pub targets: Vec<BTreeSet<HostId>>,
-    /// Names the peers that would hold nothing, and the flags that change that. `None` if every
-    /// peer holds something.
+    /// A hint listing the peers that would hold no data, and the flags that would put them to use.
+    /// `None` if all peers are used.
     pub advice: Option<String>,
 }
 
@@ -142,7 +144,7 @@ fn most_replicas(sites: &[Site]) -> usize {
     sites.len().saturating_sub(1) | 1
 }
 
-/// Names the peers that would hold nothing, and the flags that would change that.
+/// Lists the peers that would hold no data, and the flags that would put them to use.
 fn advice(now: &[Share], sites: &[Site], replicas: usize, targets: &[BTreeSet<HostId>]) -> Option<String> {
     let idle = |targets: &[BTreeSet<HostId>]| -> Vec<HostId> {
         let hosts = sites.iter().map(|site| site.host);

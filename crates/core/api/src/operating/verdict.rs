@@ -16,8 +16,8 @@ pub struct Diagnosis {
     pub well: bool,
     /// A human-readable, one-line summary.
     pub summary: String,
-    /// How many further peers may fail while every cohort and the catalog keep a majority. `None`
-    /// without an atlas.
+    /// The number of additional peer failures that every cohort and the catalog can tolerate
+    /// without losing quorum. `None` if there is no atlas.
     pub may_fail: Option<usize>,
     /// The active alerts, and faults that have not raised an alert yet.
     pub problems: Vec<CellProblem>,
@@ -31,7 +31,7 @@ pub struct CellProblem {
     pub reported: ReportedAlert,
     /// What alerts of this kind mean.
     pub meaning: &'static str,
-    /// What to do about them.
+    /// The recommended action.
     pub action: &'static str,
 }
 
@@ -65,7 +65,7 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
 fn with_coming_alerts(status: &CellStatus) -> Vec<ReportedAlert> {
     let mut alerts = status.alerts.clone();
     let mut add = |kind, subject: String, detail: &str| {
-        // Only the alerts about peers are sure to have the same subjects as here.
+        // Only peer alerts are guaranteed to use the same subject strings as this function.
         let is_same = |it: &Alert| it.kind == kind && (kind != AlertKind::PeerDown || it.subject == subject);
         if !status.alerts.iter().any(|it| is_same(&it.alert)) {
             let alert = Alert { kind, subject, detail: detail.to_owned() };

@@ -1,4 +1,4 @@
-//! Applies changes of apps, and describes them for the audit trail.
+//! Applies app changes, and describes them for the audit trail.
 
 use crate::command::{Refusal, Subject};
 use crate::content::check_version;
@@ -6,7 +6,7 @@ use crate::state::CatalogState;
 use skein_model::apps::AppChange;
 use std::sync::Arc;
 
-/// The state after a change of the apps; `None` if it is the same.
+/// Applies an app change and returns the new state, or `None` if nothing changed.
 pub(crate) fn change(before: &CatalogState, change: &AppChange) -> Result<Option<CatalogState>, Refusal> {
     if let AppChange::Put(name, version) = change {
         let current = before.apps.apps.get(name).map_or(0, |app| app.version.number);

@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The number of changes that are kept.
 pub const CHANGES_KEPT: usize = 1000;
-/// The longest description of a change, in bytes.
+/// The maximum length of a change description, in bytes.
 const CHANGE_BYTES_MAX: usize = 64 << 10;
 /// The maximum total size of all descriptions, in bytes.
 const BYTES_KEPT: usize = 1 << 20;
 
-/// What a change is about.
+/// The category of an audited change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AuditSubject {
     /// The atlas.
@@ -26,7 +26,7 @@ pub enum AuditSubject {
     Schema,
     /// The access list, the tokens, and the apps, which act as users.
     Access,
-    /// The members of the cell, and its groups.
+    /// Cell membership and replication groups.
     Members,
     /// A forced recovery.
     Recovery,
@@ -35,13 +35,14 @@ pub enum AuditSubject {
 /// A change that a user made.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditRecord {
-    /// When the user asked for it, by the cell's clock.
+    /// The time of the request, according to the cell's clock.
     pub time: TxClock,
     /// The user's name.
     pub user: String,
-    /// What the change is about.
+    /// The category of the change.
     pub subject: AuditSubject,
-    /// What has changed. Texts are shown as the fields that were removed and added.
+    /// A description of the change. Document changes are shown as a diff of removed and added
+    /// fields.
     pub change: String,
 }
 
@@ -83,8 +84,8 @@ impl AuditTrail {
     }
 }
 
-/// Describes what a command changed. `None` for the users' keys, which are data, and for a text
-/// that is equivalent to the previous one.
+/// Describes what a command changed. Returns `None` for user keys, which count as data, and for a
+/// document that is equivalent to its previous version.
 ///
 /// All replicas must describe a command identically, so changing the wording requires a new version
 /// of the catalog's log entries.

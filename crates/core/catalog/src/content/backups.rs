@@ -1,4 +1,4 @@
-//! Applies changes of the backup schedule, of history pins and of the restore record.
+//! Applies changes to the backup schedule, history pins and the restore record.
 
 use crate::backups::BackupChange;
 use crate::state::CatalogState;
@@ -6,7 +6,7 @@ use crate::state::CatalogState;
 /// The maximum number of pins. Beyond it, the pin that expires first is evicted.
 const PINS_MAX: usize = 64;
 
-/// The state after a change; `None` if it is the same.
+/// Applies a change and returns the new state, or `None` if nothing changed.
 pub(super) fn change(before: &CatalogState, change: &BackupChange) -> Option<CatalogState> {
     let mut state = before.clone();
     match change {

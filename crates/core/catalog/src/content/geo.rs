@@ -1,11 +1,11 @@
-//! Applies changes of replication between cells, and describes them for the audit trail.
+//! Applies geo-replication changes, and describes them for the audit trail.
 
 use crate::command::{Refusal, Subject};
 use crate::geo::group::WriterChange;
 use crate::geo::state::GeoChange;
 use crate::state::CatalogState;
 
-/// The state after a change of a group; `None` if it is the same.
+/// Applies a change to a replication group and returns the new state, or `None` if nothing changed.
 pub(crate) fn change(
     before: &CatalogState,
     group: &str,

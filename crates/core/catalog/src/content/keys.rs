@@ -18,12 +18,12 @@ pub struct KeyEntry {
     pub value: Value,
 }
 
-/// All keys. Removed ones leave no trace.
+/// The stored keys. Deletions do not leave tombstones.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, KeyEntry>", into = "BTreeMap<String, KeyEntry>")]
 pub struct Keys {
     entries: BTreeMap<String, KeyEntry>,
-    /// The size of all keys, values and media types together.
+    /// The total size of all keys, values and media types.
     bytes: usize,
 }
 
@@ -41,13 +41,12 @@ impl From<Keys> for BTreeMap<String, KeyEntry> {
 }
 
 impl Keys {
-    /// The value of a key. `None` if it has none.
+    /// Returns a key's value, or `None` if the key is absent.
     pub fn get(&self, key: &str) -> Option<&KeyEntry> {
         self.entries.get(key)
     }
 
-    /// Up to `max` keys that begin with `prefix` and come after `after`, in the order of their
-    /// bytes.
+    /// Lists up to `max` keys that begin with `prefix` and sort after `after`, in byte order.
     pub fn list<'a>(
         &'a self,
         prefix: &'a str,
@@ -75,7 +74,7 @@ impl Keys {
         self.entries.is_empty()
     }
 
-    /// The size of all keys, values and media types together, in bytes.
+    /// The total size of all keys, values and media types, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -104,7 +103,7 @@ impl Keys {
         Ok((index, true))
     }
 
-    /// Removes a key. Returns 0, and whether the key was there.
+    /// Removes a key. Returns version 0, and whether the key existed.
     pub(crate) fn delete(&mut self, key: &str, expect: KeyExpect) -> Result<(u64, bool), Refusal> {
         check_key(key)?;
         self.check(key, expect)?;

@@ -44,8 +44,8 @@ pub(crate) fn put(
     let goes_there = change.cohorts.iter().map(|it| &it.hosts).eq(targets.iter().map(Cohort::target));
     let came_from = before.atlas.cohorts.iter().map(Cohort::origin).eq(targets.iter().map(Cohort::target));
     let mut next = change.clone();
-    // A new cohort that has dropped its rows does not import them again in this resharding. A new
-    // one begins after all have dropped them.
+    // Once a new cohort has dropped its rows, it does not import them again in this resharding.
+    // Another resharding starts after all new cohorts have dropped their rows.
     let then = match change.phase {
         ReshardPhase::Cancelled => (!came_from).then(|| targets.to_vec()),
         _ if goes_there => None,
@@ -99,8 +99,8 @@ fn begin(before: &CatalogState, index: u64, targets: &[Cohort]) -> Result<Catalo
     Ok(touched(state))
 }
 
-/// Records the loss of the directory of a host that is no longer a member, which may cost a new
-/// cohort its majority.
+/// Records that a former member's directory is lost, which may leave a new cohort without a
+/// majority.
 ///
 /// If the cohort has no other host and no rows are moving yet, it gets a new Raft group, which is
 /// initialised when the host joins with another directory. If the resharding was cancelled, the
@@ -144,7 +144,7 @@ fn touched(mut state: CatalogState) -> CatalogState {
     state
 }
 
-/// Continues the resharding as far as this progress allows.
+/// Advances the resharding as far as the reported progress allows.
 pub(crate) fn advance(
     before: &CatalogState,
     index: u64,
@@ -231,7 +231,7 @@ pub(crate) fn advance(
     Ok(go_on(state, index))
 }
 
-/// The number of groups of earlier reshardings that [`CatalogState::ended`] keeps.
+/// The maximum number of Raft groups from earlier reshardings retained in [`CatalogState::ended`].
 const EARLIER_GROUPS_MAX: usize = 256;
 
 /// Records the first lineage that is reported for each replaced group. `None` if nothing changes.

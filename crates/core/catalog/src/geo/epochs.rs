@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 /// Identifies an epoch. The ordering breaks ties between epochs that were created concurrently.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EpochId {
-    /// The number of changes of the writer.
+    /// The number of times that the writer has changed.
     pub number: u64,
     /// Whether the epoch began with a failover.
     pub forced: bool,
-    /// The site that added it.
+    /// The site that created the epoch.
     pub site: SiteId,
 }
 
@@ -44,7 +44,7 @@ pub struct DivergentSpan {
     pub until: TxClock,
 }
 
-/// See the [module](self).
+/// A range's tree of writer epochs. See the [module documentation](self).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Epochs(BTreeMap<EpochId, Epoch>);
 
@@ -104,7 +104,7 @@ impl Epochs {
     /// Merges in the epochs known to another cell.
     pub fn merge(&mut self, other: &Epochs) {
         if self.0.len() == 1 && 1 < other.0.len() {
-            // A cell that joins late has the first writer from a later version of the document.
+            // A cell that joined late took its initial writer from a later version of the document.
             self.0.clear();
         }
         for (id, epoch) in &other.0 {

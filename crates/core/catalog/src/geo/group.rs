@@ -7,29 +7,31 @@ use skein_api::geo::document::{GeoDocument, Layout, Share};
 use skein_model::{KeyRange, Origin, SiteId, TableId, TxClock};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A group, as one of its cells sees it.
+/// One cell's view of a replication group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeoGroup {
-    /// Its name.
+    /// The group name.
     pub name: String,
     /// Distinguishes the group from earlier groups of the same name.
     pub id: u64,
-    /// Its document.
+    /// The configuration document.
     pub document: GeoDocument,
     /// The document version: the number of documents applied to the group in this cell.
     pub number: u64,
-    /// The name of this cell in it.
+    /// This cell's name within the group.
     pub me: String,
-    /// Its ranges, in ascending order. Cells with the same [`Layout`] have them in the same order.
+    /// The replicated ranges, in ascending order. The order is identical in all cells with the same
+    /// [`Layout`].
     pub ranges: Vec<GeoRange>,
     /// All known sites, with the names of their cells. A name is empty until the site reports it.
     pub sites: BTreeMap<SiteId, String>,
-    /// The last epochs of ranges whose boundaries later documents have changed. A writer that was
-    /// unreachable at the time learns from them that it was replaced.
+    /// The final epochs of ranges whose boundaries were changed by later documents. They allow a
+    /// writer that was unreachable at the time to discover that it was replaced.
     pub(super) reshaped: Vec<RangeEpochs>,
-    /// The version of the cell's groups with the last change that needs a fence.
+    /// The geo-replication configuration version of the last change that required a fence.
     pub fence: u64,
-    /// When all cohorts set that fence. Until then the group is *unsettled*, and its links wait.
+    /// The timestamp at which all cohorts set `fence`. Until then, the group is *unsettled* and its
+    /// links are paused.
     pub fenced_at: Option<TxClock>,
     /// Other cells may need the history after this timestamp.
     pub pinned: TxClock,
@@ -37,14 +39,15 @@ pub struct GeoGroup {
     pub rollback: Option<Rollback>,
 }
 
-/// The recovery of a cell that was rolled back, such as to a snapshot of its disks.
+/// The recovery state of a cell that was rolled back, for example to a disk snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
     /// Whether the fence is set, and the cell has recorded what it may have lost.
     pub has_begun: bool,
-    /// Whether its cohorts may have lost different amounts, so that no watermark can be trusted.
+    /// Whether different cohorts may have lost different amounts of data, in which case no
+    /// watermark can be trusted.
     pub is_partial: bool,
-    /// The IDs of the ranges, each with a cell from which it has been recovered.
+    /// The completed recoveries, as pairs of range ID and source cell.
     pub(super) done: BTreeSet<(u64, String)>,
 }
 
@@ -53,28 +56,28 @@ pub struct Rollback {
 pub struct GeoRange {
     /// Identifies the range in this cell for as long as it is in the group.
     pub id: u64,
-    /// The ID of the earlier range whose watermarks it gets with the next fence.
+    /// The ID of the earlier range from which this range inherits its watermarks at the next fence.
     pub piece_of: Option<u64>,
-    /// Its table and keys.
+    /// The table and key bounds.
     pub share: Share,
     /// Versions after this timestamp are in the origin index. `None` until the first fence is set.
     pub indexed_after: Option<TxClock>,
     /// Whether the initial copy is complete, or reads need not wait for it.
     pub filled: bool,
-    /// Its writers; `None` if all cells write it.
+    /// The writer epochs; `None` if all cells accept writes to the range.
     pub epochs: Option<Epochs>,
-    /// A change of the writer that takes effect with the next fence.
+    /// A writer change that takes effect at the next fence.
     pub pending: Option<WriterChange>,
-    /// The fence at which this cell found that it may have divergent writes, until they are
+    /// The fence at which this cell detected possible divergent writes. Cleared once they have been
     /// replaced.
     pub cleaning: Option<u64>,
-    /// The starts of the spans of divergent writes that were known at the last fence.
+    /// The start of each divergent write span known at the last fence.
     pub(super) known_divergent_writes: BTreeSet<(String, TxClock)>,
     /// Whether an operator has allowed the running full sync to delete many rows.
     pub may_delete: bool,
 }
 
-/// A change of the writer that an operator has asked for.
+/// A writer change requested by an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriterChange {
     /// A switchover of the range from this cell to another.
@@ -89,7 +92,7 @@ pub enum WriterChange {
     },
 }
 
-/// The sites and the epochs that a cell knows. Links spread them.
+/// The sites and epochs known to a cell, which are propagated over replication links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
     sites: BTreeMap<SiteId, String>,
@@ -147,8 +150,8 @@ impl GeoRange {
         self.awaits_cleaning(me) && self.epochs.as_ref().is_some_and(|it| it.last_open() == source)
     }
 
-    /// Whether this cell may have divergent writes although its own rows are the valid ones. No
-    /// other cell can replace them then, so it writes them again.
+    /// Whether this cell may have divergent writes even though its own rows are authoritative. In
+    /// that case no other cell can replace the writes, so this cell reapplies them.
     pub fn adopts_divergent_writes(&self, me: &str) -> bool {
         let is_valid = |it: &Epochs| it.writer() == me && (it.is_open() || it.present().forced);
         self.cleaning.is_some() && self.epochs.as_ref().is_some_and(is_valid)
@@ -280,8 +283,8 @@ impl GeoGroup {
 
     /// The timestamp after which other cells may still need this cell's history.
     ///
-    /// `own` are this cell's watermarks by range. `theirs` has what each cell that is within
-    /// retention has last reported; `None` if it has not reported yet.
+    /// `own` holds this cell's watermarks by range. `theirs` holds the latest report from each cell
+    /// within retention, or `None` for a cell that has not reported yet.
     pub fn low_watermark(
         &self,
         own: &[Watermarks],

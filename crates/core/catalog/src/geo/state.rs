@@ -18,21 +18,23 @@ use std::sync::Arc;
 
 const GROUPS_MAX: usize = 64;
 
-/// The groups of a cell.
+/// A cell's replication groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GeoState {
-    /// Rises with each change that needs a fence. Zero if the cell never had a group.
+    /// Increases with each change that requires a fence. Zero if the cell has never been in a
+    /// group.
     pub version: u64,
     /// The groups by name.
     pub groups: BTreeMap<String, Arc<GeoGroup>>,
-    /// The groups of the cell from whose backup this one was restored, with their tables. A write
-    /// to these would be based on old rows, and win over the newer ones in the other cells.
+    /// For a restored cell, the groups that the original cell belonged to, and their tables. A
+    /// write to these tables would be based on stale rows, yet would overwrite the newer rows in
+    /// other cells.
     pub former: BTreeMap<String, BTreeSet<TableId>>,
-    /// The next unused ID of a group or range.
+    /// The next unused group or range ID.
     next_id: u64,
 }
 
-/// A change of one group.
+/// A change to a replication group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GeoChange {
     /// Adds the group, or replaces its document.
@@ -44,13 +46,13 @@ pub enum GeoChange {
         /// The expected [number](GeoGroup::number); zero for a new group.
         if_number: Option<u64>,
     },
-    /// This cell leaves the group. Its rows stay.
+    /// Removes this cell from the group. The cell keeps its rows.
     Remove,
     /// Changes the writer of the ranges that the cell writes, or that the lost cells write.
     Writer {
         /// The change.
         change: WriterChange,
-        /// Only for the ranges of this table.
+        /// Restricts the change to this table's ranges.
         table: Option<TableId>,
     },
     /// Merges in another cell's lineage.
@@ -66,7 +68,7 @@ pub enum GeoChange {
     },
     /// This cell begins to accept writes.
     Open {
-        /// The IDs of the ranges, with the epochs that open.
+        /// The range IDs, each with the epoch to open.
         ranges: Vec<(u64, EpochId)>,
         /// All subsequent writes get timestamps after this one.
         start: TxClock,
@@ -75,18 +77,18 @@ pub enum GeoChange {
     Filled(Vec<u64>),
     /// A full sync has ended.
     Synced {
-        /// The ID of its range.
+        /// The range ID.
         range: u64,
-        /// The [cleaning](GeoRange::cleaning) that it has done.
+        /// The [cleaning](GeoRange::cleaning) that the full sync completed.
         cleaned: Option<u64>,
     },
     /// The full syncs of the ranges with these IDs may delete many rows.
     AllowDeletions(Vec<u64>),
     /// Other cells need only the history after this timestamp.
     Pin(TxClock),
-    /// The cell of the restored backup was in the group with these tables.
+    /// Records that the cell from which the backup was taken replicated these tables in the group.
     Restored(BTreeSet<TableId>),
-    /// Another cell has a write of this cell that this cell lacks.
+    /// This cell is missing one of its own writes, which another cell still has.
     RolledBack {
         /// The timestamp of that write.
         lost: TxClock,
@@ -132,7 +134,7 @@ impl GeoState {
         self.groups.values().find_map(|group| Some((group, &group.ranges[group.position(table, key)?])))
     }
 
-    /// The groups that have rows of a table; all groups for `None`.
+    /// The groups that replicate rows from `table`, or all groups if `table` is `None`.
     pub fn of_table(&self, table: Option<TableId>) -> impl Iterator<Item = &Arc<GeoGroup>> {
         let has = move |group: &&Arc<GeoGroup>| {
             table.is_none_or(|it| group.ranges.iter().any(|r| r.share.table == it))
@@ -150,7 +152,7 @@ impl GeoState {
         self.former.iter().find(|(_, tables)| tables.contains(&table)).map(|(name, _)| name)
     }
 
-    /// A range that has some of these keys, and whose initial copy is not complete.
+    /// Finds a range that overlaps `keys` and has not completed its initial copy.
     pub fn filling(&self, table: TableId, keys: &KeyRange) -> Option<(&Arc<GeoGroup>, &GeoRange)> {
         let is_it = |it: &&GeoRange| !it.filled && it.share.table == table && it.share.keys.overlaps(keys);
         self.groups.values().find_map(|group| Some((group, group.ranges.iter().find(is_it)?)))
@@ -227,7 +229,7 @@ impl GeoState {
         }
     }
 
-    /// Makes all groups recover from their other cells, because this one may have lost writes.
+    /// Starts recovery from the other cells in every group, because this cell may have lost writes.
     pub(crate) fn roll_back(&mut self) {
         for group in self.groups.values_mut().map(Arc::make_mut) {
             self.version += 1;
@@ -388,7 +390,8 @@ impl GeoState {
         Ok(())
     }
 
-    /// The range for a share of a new document. `old` are the ranges of the previous document.
+    /// Builds the range for `share` in a new document. `old` holds the ranges from the previous
+    /// document.
     fn range(&mut self, share: Share, me: &str, old: &[GeoRange]) -> Result<GeoRange, String> {
         if let Some(other) =
             self.groups.values().find(|it| it.ranges.iter().any(|it| it.share.overlaps(&share)))
@@ -415,7 +418,7 @@ impl GeoState {
         if let Some(busy) = overlapping.iter().find(|it| it.pending.is_some() || it.cleaning.is_some()) {
             return Err(format!("the writer of {} is changing; wait until that is over", busy.share));
         }
-        // A piece of a range keeps its watermarks and its epochs.
+        // A subrange inherits the watermarks and epochs of the original range.
         let whole = overlapping.iter().find(|it| it.share.keys.covers(&share.keys));
         let inherited = whole.filter(|_| share.writer.is_some());
         let epochs =
@@ -529,12 +532,12 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
             Some(WriterChange::HandOver { to }) if range.cleaning.is_none() => {
                 epochs.add(site, false, &to, [(known.me.clone(), time)].into());
             }
-            // Without an initial copy, all that the writer has ever written would be a divergent
-            // write.
+            // Without an initial copy, every write that the writer ever accepted would become
+            // divergent.
             Some(WriterChange::TakeOver { lost }) if marks.has_any() => {
                 let ends = lost.iter().map(|cell| (cell.clone(), known.reached(marks, cell))).collect();
                 epochs.add(site, true, &known.me, ends);
-                // A full sync has brought rows from beyond the watermarks.
+                // A full sync has copied rows that are newer than the watermarks.
                 range.cleaning = range.cleaning.or(is_syncing.then_some(known.fence));
             }
             _ => {}

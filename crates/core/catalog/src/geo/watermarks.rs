@@ -5,8 +5,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::{Origin, SiteId, TxClock};
 use std::collections::BTreeMap;
 
-/// For each site, the origin timestamp up to which a cell has applied all writes of a range of
-/// keys.
+/// For each site, the origin timestamp up to which a cell has applied all writes to a key range.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermarks(pub BTreeMap<SiteId, TxClock>);
 

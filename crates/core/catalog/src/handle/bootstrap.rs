@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long a promise is valid.
 const PROMISE: Duration = Duration::from_secs(10);
-/// The timeout for the replies of all hosts.
+/// The timeout for collecting replies from all hosts.
 const ASK_FOR: Duration = Duration::from_secs(2);
 /// How long to look for the hosts of an atlas before treating them as unknown.
 const FIND_FOR: Duration = Duration::from_secs(3);
@@ -33,13 +33,13 @@ const FIND_FOR: Duration = Duration::from_secs(3);
 /// allows for disk latency.
 const ELECT_FOR: Duration = Duration::from_secs(10);
 
-/// This peer's part in a bootstrap.
+/// This peer's bootstrap state.
 pub(crate) struct BootstrapState {
     /// The host that has this peer's promise, and when the promise expires.
     promised: Mutex<Option<(HostId, Instant)>>,
     /// The bootstrap that this peer has begun.
     pub(crate) intent: Mutex<Option<Bootstrap>>,
-    /// Held during a bootstrap, so that there is one at a time.
+    /// Held during a bootstrap to prevent concurrent bootstraps.
     pub(crate) busy: tokio::sync::Mutex<()>,
 }
 
@@ -65,7 +65,7 @@ impl BootstrapState {
         std::mem::replace(&mut *locked(&self.intent), intent)
     }
 
-    /// Gives the promise to a founder, unless another one has it. Returns the host that has it.
+    /// Grants the promise to `founder` unless another founder holds it. Returns the current holder.
     fn promise(&self, founder: HostId) -> HostId {
         let now = Instant::now();
         let mut promised = self.promised();
@@ -99,7 +99,7 @@ enum Asked {
 impl Inner {
     pub(crate) fn promise(&self, founder: HostId) -> CatalogReply {
         let bootstrap_id = self.known.state().bootstrap_id;
-        // An unfinished bootstrap of this peer takes precedence.
+        // This peer's own unfinished bootstrap takes precedence.
         let unfinished = self.bootstrap.intent().is_some();
         let to = if unfinished { self.me.host } else { self.bootstrap.promise(founder) };
         CatalogReply::Promised { store: self.me.store, bootstrap_id, to }
@@ -253,7 +253,8 @@ impl Inner {
         self.execute(by, bootstrap, deadline).await
     }
 
-    /// Carries out a bootstrap. From here on it will be finished, after a restart if necessary.
+    /// Executes a bootstrap. From this point it always runs to completion, resuming after a restart
+    /// if necessary.
     pub(crate) async fn execute(
         &self,
         by: Option<Requester>,
@@ -299,7 +300,8 @@ impl Inner {
             // The bootstrap is retried after a restart, and then found to be done.
             tracing::warn!(%error, "cannot delete the record of the completed bootstrap; the next start does it");
         }
-        // The file exists from now on: a directory that has rows but no catalog is damaged.
+        // Create the file now, because a directory that has rows but no catalog is considered
+        // damaged.
         if let Err(error) = self.group().checkpoint().await {
             tracing::warn!(%error, "write the catalog's file");
         }
@@ -309,7 +311,8 @@ impl Inner {
     /// Continues a bootstrap that a crash interrupted. If it had not taken effect and others have
     /// bootstrapped the cell since, it is dropped.
     pub(crate) async fn resume(&self, bootstrap: Bootstrap, deadline: Instant) -> Result<(), CatalogError> {
-        // A term means that the group has begun, so the bootstrap may have taken effect.
+        // A non-zero term means that the Raft group has started, so the bootstrap may have taken
+        // effect.
         let begun = self.group().role().borrow().term != 0;
         if !begun && !bootstrap.opened {
             let others: BTreeSet<HostId> =

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// The delay before a retry, and between checks for missed changes.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The timeout for a command of the supervisor.
+/// The timeout for a supervisor command.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay between two steps of a membership change.
@@ -73,14 +73,14 @@ async fn supervise(inner: Arc<Inner>) {
             observed.saw(inner.me.host, reached.version);
             supervisor::next_command(&reached, &observed)
         } else {
-            // A later leadership starts without observations; peers repeat their reports.
+            // Start the next leadership term with no observations; peers resend their reports.
             *inner.observed() = supervisor::Observed::default();
             None
         };
         if let Some(command) = command {
             let request = inner.request(command);
             match inner.propose(request, Instant::now() + TIMEOUT).await {
-                // There may be another step at once.
+                // Another step may be possible immediately.
                 CatalogReply::Changed(Ok(_)) | CatalogReply::Changed(Err(Refusal::NothingToAdvance)) => {
                     continue;
                 }
@@ -120,7 +120,7 @@ async fn gather_members(inner: Arc<Inner>) {
                 inner.observed().report(Report::of(RaftGroupId::CATALOG, term, version, Some(&wanted)));
                 inner.news.notify_one();
             }
-            // This is repeated often while a peer is away, and logged once.
+            // This step repeats frequently while a peer is down, so log it only once.
             let current = match &step {
                 Ok(Ok(step)) => format!("{:?}", std::mem::discriminant(step)),
                 other => format!("{other:?}"),
@@ -133,7 +133,7 @@ async fn gather_members(inner: Arc<Inner>) {
                         }
                         None => tracing::info!("the catalog has moved to its new members"),
                     },
-                    // The new leader continues.
+                    // The new leader will continue the change.
                     Ok(Err(GroupError::NotLeader { .. })) => {}
                     Ok(Err(error)) => {
                         tracing::warn!(%error, "cannot change the members of the catalog; retrying")

@@ -15,9 +15,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// The timeout for one host.
+/// The per-host request timeout.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// The first pause after a round without success. It doubles up to the longest pause.
+/// The initial backoff after a failed round. It doubles up to the maximum.
 const PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
@@ -28,7 +28,7 @@ const STRANGERS: usize = 3;
 const SPREAD_WITHIN: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// The hosts that may lead or know the leader, the likeliest first.
+    /// The hosts that may be the leader or know the leader, most likely first.
     fn round(&self) -> VecDeque<HostId> {
         let role = *self.group().role().borrow();
         let leading = role.leading.then_some(self.me.host);
@@ -86,8 +86,8 @@ impl Inner {
                     }
                     Ok(CatalogReply::Changed(Err(Refusal::TooOld { since, .. }))) => match &mut ask {
                         CatalogCall::Change(request) if !uncertain => {
-                            // The change has certainly not taken effect so far, so it can be sent
-                            // as a new one.
+                            // The change has definitely not taken effect, so it can be resent as a
+                            // new request.
                             (request.id, request.after) = (self.draw_id(), since);
                             asked.remove(&host);
                             round.push_front(host);
@@ -220,7 +220,7 @@ impl Inner {
             return;
         }
         let members = state.catalog_hosts();
-        // Only hosts that are reachable. A dead one would use up the time until the deadline.
+        // Query only reachable hosts, because a dead host would use up the remaining time.
         let reachable = self.link.reachable().into_iter().filter(|host| members.contains(host));
         let until = deadline.min(Instant::now() + TIMEOUT);
         let have = state.version;
@@ -240,7 +240,7 @@ impl Inner {
         CatalogReply::Elsewhere { leader: leader.filter(|leader| *leader != self.me.host) }
     }
 
-    /// Confirms that this peer leads, and that everything acknowledged before is applied here.
+    /// Confirms that this peer is the leader, and has applied all previously acknowledged changes.
     pub(crate) async fn barrier(&self, deadline: Instant) -> Result<(), CatalogReply> {
         let role = *self.group().role().borrow();
         if !role.leading {
@@ -320,8 +320,8 @@ impl Inner {
         }
     }
 
-    /// Waits until this peer knows the change that it has just made, if possible, so that a client
-    /// that changes something and then reads here sees it.
+    /// Waits, if possible, until the change is visible on this peer, so that clients can read their
+    /// own writes here.
     pub(crate) async fn follow(&self, index: u64, deadline: Instant) {
         let have = self.known.state().version;
         if index <= have {

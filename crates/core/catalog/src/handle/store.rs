@@ -30,7 +30,7 @@ pub enum Freshness {
 }
 
 impl Catalog {
-    /// Reads a key. `None` if it has no value.
+    /// Reads a key. Returns `None` if the key is absent.
     pub async fn get_key(
         &self,
         key: &str,
@@ -45,9 +45,8 @@ impl Catalog {
         }
     }
 
-    /// Lists up to `max` keys that begin with `prefix` and come after `after`, in the order of
-    /// their bytes. The list may be shorter although there are more keys; only an empty one is the
-    /// end.
+    /// Lists up to `max` keys that begin with `prefix` and sort after `after`, in byte order. Fewer
+    /// keys may be returned even if more remain; only an empty list marks the end.
     pub async fn list_keys(
         &self,
         prefix: &str,
@@ -68,8 +67,8 @@ impl Catalog {
         }
     }
 
-    /// Waits until the version of a key differs from `version`, and returns its value then. 0
-    /// stands for no value. If nothing changes within `wait`, returns the same version.
+    /// Waits until a key's version differs from `version`, then returns its value. Version 0 means
+    /// that the key is absent. If nothing changes within `wait`, returns the same version.
     ///
     /// A member that is behind `version` first waits until it has caught up. Several changes may
     /// appear as one.
@@ -104,7 +103,7 @@ impl Catalog {
         Err(odd_answer())
     }
 
-    /// The latest changes of the cell that users made, oldest first.
+    /// Returns the recent changes that users made to the cell, oldest first.
     pub async fn audit(&self, deadline: Instant) -> Result<Vec<AuditRecord>, CatalogError> {
         match self.inner.read_keys(CatalogCall::Audit, Freshness::Linearizable, deadline).await? {
             CatalogReply::Audit(records) => Ok(records),
@@ -112,7 +111,7 @@ impl Catalog {
         }
     }
 
-    /// Writes a key. The outcome has the key's new version.
+    /// Writes a key. The outcome contains the key's new version.
     pub async fn put_key(
         &self,
         key: &str,
@@ -125,7 +124,7 @@ impl Catalog {
         self.change(Command::PutKey { key: key.to_owned(), value, expect }, deadline).await
     }
 
-    /// Removes a key. The outcome indicates whether it was there.
+    /// Removes a key. The outcome indicates whether the key existed.
     pub async fn delete_key(
         &self,
         key: &str,
@@ -157,8 +156,8 @@ impl Inner {
         }
     }
 
-    /// Asks the members of the catalog, this peer first if it is one. The order of the others
-    /// changes with `turn`.
+    /// Queries the catalog members, starting with this peer if it is a member. `turn` varies the
+    /// order of the others.
     async fn read_members(
         &self,
         ask: CatalogCall,

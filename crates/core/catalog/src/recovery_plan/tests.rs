@@ -13,7 +13,7 @@ const FORK: &[(u64, u64)] = &[(1, 10), (2, 30)];
 
 type Replica = (u64, ReplicaCondition, &'static [(u64, u64)]);
 
-/// The plan for a group on the hosts 1, 2 and 3, of which only these replicas can be reached.
+/// Plans recovery for a group on hosts 1, 2 and 3, where only `replicas` are reachable.
 fn planned(group: RaftGroupId, replicas: &[Replica], keep: Option<u64>) -> RecoveryPlan {
     let hosts: BTreeSet<HostId> = [1, 2, 3].map(HostId).into();
     let expected = [ExpectedGroup { group, name: "a group".into(), hosts: hosts.clone() }];

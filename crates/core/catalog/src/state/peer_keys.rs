@@ -1,11 +1,11 @@
-//! The keys in the peers' certificates, and their revocation. When a host is forgotten, its keys
-//! are barred: its disk may be in other hands.
+//! Peer certificate keys and their revocation. When a host is forgotten, its keys are barred,
+//! because its disk may have been compromised.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{HostId, PeerKey};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The keys that hosts use, and those that no peer accepts any more.
+/// The active and barred certificate keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerKeys {
     hosts: BTreeMap<HostId, HostKeys>,
@@ -14,7 +14,7 @@ pub struct PeerKeys {
     barred: BTreeSet<PeerKey>,
     /// The hosts whose keys have been barred. They may return with new ones.
     forgotten: BTreeSet<HostId>,
-    /// The host IDs that no peer accepts any more, with any key.
+    /// The host IDs that all peers reject, regardless of key.
     revoked: BTreeSet<HostId>,
 }
 
@@ -26,7 +26,7 @@ struct HostKeys {
 }
 
 impl PeerKeys {
-    /// Whether this is the latest key of the host.
+    /// Whether `key` is the host's latest key.
     pub fn has(&self, host: HostId, key: PeerKey) -> bool {
         self.hosts.get(&host).is_some_and(|keys| keys.latest == key)
     }
@@ -36,7 +36,7 @@ impl PeerKeys {
         self.barred.contains(&key)
     }
 
-    /// Whether a peer with this ID, and this key if it uses TLS, has lost its access.
+    /// Whether a peer is denied access because of its host ID or, with TLS, its key.
     pub fn rejects(&self, host: HostId, key: Option<PeerKey>) -> bool {
         self.is_revoked(host) || key.is_some_and(|key| self.is_barred(key))
     }

@@ -24,18 +24,18 @@ use std::sync::Arc;
 pub enum ReshardPhase {
     /// The resharding is being announced to the peers.
     Issuing,
-    /// Rows are imported.
+    /// Rows are being imported.
     Moving,
-    /// It was cancelled. The old cohorts keep the slices that have not moved.
+    /// The resharding was cancelled. The old cohorts keep the slices that have not moved.
     Cancelled,
 }
 
 /// A cohort that a resharding creates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewCohort {
-    /// Its group.
+    /// The cohort's Raft group.
     pub group: RaftGroupId,
-    /// The hosts that will hold its rows.
+    /// The hosts that will hold the cohort's rows.
     pub hosts: BTreeSet<HostId>,
     /// The group's initial members. Empty if a majority of their directories was lost after the
     /// resharding was cancelled.
@@ -60,7 +60,7 @@ impl NewCohort {
     }
 }
 
-/// A change of the number of cohorts.
+/// A change in the number of cohorts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resharding {
     /// The catalog version at which this phase began.
@@ -71,31 +71,32 @@ pub struct Resharding {
     pub cohorts: Vec<NewCohort>,
     /// The slices that their new cohorts have taken over.
     pub opened: BTreeSet<u32>,
-    /// After a cancellation, the groups that have stopped importing and have returned everything.
+    /// After a cancellation, the groups that have stopped importing and handed back all their
+    /// slices.
     pub dropped: BTreeSet<RaftGroupId>,
 }
 
 impl Resharding {
-    /// The number of slices, while a cell in this state is resharded.
+    /// The number of slices used to reshard a cell in the given state.
     pub(crate) fn slice_count(&self, state: &CatalogState) -> u32 {
         state.cohorts.len().max(self.cohorts.len()) as u32
     }
 }
 
-/// One slice of the rows.
+/// The move of one slice between cohorts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SliceMove {
-    /// Its number.
+    /// The slice number.
     pub number: u32,
-    /// Its rows.
+    /// The rows being moved.
     pub slice: Slice,
-    /// All rows of the cohort that it comes from.
+    /// All rows in the source cohort.
     pub of: Slice,
-    /// The group that it comes from.
+    /// The source Raft group.
     pub from: RaftGroupId,
-    /// The group that it moves to.
+    /// The destination Raft group.
     pub to: RaftGroupId,
-    /// Whether the new group has taken it over.
+    /// Whether the destination has taken over the slice.
     pub opened: bool,
 }
 
@@ -118,7 +119,7 @@ impl CatalogState {
         (0..all).map(slice_move).collect()
     }
 
-    /// The new cohort that has this group, during a resharding.
+    /// Looks up a new cohort by its Raft group during a resharding.
     pub fn new_cohort(&self, group: RaftGroupId) -> Option<&NewCohort> {
         self.resharding.as_ref()?.cohorts.iter().find(|it| it.group == group)
     }

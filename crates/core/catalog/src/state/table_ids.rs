@@ -1,5 +1,5 @@
-//! Table ID allocation: the set of all IDs that the schema has ever used. A new table must not get
-//! the ID, and with it the rows, of a dropped one.
+//! Table ID allocation: the set of all IDs that the schema has ever used. A new table must not
+//! reuse a dropped table's ID, because it would inherit that table's rows.
 
 use serde::{Deserialize, Serialize};
 use skein_model::TableId;
@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 /// The first ID for new tables. Users without a schema choose lower ones themselves.
 const FIRST: u64 = 0x1000;
-/// The server reserves the IDs from here on.
+/// IDs at or above this value are reserved for the server.
 const RESERVED: u64 = 0xFFFF_FFFF_0000_0000;
 /// The maximum number of ranges. Beyond it the smallest gap is closed, and its IDs count as used.
 const RANGES_MAX: usize = 1000;
 
-/// A growing set of IDs, as ranges by their first ID. There is a gap between any two ranges.
+/// A grow-only set of IDs, stored as non-adjacent ranges keyed by their first ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableIds(BTreeMap<u64, u64>);
 
@@ -36,7 +36,7 @@ impl TableIds {
         }
     }
 
-    /// Marks all IDs from the first one for new tables up to the greatest one of `other` as used.
+    /// Marks all IDs from `FIRST` up to the highest ID in `other` as used.
     pub(crate) fn skip_past(&mut self, other: &TableIds) {
         let Some((_, last)) = other.0.range(FIRST..RESERVED).next_back() else { return };
         // Ranges that overlap or touch the new one become part of it.
@@ -68,7 +68,7 @@ impl TableIds {
         self.0.range(..=id).next_back().is_some_and(|(_, last)| id <= *last)
     }
 
-    /// The lowest ID from `from` on that is free for a new table. `None` if there is none.
+    /// The lowest ID at or above `from` that is available for a new table, if any.
     pub fn unused_from(&self, TableId(from): TableId) -> Option<TableId> {
         let from = from.max(FIRST);
         let id = match self.0.range(..=from).next_back() {

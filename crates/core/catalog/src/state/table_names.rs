@@ -1,5 +1,5 @@
-//! Name reuse: when each table name last passed from one table to another. A timestamp from before
-//! that moment, sent with that name, may refer to the other table.
+//! Tracks when each table name was last reassigned to a different table. A request that uses the
+//! name with an earlier timestamp may refer to the previous table.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{Schema, TableId, TxClock};
@@ -44,7 +44,8 @@ impl TableNames {
 mod tests {
     use super::*;
 
-    /// When the tables 1 and 2 took their names over, after schemas at the times 1, 2, 3 and so on.
+    /// Applies the schemas at timestamps 1, 2, 3 and so on, and returns when tables 1 and 2 took
+    /// over their names.
     fn after(schemas: &[&str]) -> [u64; 2] {
         let (mut names, mut before) = (TableNames::default(), Schema::default());
         for (text, now) in schemas.iter().zip(1..) {

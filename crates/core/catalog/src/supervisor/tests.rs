@@ -1,4 +1,4 @@
-//! Moves from the first target to the end, with all interruptions.
+//! Tests cohort moves from start to finish, including interruptions.
 
 use super::*;
 use crate::{Bootstrap, BootstrapId, Content, Refusal, Request};
@@ -79,7 +79,7 @@ impl TestCatalog {
         report
     }
 
-    /// Runs the supervisor once. Returns whether it had a command.
+    /// Runs the supervisor once. Returns whether it issued a command.
     fn step(&mut self) -> bool {
         let command = next_command(&self.content.state, &self.observed);
         let acts = command.is_some();
@@ -164,7 +164,7 @@ fn having_seen_an_older_catalog_does_not_count() {
     test.all_see(&[1, 2, 3]);
     test.put(&[&[1, 2, 3]]);
     assert!(!test.step());
-    // A change of another cohort does not require all peers to confirm again.
+    // A change to another cohort does not require all peers to confirm again.
     test.all_see(&[1, 2, 3]);
     test.command(Command::PutSchema {
         text: "table a { id: 1; };".into(),
@@ -391,7 +391,7 @@ fn a_host_that_is_to_hold_the_rows_can_be_forgotten_on_the_way_since_nothing_set
     assert!(test.is_moving(0));
     test.may_forget(2).unwrap();
     assert_eq!(test.may_forget(1), Err(Refusal::LastCopies { host: HostId(1), cohort: 0 }));
-    // Also a host whose earlier move was interrupted.
+    // The same applies to a host whose earlier move was interrupted.
     test.put(&[&[1, 2, 4]]);
     assert_eq!(*test.lingering_voters(0), set(&[1, 2, 3]));
     test.may_forget(2).unwrap();
@@ -478,7 +478,7 @@ proptest! {
     ) {
         let mut test = TestCatalog::with(&[&[1u64][..]; 4]);
         let mut wanted = vec![set(&[1]); 4];
-        // The actual places of each group's replicas.
+        // The actual location of each group's replicas.
         let mut places = wanted.clone();
         let finish = (0..4).flat_map(|_| {
             let see = (1..=6).map(Event::See);
@@ -494,7 +494,8 @@ proptest! {
                 }
                 Event::See(id) => test.all_see(&[id]),
                 Event::Report { position, is_there } => {
-                    // A leader moves its group to where the catalog wants it, and reports that.
+                    // A leader moves its group to the hosts specified by the catalog, and reports
+                    // the result.
                     let replicas = test.content.state.wanted_replicas(position);
                     if is_there {
                         places[position] = replicas.iter().map(|r| r.host).collect();

@@ -1,4 +1,4 @@
-//! The bootstrap of a cell, and failed attempts.
+//! Tests cell bootstrap, including failed attempts.
 
 use super::world::{World, settled, soon, within};
 use skein_catalog::{CatalogError, Command, Refusal};
@@ -34,7 +34,7 @@ async fn an_atlas_put_anywhere_is_founded_by_its_first_host_and_known_everywhere
 async fn a_peer_that_is_no_member_routes_by_what_it_learned_after_a_restart_alone() {
     let mut world = World::of(&[1, 2]).await;
     world.at(2).put_atlas(None, vec![settled(&[1])], None, soon()).await.unwrap();
-    // The learned state is saved soon.
+    // Wait for the learned state to be saved.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     let disks = world.crash(2, 5).await;
     world.crash(1, 5).await;
@@ -112,7 +112,7 @@ async fn a_crash_at_any_moment_of_the_bootstrap_leaves_none_or_a_finished_one() 
             tokio::time::sleep(std::time::Duration::from_secs(3)).await;
             assert!(!world.state(1).is_bootstrapped() || world.at(1).info().leading);
         }
-        // In both cases there is one cell in the end.
+        // Either way, the result is a single cell.
         world.at(2).put_atlas(None, vec![settled(&[1])], None, within(60)).await.unwrap();
         assert_eq!(world.state(1).bootstrap_id, world.state(2).bootstrap_id);
     }

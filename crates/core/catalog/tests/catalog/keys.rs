@@ -1,4 +1,4 @@
-//! The users' store, through members of the catalog and through other peers.
+//! Tests access to the user key-value store from catalog members and from other peers.
 
 use super::world::{World, settled, soon, value, within};
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal};
@@ -119,8 +119,8 @@ async fn acknowledged_keys_survive_crashes_and_what_is_refused_says_why() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_whose_knowledge_is_old_is_not_mistaken_for_one_that_repeats_itself() {
     let world = one_member().await;
-    // More requests than the catalog remembers. Peer 2 does not see them, because it does not learn
-    // keys.
+    // Send more requests than the catalog remembers. Peer 2 does not see them, because keys are not
+    // replicated to it.
     for i in 0..1100 {
         world.at(1).put_key("k", value(&format!("{i}")), KeyExpect::Anything, soon()).await.unwrap();
     }

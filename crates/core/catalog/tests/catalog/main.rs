@@ -1,5 +1,5 @@
-//! Catalogs of several peers in one process, with a network and disks that fail on request. Time is
-//! simulated and stands still while there is work, so the tests take no longer than the work.
+//! Runs several peers' catalogs in one process, with network and disk fault injection. Time is
+//! simulated and advances only when all tasks are idle, so the tests never wait in real time.
 #![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod bootstrap;

@@ -8,7 +8,7 @@ use skein_model::{HostId, StoreId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Waits until the leader knows exactly these hosts as voters.
+/// Waits until the leader's voter set is exactly `hosts`.
 async fn voters(world: &World, hosts: &[u64]) -> u64 {
     let wanted: BTreeSet<HostId> = hosts.iter().copied().map(HostId).collect();
     for _ in 0..600 {
@@ -26,8 +26,7 @@ async fn voters(world: &World, hosts: &[u64]) -> u64 {
     panic!("{hosts:?} are not the voters: {infos:#?}");
 }
 
-/// The cohorts' leaders report that their replicas are where the catalog wants them, until the
-/// atlas is settled.
+/// Has the cohort leaders report that their replicas match the catalog, until the atlas is settled.
 async fn move_to(world: &World, at: u64, hosts: &[u64]) {
     world.at(at).put_atlas(None, vec![settled(hosts)], None, soon()).await.unwrap();
     for _ in 0..100 {

@@ -1,4 +1,4 @@
-//! Catalogs of several peers, and the network between them.
+//! A test harness with several peers' catalogs and a simulated network.
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -18,13 +18,13 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// The delay of a message.
+/// The message latency.
 const DELAY: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
 pub struct Net {
     up: Mutex<BTreeMap<HostId, (StoreId, Catalog)>>,
-    /// Pairs of sender and receiver between which messages are lost.
+    /// The sender and receiver pairs for which messages are dropped.
     cut: Mutex<BTreeSet<(HostId, HostId)>>,
     /// Hosts that a bootstrapped cell does not admit.
     turned_away: Mutex<BTreeSet<HostId>>,
@@ -159,7 +159,7 @@ impl Peers for Wire {
     }
 }
 
-/// What remains of a peer that is down.
+/// The persistent state of a stopped peer.
 #[derive(Clone)]
 pub struct Disks {
     pub files: MemDisk,
@@ -268,7 +268,7 @@ impl World {
         disks
     }
 
-    /// A power failure: what was not synced may be lost.
+    /// Simulates a power failure, in which unsynced data may be lost.
     pub async fn crash(&mut self, host: u64, seed: u64) -> Disks {
         let crashed = |disks: &Disks| Disks {
             files: disks.files.crash(seed),
@@ -321,7 +321,8 @@ async fn gossip(net: Arc<Net>, me: HostId, catalog: Catalog) {
             let summary = other.summary();
             catalog.saw(host, summary.version);
             if catalog.summary().version < summary.version {
-                // Tried again soon. If it never works, the test fails on the catalog.
+                // Errors are retried shortly. A persistent failure is caught by the test's catalog
+                // assertions.
                 let _ = catalog.catch_up(&summary, &[host], within(1)).await;
             }
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// How often [`Admin::change_access`] checks whether all peers have applied a change.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// The result of a change of users or tokens.
+/// The result of a change to users or tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessChanged {
     /// The version of the access list.

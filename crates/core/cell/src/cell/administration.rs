@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 impl Cell {
-    /// Waits until this peer uses a catalog that includes a change, so that the client finds the
-    /// change here. If that fails, gossip brings the catalog a little later.
+    /// Waits until this peer's catalog includes a change, so that the client can see the change
+    /// here. If the wait fails, the catalog arrives by gossip shortly afterwards.
     pub(crate) async fn catch_up(&self, outcome: Outcome, deadline: Instant) {
         // Without a change, the version is the same as before.
         let index = if outcome.changed { outcome.index } else { self.peer.catalog_state().version };
@@ -53,8 +53,8 @@ impl Monitor {
 }
 
 impl Admin {
-    /// Replaces the schema. Returns its new version once the change is durable, and in effect on
-    /// this peer. With `if_version`, only while the schema has that version.
+    /// Replaces the schema. Returns the new version once the change is durable and in effect on
+    /// this peer. If `if_version` is set, it must match the current schema version.
     ///
     /// # Errors
     ///
@@ -75,8 +75,8 @@ impl Admin {
         })
     }
 
-    /// Sets target cohorts. Returns the atlas's new version once the change is durable, and in
-    /// effect on this peer. With `if_version`, only while the atlas has that version.
+    /// Sets the target cohorts. Returns the new atlas version once the change is durable and in
+    /// effect on this peer. If `if_version` is set, it must match the current atlas version.
     ///
     /// # Errors
     ///
@@ -112,10 +112,10 @@ impl Admin {
     fn check_replicas_fit(&self, targets: &[Cohort]) -> Result<(), PutAtlasError> {
         let (atlas, max) = (self.atlas(), self.peer.options.log_options().groups_max());
         let mut replicas = BTreeMap::<HostId, usize>::new();
-        // The old cohorts of a resharding stay until it ends.
+        // During resharding, the old cohorts remain until it completes.
         let old = atlas.cohorts.iter().filter(|_| atlas.cohorts.len() != targets.len());
         for host in old.chain(targets).flat_map(Cohort::hosts) {
-            // The first replica is that of the catalog.
+            // Start at 1 to account for the catalog replica.
             *replicas.entry(host).or_insert(1) += 1;
         }
         match replicas.into_iter().find(|(_, count)| max < *count) {
@@ -145,12 +145,12 @@ impl Admin {
         })
     }
 
-    /// Waits until all peers that can be reached use a version of the catalog.
+    /// Waits until all reachable peers are using the given catalog version.
     pub async fn spread_catalog(&self, version: u64, deadline: Instant) {
         self.catch_up(Outcome { version, changed: true, index: version }, deadline).await;
     }
 
-    /// The record of a table, if it is dropped and can be restored.
+    /// Returns the record for a dropped table, if the table can still be restored.
     pub async fn dropped_table(
         &self,
         table: TableId,
@@ -160,12 +160,13 @@ impl Admin {
         read.value.map(|value| DroppedTable::decode(read.time, &value)).transpose()
     }
 
-    /// What would be kept of a table if it were dropped now.
+    /// The record that would be kept if the table were dropped now.
     pub fn record_of(&self, table: TableId) -> DroppedTable {
         DroppedTable::of(&self.schema(), table, self.peer.options.dropped_kept_for)
     }
 
-    /// Starts or ends draining: a draining peer leads nothing. Remembered across restarts.
+    /// Enables or disables draining. A draining peer does not act as a leader. The setting persists
+    /// across restarts.
     pub fn drain(&self, on: bool) {
         self.peer.gossip.drain(on);
     }
@@ -180,7 +181,7 @@ impl Admin {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PutSchemaError {
-    /// The text is not a schema. Nothing changed.
+    /// The text is not a valid schema. Nothing changed.
     #[error(transparent)]
     Schema(#[from] SchemaError),
     /// The catalog was not changed, or the outcome is unknown.
@@ -192,7 +193,7 @@ pub enum PutSchemaError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PutAtlasError {
-    /// The atlas breaks a rule. Nothing changed.
+    /// The atlas is invalid. Nothing changed.
     #[error(transparent)]
     Atlas(#[from] AtlasError),
     /// The atlas does not have the expected version. Nothing changed.

@@ -1,10 +1,10 @@
-//! The safety check for decommissioning a host: asks the leaders of cohorts whether they keep a
-//! quorum if its directory is forgotten.
+//! The safety check for decommissioning a host: asks cohort leaders whether they would still have a
+//! quorum if the host's directory were forgotten.
 //!
-//! The catalog itself counts hosts: it does not forget one without which a cohort has no majority
-//! ([`Refusal::LastCopies`]). But a host that returned with an empty directory does not vote until
-//! that is filled, which may take an hour. Until then the cohort still counts on the lost
-//! directory. Only the cohort's leader knows which directories vote.
+//! The catalog only counts hosts, and will not forget a host that a cohort needs for its majority
+//! ([`Refusal::LastCopies`]). However, a host that returns with an empty directory cannot vote
+//! until its data is rebuilt, which may take an hour. Until then, the lost directory still counts
+//! as a voter. Only the cohort's leader knows which directories are voters.
 //!
 //! [`Refusal::LastCopies`]: skein_catalog::Refusal::LastCopies
 
@@ -26,8 +26,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(200);
 enum Needed {
     /// The group has no leader, so it may have no majority without the host.
     NoLeader(RaftGroupId),
-    /// The group would have no majority, because it still counts on lost directories of these
-    /// hosts.
+    /// The group would lose its majority, because these hosts' lost directories still count as
+    /// voters.
     Filling(RaftGroupId, BTreeSet<HostId>),
 }
 
@@ -130,7 +130,8 @@ mod tests {
         (group, status)
     }
 
-    /// These reports, and one of a catalog that needs no host.
+    /// Combines the given cohort reports with a catalog report that does not block forgetting a
+    /// host.
     fn leaders<const N: usize>(cohorts: [(RaftGroupId, LedStatus); N]) -> BTreeMap<RaftGroupId, LedStatus> {
         cohorts.into_iter().chain([led(RaftGroupId::CATALOG, &[(1, 101)])]).collect()
     }
@@ -142,7 +143,7 @@ mod tests {
         state.cohorts[0].opened = true;
         let all = leaders([led(group, &[(1, 101), (2, 102), (3, 103)])]);
         assert_eq!(needed(&state, HostId(2), &all), None);
-        // Host 3 has another directory now, and the group does not count on that yet.
+        // Host 3 now has a different directory, which is not yet a voter in the group.
         state.members.insert(HostId(3), StoreId(203));
         assert_eq!(
             needed(&state, HostId(2), &all),

@@ -17,9 +17,9 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The maximum number of drives of one peer.
+/// The maximum number of drives per peer.
 const DRIVES_MAX: usize = 64;
-/// How long the list waits for the size of a drive's stores.
+/// The timeout for measuring a drive's stores when listing drives.
 const MEASURED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A validated change to the drives.
@@ -27,7 +27,7 @@ const MEASURED_WITHIN: Duration = Duration::from_secs(1);
 struct DrivePlan {
     /// The new drives, with their free bytes.
     new: Vec<(DriveEntry, u64)>,
-    /// The draining drives that stay.
+    /// The draining drives that will be kept in use.
     kept: BTreeMap<u64, Option<Geometry>>,
     drained: BTreeSet<u64>,
 }
@@ -38,8 +38,7 @@ impl Admin {
         self.peer.drives.clone()
     }
 
-    /// Checkpoints all cohorts of a cell of one peer, and returns their stores in the atlas's
-    /// order.
+    /// Checkpoints all cohorts in a single-peer cell, and returns their stores in atlas order.
     pub async fn checkpoint_stores(&self) -> Result<Vec<(RaftGroupId, Rows)>, String> {
         let mut stores = Vec::new();
         for group in self.peer.catalog_state().cohorts.iter().map(|facts| facts.group) {
@@ -53,7 +52,7 @@ impl Admin {
         Ok(stores)
     }
 
-    /// The drives of this peer: the data directory, and then the others by path.
+    /// Lists this peer's drives: the data directory first, then the others sorted by path.
     pub fn drives(&self) -> BoxFuture<'_, Vec<DriveStatus>> {
         Box::pin(async move {
             let set = &self.peer.drive_set;
@@ -144,7 +143,7 @@ impl PeerState {
         }
     }
 
-    /// Checks a change, and returns all its errors. Blocks.
+    /// Validates a change, and returns all errors found. Performs blocking I/O.
     fn plan_drives(&self, change: &DriveChange) -> Result<DrivePlan, Vec<String>> {
         let (set, table) = (&self.drive_set, self.drive_set.table());
         let find = |path: &Path| table.drives.iter().find(|(_, it)| it.path == path).map(|(id, _)| *id);

@@ -1,5 +1,5 @@
-//! The interface that features use on a peer besides rows: slices, clocks, alerts, jobs and peer
-//! services.
+//! Peer facilities that features use in addition to row access: slices, clocks, alerts, jobs and
+//! peer services.
 
 use crate::cell::Cell;
 use crate::peer::alerts::Alerts;
@@ -45,7 +45,7 @@ impl Cell {
         (0..routes.len()).filter_map(led).collect()
     }
 
-    /// The events that are written to a slice from now on. `None` if its replica has gone.
+    /// Subscribes to new events written to a slice. Returns `None` if the replica no longer exists.
     pub fn event_arrivals(&self, led: LedSlice) -> Option<EventArrivals> {
         Some(self.peer.router.replica(led.group)?.event_arrivals(led.slice))
     }
@@ -87,7 +87,8 @@ impl Cell {
         Box::pin(self.peer.client.request(host, service, body, deadline))
     }
 
-    /// The wall clock. Unlike [`Cell::now`], which on a follower is seconds ahead, it suits timers.
+    /// The wall clock time. Use this for timers instead of [`Cell::now`], which runs seconds ahead
+    /// on a follower.
     pub fn wall(&self) -> TxClock {
         TxClock(self.peer.wall())
     }

@@ -3,7 +3,7 @@
 use crate::cell::Cell;
 use std::ops::Deref;
 
-/// The operations of an administrator: atlas, schema, tables, users, drives and recovery.
+/// Administrative operations on the atlas, schema, tables, users, drives and recovery.
 pub struct Admin(Cell);
 
 /// The status of this peer and of the cell, for operators and tools.

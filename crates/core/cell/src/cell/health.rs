@@ -132,7 +132,7 @@ impl Monitor {
         })
     }
 
-    /// The tables of which any cohort has rows at a timestamp. One may be listed several times.
+    /// The tables that have rows in any cohort at a timestamp. The list may contain duplicates.
     pub async fn stored_tables(
         &self,
         time: TxClock,
@@ -157,7 +157,8 @@ impl Monitor {
         deadline: Instant,
     ) -> bool {
         while replica.closed() < at && Instant::now() < deadline {
-            // A follower gets closed timestamps from its leader for as long as it wants them.
+            // A follower receives closed timestamps from its leader only while there is demand for
+            // them.
             if replica.close_time(deadline).await.is_err() {
                 self.peer.read_demand.note(*group);
             }
@@ -166,7 +167,7 @@ impl Monitor {
         at <= replica.closed()
     }
 
-    /// Whether this peer can serve rows, itself or through other peers.
+    /// Whether this peer can serve rows, either locally or by forwarding to other peers.
     pub fn readiness(&self) -> Readiness {
         let peer = &self.peer;
         // Checked directly, because alerts lag slightly.

@@ -14,25 +14,26 @@ use skein_storage::rows::ScanRow;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// How many rows a query reads at the same time, and about how many bytes.
+/// The maximum number of rows, and the approximate number of bytes, that a query reads
+/// concurrently.
 const READS_AT_ONCE: usize = 16;
 const READ_BYTES_AT_ONCE: usize = 64 << 10;
 /// The maximum number of index rows and bytes that a query reads ahead.
 const KEYS_AT_ONCE: usize = 1024;
 const KEY_BYTES_AT_ONCE: usize = 64 << 10;
 
-/// The rows that a query by index returns.
+/// A query on a secondary index.
 #[derive(Debug, Clone)]
 pub struct IndexQuery {
     /// The table.
     pub table: TableId,
-    /// Its index.
+    /// The index to query.
     pub index: Index,
     /// The keys of the index's rows; see [`IndexKey::keys`].
     pub keys: KeyRange,
     /// Additional index keys that each row must have.
     pub also: Vec<IndexKey>,
-    /// The order of the index keys, and of the keys that share one.
+    /// The sort order for index keys, and for row keys with the same index key.
     pub order: Order,
     /// The read timestamp; `None` reads the current state.
     pub at: Option<TxClock>,
@@ -43,15 +44,15 @@ pub struct IndexScan {
     cell: Cell,
     query: IndexQuery,
     scan: Scan,
-    /// The keys of the index rows whose rows are not read yet.
+    /// The keys of index entries whose table rows have not been read yet.
     unread: VecDeque<Bytes>,
     /// The number of rows read concurrently. It grows as long as the rows are small.
     width: usize,
 }
 
 impl Cell {
-    /// Starts a query, even if the index is incomplete. Writes to unique indexes need that. For
-    /// clients, the crate `skein-values` checks first that the index is ready.
+    /// Starts a query even if the index is incomplete, as writes to unique indexes require. For
+    /// client queries, `skein-values` first checks that the index is ready.
     pub async fn search_index(
         &self,
         query: IndexQuery,
@@ -124,7 +125,7 @@ impl IndexScan {
         Ok(found)
     }
 
-    /// Counts all rows of the query.
+    /// Counts the rows that match the query.
     pub async fn count(mut self) -> Result<u64, RequestError> {
         let mut count = 0;
         while let rows @ 1.. = self.next(KEYS_AT_ONCE, KEY_BYTES_AT_ONCE).await?.len() {
@@ -135,8 +136,8 @@ impl IndexScan {
 }
 
 impl Cell {
-    /// The row that an index row names, if it has the index key. It may have expired, and a build
-    /// may have added an index key that the row had just lost.
+    /// Fetches the row referenced by an index entry, if the row still has that index key. The row
+    /// may have expired, or an index build may have added an entry that had just become stale.
     async fn indexed_row(
         &self,
         query: &IndexQuery,

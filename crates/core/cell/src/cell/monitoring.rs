@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 impl Monitor {
-    /// The replicas of cohorts on this peer, by group. For tools that check or compare them.
+    /// This peer's cohort replicas, by Raft group. Intended for tools that check or compare
+    /// replicas.
     pub fn replicas(&self) -> Vec<(RaftGroupId, Cohort)> {
         self.peer.groups.all()
     }

@@ -1,4 +1,4 @@
-//! On-demand garbage collection (`skein table reclaim`): makes all peers free the space of a
+//! On-demand garbage collection (`skein table reclaim`): makes all peers free the space used by a
 //! table's deleted data.
 
 use crate::cell::Admin;
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval between requests for the progress of other peers.
+/// The interval for polling other peers for progress.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// The timeout for a peer's response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -41,9 +41,9 @@ impl PeerState {
 }
 
 impl Admin {
-    /// Frees the disk space of a table's deleted data on all peers, as far as its retention allows.
-    /// Waits for the end until the deadline. The work continues afterwards; see
-    /// [`Admin::reclaim_progress`].
+    /// Frees the disk space used by a table's deleted data on all peers, subject to its retention.
+    /// Waits until the work completes or the deadline passes. Unfinished work continues in the
+    /// background; see [`Admin::reclaim_progress`].
     pub fn reclaim(&self, table: TableId, deadline: Instant) -> BoxFuture<'_, BTreeMap<HostId, PeerReclaim>> {
         Box::pin(async move {
             let mut peers = self.peer.reclaim_everywhere(AskReclaim { table, begin: true }).await;

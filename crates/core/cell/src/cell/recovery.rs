@@ -60,7 +60,7 @@ pub enum RecoveryError {
 /// The replicas and catalogs reported by the reachable peers.
 struct CellSurvey {
     newest: Arc<CatalogState>,
-    /// The state of each peer's own replica of the catalog.
+    /// The state of each peer's local catalog replica.
     applied: BTreeMap<HostId, Arc<CatalogState>>,
     reports: ReplicaReports,
 }
@@ -221,7 +221,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Waits a while for the forced groups to serve, so that the operator's next command works.
+    /// Waits a limited time for the forced groups to become available, so that the operator's next
+    /// command succeeds.
     async fn await_leaders(&self, plan: &RecoveryPlan) {
         let deadline = Instant::now() + LED_WITHIN;
         let forced = || plan.groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));

@@ -1,5 +1,5 @@
-//! Snapshot scans by scatter-gather: chooses one consistent timestamp for all cohorts that have
-//! rows of the slice, and merges their chunks by key.
+//! Scatter-gather snapshot scans: chooses one consistent timestamp for all cohorts that overlap the
+//! slice, and merges their chunks by key.
 
 pub(crate) mod cohort_rows;
 pub(crate) mod merge;
@@ -48,7 +48,7 @@ impl Cell {
         self.scan(request, deadline).await
     }
 
-    /// Starts a scan, and chooses one timestamp for all cohorts that have rows of the slice.
+    /// Starts a scan, using a single timestamp for all cohorts that overlap the slice.
     pub fn scan(&self, request: ScanRequest, deadline: Instant) -> BoxFuture<'_, Result<Scan, RequestError>> {
         Box::pin(async move {
             let deadline =
@@ -72,7 +72,7 @@ impl Cell {
         routes.check_on_disk(request.table)?;
         let window = request.window;
         let (order, from, end) = match request.order {
-            // No key lies before an empty end, and a position cannot express that.
+            // No key sorts before an empty end key, and a scan position cannot represent that case.
             Order::Descending if request.end != Some(Bytes::new()) => {
                 let from = ScanPosition { key: request.end.clone().unwrap_or_default(), time: TxClock::MAX };
                 (Order::Descending, from, Some(request.key.clone()))
@@ -296,8 +296,9 @@ impl Scan {
         cohort_rows::count(&self.rest.router, self.rest.spec, self.rest.start).await
     }
 
-    /// The meter that counts the scan's large values. If it has a permit and they do not fit,
-    /// [`Scan::next`] returns [`RequestError::Overloaded`], and can be retried.
+    /// The meter that accounts for the scan's large values. If the meter has a permit and the
+    /// values exceed the budget, [`Scan::next`] returns [`RequestError::Overloaded`] and can be
+    /// retried.
     pub fn meter(&self) -> &MemoryMeter {
         &self.rest.meter
     }

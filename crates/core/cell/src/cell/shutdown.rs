@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 /// A disk write that takes longer than this is considered hung.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
-/// The timeout for closing. Writing the memory to disk may take a while.
+/// The timeout for closing. Flushing in-memory data to disk may take a while.
 const CLOSED_WITHIN: Duration = Duration::from_secs(60);
-/// The interval between checks for a write that hangs.
+/// The interval between checks for a hung write.
 const LOOK: Duration = Duration::from_millis(200);
 
 impl Cell {
@@ -27,8 +27,8 @@ impl Cell {
     }
 
     async fn close_unless_disk_hangs(&self, grace: Duration) -> bool {
-        // Closing the stores may take long. Writing a small file shows quickly whether the disk
-        // hangs, which an idle log does not notice.
+        // Closing the stores can be slow. Writing a small file quickly reveals a hung disk, which
+        // an idle log would not detect.
         match tokio::time::timeout(HANGS_AFTER, self.peer.marks.keep()).await {
             Err(_) => return false,
             Ok(Err(error)) => tracing::warn!(%error, "cannot save the marks of this peer and others"),

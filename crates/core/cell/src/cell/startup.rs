@@ -48,7 +48,7 @@ use tokio::time::Instant;
 
 /// The timeout for bootstrapping a cell with this host alone.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(20);
-/// How long a peer waits for another one's clock before it may lead.
+/// How long a peer waits for a clock reading from another peer before it may become a leader.
 const COMPARED_WITHIN: Duration = Duration::from_secs(1);
 /// How long startup waits for the newest catalog.
 const CATALOG_WITHIN: Duration = Duration::from_secs(2);
@@ -62,7 +62,7 @@ impl Cell {
     ///
     /// `docs/format/index.md` describes the store's directory.
     pub fn open(options: CellOptions) -> BoxFuture<'static, Result<Cell, OpenError>> {
-        // Without the box, each calling crate would compile all tasks of a peer again.
+        // Without boxing, each calling crate would recompile all of the peer's tasks.
         Box::pin(Cell::assemble(options))
     }
 
@@ -169,8 +169,8 @@ impl Cell {
             // A replica that is its cohort's only voter leads immediately, and assigns timestamps
             // from this machine's clock.
             peer.clocks.compared(COMPARED_WITHIN).await;
-            // Tables may have been renamed while this peer was off. If the catalog has no majority,
-            // the peer uses the state that it knows.
+            // Tables may have been renamed while this peer was offline. If the catalog has no
+            // quorum, use the last known state.
             if let Err(error) = self.refresh(Instant::now() + CATALOG_WITHIN).await {
                 tracing::info!(%error, "cannot refresh the catalog; starting with the saved one");
             }
@@ -305,7 +305,7 @@ async fn open_drives(options: &CellOptions) -> Result<(Arc<dyn Drives>, Log), Op
     })?
 }
 
-/// The ID of this peer's replica of the catalog. It is the ID of the directory until the replica is
+/// The ID of this peer's catalog replica, which equals the directory ID until the replica is
 /// rebuilt.
 async fn catalog_replica_id(
     options: &CellOptions,
@@ -386,7 +386,7 @@ async fn open_catalog(
     Ok(catalog)
 }
 
-/// The number of processors; 1 if it is unknown.
+/// The number of CPUs, or 1 if unknown.
 fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, NonZeroUsize::get)
 }

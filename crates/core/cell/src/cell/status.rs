@@ -1,4 +1,4 @@
-//! The status of the whole cell, from the state of this peer and the reports of leaders.
+//! Builds the cell status from this peer's state and the leaders' reports.
 
 use crate::cell::{Cell, Monitor};
 use crate::rules::progress::{of_import, of_move};
@@ -15,8 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cell {
-    /// The position of the cohort, or slice, that has the rows with a hash, and its leader if
-    /// known.
+    /// The position of the cohort or slice that owns `hash`, and its leader if known.
     pub fn cohort_at(&self, hash: u32) -> Option<(usize, Option<HostId>)> {
         let routes = self.peer.routes.borrow();
         let slice_index = routes.slice_for(hash);
@@ -34,8 +33,8 @@ impl Monitor {
         Box::pin(async move { self.status_lately(deadline, Duration::ZERO).await })
     }
 
-    /// Like [`Monitor::status`], but the reports may be up to `age` old. So leaders are asked at
-    /// most that often, however many clients ask this peer.
+    /// Like [`Monitor::status`], but reuses reports up to `age` old. This limits how often leaders
+    /// are polled, regardless of the number of clients.
     pub fn status_lately(&self, deadline: Instant, age: Duration) -> BoxFuture<'_, CellStatus> {
         Box::pin(async move {
             let peer = &self.peer;
@@ -80,7 +79,7 @@ impl Monitor {
                     let reported = led.get(&group);
                     let local = peer.groups.get(group);
                     let role = local.as_ref().map(|cohort| *cohort.leader().borrow());
-                    // Without a majority there is no leader, whichever was known last.
+                    // Without a majority there is no leader, regardless of the last known leader.
                     let known = match &local {
                         Some(cohort) => {
                             role.and_then(|it| it.leader).filter(|_| cohort.is_led()).map(|it| it.host)
@@ -139,7 +138,7 @@ impl Monitor {
         })
     }
 
-    /// All known peers by ascending host, including this one.
+    /// All known peers, including this one, sorted by host ID.
     pub fn peers(&self) -> Vec<PeerStatus> {
         let peer = &self.peer;
         let (state, view, options) = (peer.catalog_state(), peer.gossip.look(), &peer.options);

@@ -37,15 +37,15 @@ use tokio::time::Instant;
 mod catch_up;
 mod live;
 
-/// The memory for the chunks of all cohorts while a watcher follows new writes.
+/// The total chunk memory across all cohorts while a watcher is following new writes.
 pub(crate) const HELD_BYTES: usize = 128 << 10;
-/// The maximum interval between closed timestamps, if there is a new one.
+/// The maximum interval between closed timestamp events, provided that the timestamp has advanced.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 /// The timeout for choosing the end timestamp of a pass over the history.
 const SETTLE_WITHIN: Duration = Duration::from_secs(10);
 /// The interval at which to check whether a timestamp is closed.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// The pause between two passes, if the first one did not reach the remembered changes.
+/// The delay before another pass, if the previous pass did not catch up with the buffered changes.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 
 /// The rows and versions to watch.
@@ -64,7 +64,7 @@ pub struct WatchRequest {
     pub slice: Slice,
 }
 
-/// An event of a watch.
+/// An event delivered by a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WatchEvent {
     /// A batch of versions. The versions of each row are in timestamp order.
@@ -78,12 +78,12 @@ pub struct Watch {
     source: WatchSource,
     /// The last returned closed timestamp.
     closed: Option<TxClock>,
-    /// When it was returned.
+    /// When `closed` was returned.
     said: Instant,
-    /// Whether versions were returned since.
+    /// Whether any versions have been returned since `closed`.
     rows_since: bool,
     stage: Stage,
-    /// Whether the last pass did not reach the remembered changes.
+    /// Whether the last pass failed to catch up with the buffered changes.
     pass_again: bool,
     _count: Counted,
 }
@@ -105,8 +105,8 @@ pub(crate) struct WatchSource {
 }
 
 impl WatchSource {
-    /// The history of each cohort: the rows before `end`, and their versions after `since` and up
-    /// to `until`. With `all`, it is an error if some of them may be gone.
+    /// Reads each cohort's history: for rows before `end`, the versions after `since` and up to
+    /// `until`. If `all` is set, fails when any of these versions may have been removed.
     fn history(
         &self,
         end: Option<Bytes>,
@@ -187,7 +187,7 @@ impl WatchSource {
         }
     }
 
-    /// Only the rows before a key.
+    /// Restricts the change reader to rows before `end`.
     fn pulls_before(&self, end: Bytes) -> Pull {
         let pulls = self.pulls();
         Pull { watched: Watched { end: Some(end), ..pulls.watched }, ..pulls }
@@ -256,8 +256,8 @@ impl Cell {
 }
 
 impl WatchSource {
-    /// Starts after `since`: with the remembered changes or, if they are not enough, with a pass
-    /// over the history.
+    /// Starts the watch after `since`, from the buffered changes if they reach back far enough, and
+    /// otherwise with a pass over the history.
     async fn first(&self, since: TxClock, deadline: Instant) -> Result<Stage, RequestError> {
         let pulls = self.pulls();
         let first = self.at.iter().map(|place| {
@@ -284,8 +284,8 @@ impl WatchSource {
 }
 
 impl Watch {
-    /// The meter that counts the watch's large values. If it has a permit and they do not fit,
-    /// [`Watch::next`] returns [`RequestError::Overloaded`].
+    /// The meter that accounts for the watch's large values. If the meter has a permit and the
+    /// values exceed the budget, [`Watch::next`] returns [`RequestError::Overloaded`].
     pub fn meter(&self) -> &MemoryMeter {
         &self.source.meter
     }

@@ -15,7 +15,7 @@ struct Raised {
     logged: Instant,
 }
 
-/// The alerts of one peer.
+/// A peer's active alerts.
 #[derive(Default)]
 pub struct Alerts {
     raised: Mutex<BTreeMap<(AlertKind, String), Raised>>,

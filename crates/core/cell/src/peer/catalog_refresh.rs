@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The timeout for one request, including an election.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval between requests of one peer, after the first [`BURST`] requests.
+/// The minimum interval between a peer's requests, after the first [`BURST`] requests.
 const EVERY: Duration = Duration::from_millis(10);
 const BURST: u32 = 16;
 
@@ -47,12 +47,13 @@ impl LastQuestion {
 /// Limits the rate of requests.
 #[derive(Default)]
 struct QuestionPacer {
-    /// The instant at which the rate limit will have paid for all requests so far.
+    /// The instant at which the allowance used by all requests so far will be replenished.
     paid: Option<Instant>,
 }
 
 impl QuestionPacer {
-    /// The earliest time for a request that is wanted now. Counts it as sent.
+    /// Returns the earliest time at which the next request may be sent, and counts the request as
+    /// sent.
     fn next(&mut self, now: Instant) -> Instant {
         let paid = self.paid.map_or(now, |paid| paid.max(now));
         self.paid = Some(paid + EVERY);
@@ -77,7 +78,7 @@ impl CatalogRefresh {
         if let Some(answer) = last.asked.as_ref().and_then(|asked| asked.answer_for(arrived)) {
             return answer;
         }
-        // The leader asks itself, which needs no limit.
+        // On the leader, the request is local and needs no rate limit.
         if !catalog.role().borrow().leading {
             let at = last.pace.next(arrived);
             timeout_at(deadline, sleep_until(at)).await.map_err(|_| waited_out())?;

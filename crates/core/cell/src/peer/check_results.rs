@@ -14,7 +14,7 @@ pub(crate) struct CheckResults(Mutex<Reached>);
 struct Reached {
     /// The hosts that could not be reached.
     unreachable: BTreeSet<HostId>,
-    /// Another host that leads a cohort, and when it last reported that.
+    /// Another host that leads a cohort, and the time of its last report.
     leader: Option<(HostId, Instant)>,
 }
 
@@ -28,7 +28,7 @@ impl CheckResults {
         self.reached().unreachable.clone()
     }
 
-    /// Another host that leads a cohort, and when it last reported that.
+    /// Another host that leads a cohort, and the time of its last report.
     pub(crate) fn leader(&self) -> Option<(HostId, Instant)> {
         self.reached().leader
     }

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::time::Instant;
 
-/// Sends requests and messages to other peers. Clones share the transport. A cell that stays alone
-/// has no transport, and reaches no peer.
+/// Sends requests and messages to other peers. Clones share the transport. A standalone peer has no
+/// transport, and cannot reach other peers.
 #[derive(Clone)]
 pub(crate) struct PeerClient {
     me: ReplicaAddr,
@@ -26,12 +26,13 @@ pub(crate) struct PeerClient {
 
 /// The results of contacting the seed peers that an operator specified.
 pub(crate) struct HailResults {
-    /// The other hosts that were named by ID, or found behind a name.
+    /// The other hosts that were specified by ID or discovered through DNS.
     pub(crate) hosts: BTreeSet<HostId>,
-    /// The names with an address that has not responded, and the file of names if it is faulty;
-    /// each with the text of its alert. `None` before the first attempt.
+    /// The alert message for each name with an unresponsive address, and for the seed file if it
+    /// has a problem. `None` before the first attempt.
     pub(crate) unanswered: Option<BTreeMap<String, String>>,
-    /// Why multicast has found no peer, as long as this peer needs one.
+    /// Why multicast discovery has found no peers. Set only while this peer still needs to find
+    /// one.
     pub(crate) unfound: Option<String>,
 }
 
@@ -41,14 +42,14 @@ impl PeerClient {
         PeerClient { me, hails: Arc::new(Mutex::new(hails)), transport: Arc::default(), gossip }
     }
 
-    /// What is known of the hailed peers.
+    /// The results of contacting the seed peers.
     pub(crate) fn hails(&self) -> MutexGuard<'_, HailResults> {
         locked(&self.hails)
     }
 
     /// Sets the transport.
     pub(crate) fn connect(&self, transport: Transport) {
-        // There is only one transport, so a second call does not happen.
+        // There is only one transport, so this is never called twice.
         let _ = self.transport.set(transport);
     }
 
@@ -146,7 +147,7 @@ impl CatalogLink for PeerClient {
             client.request(to, Service::Catalog, body, deadline).await.map_err(|error| match error {
                 CallError::NotSent { why, .. } => LinkError::NotSent(why),
                 CallError::NoAnswer { why, .. } => LinkError::NoAnswer(why),
-                // The peer rejected the request before it did anything.
+                // The peer rejected the request without acting on it.
                 CallError::Failed(failure)
                     if matches!(failure.code, failure::REFUSED | failure::NOT_READY) =>
                 {

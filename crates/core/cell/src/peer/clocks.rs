@@ -22,13 +22,14 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A clock that differs from the cell's time by more than this is wrong.
+/// The maximum tolerated offset from the cell's time.
 const OFF_MICROS: i64 = 1_000_000;
-/// A reading that took longer is used only if there is no better one.
+/// A reading that took longer than this is used only if no better reading is available.
 const WITHIN_MAX: Duration = Duration::from_millis(250);
-/// For this long, a precise reading is preferred to a newer one.
+/// How long a more precise reading is preferred over a newer one.
 const RENEW_AFTER: Duration = Duration::from_secs(30);
-/// A reading of a peer's clock is valid for this long, because machines measure durations well.
+/// How long a reading of a peer's clock remains valid. This can be long, because machines measure
+/// elapsed time accurately.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
 
 /// The clock of one peer.
@@ -47,8 +48,8 @@ pub(crate) struct Clocks {
     suspended_before: Duration,
     began: Instant,
     peers: Mutex<BTreeMap<HostId, PeerClock>>,
-    /// The origin of the cell's time lies between these two. If that of this machine's clock does,
-    /// too, it is the origin of the cell's time.
+    /// The bounds on the origin of the cell's time. If the local clock's origin falls within them,
+    /// it is also the origin of the cell's time.
     from: AtomicI64,
     to: AtomicI64,
     off: AtomicBool,
@@ -79,18 +80,18 @@ impl Clocks {
         })
     }
 
-    /// Returns when another clock is known, or after `within`.
+    /// Waits up to `within` for a reading of another peer's clock.
     pub(crate) async fn compared(&self, within: Duration) {
         // If no other peer is connected, fall back to this machine's clock.
         let _ = tokio::time::timeout(within, self.compared.notified()).await;
     }
 
-    /// The time of this machine's clock, right or wrong.
+    /// The uncorrected local clock reading.
     pub(crate) fn shown(&self) -> u64 {
         (self.wall)()
     }
 
-    /// The time of this machine's clock or, if that is wrong, the cell's time. Cheap.
+    /// The local clock reading, or the cell's time if the local clock is skewed. Cheap to call.
     pub(crate) fn now(&self) -> u64 {
         let shown = self.shown();
         let (from, to) = self.bounds();
@@ -114,7 +115,7 @@ impl Clocks {
         self.off.load(Ordering::Relaxed)
     }
 
-    /// The time for retention. `None` until the clocks have agreed on one for long enough.
+    /// The time used for retention. `None` until the clocks have agreed for long enough.
     pub(crate) fn settled(&self) -> Option<TxClock> {
         if planted::is(Bug::TrustedClock) {
             return Some(TxClock(self.shown()));
@@ -144,8 +145,8 @@ impl Clocks {
         self.compared.notify_one();
     }
 
-    /// Checks this machine's clock. Returns by how many microseconds it is ahead of the cell's
-    /// time, and the number of clocks that were compared.
+    /// Checks the local clock. Returns how far it is ahead of the cell's time in microseconds, and
+    /// the number of clocks compared.
     pub(crate) fn look(&self) -> (i64, usize) {
         let now = Instant::now();
         let own = signed(self.shown()) - self.passed(now);
@@ -181,7 +182,7 @@ impl Clocks {
 }
 
 fn signed(micros: u64) -> i64 {
-    // Half of the range, so that differences fit.
+    // Clamp to half the range, so that differences cannot overflow.
     i64::try_from(micros).unwrap_or(i64::MAX).min(i64::MAX / 2)
 }
 
@@ -293,7 +294,7 @@ mod tests {
             truth() + SECOND as u64 / 3,
             "small differences are left to the hybrid clock"
         );
-        // One wrong peer among three does not matter either.
+        // One skewed clock out of three has no effect either.
         hears(&clocks, 2, began, 365 * DAY);
         assert_eq!(clocks.now(), truth() + SECOND as u64 / 3);
     }

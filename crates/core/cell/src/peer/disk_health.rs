@@ -1,17 +1,19 @@
-//! Whether this peer's disk is good enough for it to lead, as `tasks/disk_health.rs` last found.
+//! Whether this peer's disk is healthy enough for leadership, according to the last check by
+//! `tasks/disk_health.rs`.
 
 use skein_model::locked;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The time until other peers know that this one is to be avoided. A new leader would return a
-/// leadership that it received earlier.
+/// The time allowed for other peers to learn that they should avoid this peer. If leadership were
+/// transferred any sooner, the new leader would transfer it back.
 const REPORT_AFTER: Duration = Duration::from_millis(300);
-/// A peer whose disk hangs longer than this is not ready, even if no other peer is better.
+/// A peer whose disk hangs for longer than this is reported as not ready, even if no other peer is
+/// healthier.
 const UNREADY_AFTER: Duration = Duration::from_secs(10);
 
-/// The results of the last check, for the choice of leaders and for the health check.
+/// The results of the last check, used for leader selection and the health check.
 #[derive(Default)]
 pub(crate) struct DiskHealth(Mutex<DiskReadings>);
 
@@ -19,13 +21,12 @@ pub(crate) struct DiskHealth(Mutex<DiskReadings>);
 struct DiskReadings {
     /// When this peer began giving up its leaderships.
     aside: Option<Instant>,
-    /// How long a write has been hanging, and the text for the operator.
+    /// How long a write has been hung, and the message for the operator.
     hangs: Option<(Duration, String)>,
 }
 
 impl DiskHealth {
-    /// Records a check: whether the disk is too bad for a leader, and the write that hangs, if
-    /// there is one.
+    /// Records the result of a check: whether the disk is unfit for leadership, and any hung write.
     pub(crate) fn set(&self, is_bad: bool, hangs: Option<(Duration, String)>) {
         let mut readings = self.readings();
         readings.hangs = hangs;
@@ -36,12 +37,12 @@ impl DiskHealth {
         locked(&self.0)
     }
 
-    /// Whether this peer should lead nothing, and the others know that.
+    /// Whether this peer should give up leadership, and the other peers have been informed.
     pub(crate) fn steps_aside(&self) -> bool {
         self.readings().aside.is_some_and(|since| REPORT_AFTER <= since.elapsed())
     }
 
-    /// Whether a write hangs. Nothing that needs this peer's vote can be decided then.
+    /// Whether a write is hung, which blocks any decision that needs this peer's vote.
     pub(crate) fn hangs(&self) -> bool {
         self.readings().hangs.is_some()
     }

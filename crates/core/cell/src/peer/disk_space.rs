@@ -18,7 +18,7 @@ pub(crate) struct DiskSpace {
     disk: Arc<dyn Disk>,
     free: AtomicU64,
     reserve: u64,
-    /// Since when there has been too little space, and when that was last measured.
+    /// When low space was first and last observed.
     full: Mutex<Option<(Instant, Instant)>>,
 }
 
@@ -73,7 +73,7 @@ impl DiskSpace {
         self.full().map(|(since, _)| since.elapsed())
     }
 
-    /// Whether the reserve remains untouched after this many more bytes.
+    /// Whether `bytes` more bytes can be written without using the reserve.
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
         bytes <= self.free.load(Ordering::Relaxed).saturating_sub(self.reserve)
     }

@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// An additional drive that does not respond for this long has failed.
+/// An additional drive is considered failed after being unresponsive for this long.
 pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(120);
 
 /// Formats an error together with its cause.
@@ -41,15 +41,15 @@ pub(crate) struct Drive {
     pub(crate) stores: Arc<dyn Drives>,
     pub(crate) log: Log,
     pub(crate) space: Arc<DiskSpace>,
-    /// The size of its file system.
+    /// The size of the drive's file system.
     total_bytes: u64,
     /// The log's count of appends at the last mark. Locked while the label is written.
     marked: Mutex<Option<u64>>,
-    /// What its file `recovery` contains. Locked while that is written.
+    /// The contents of the drive's `recovery` file. Locked while the file is being written.
     recovery_copy: Arc<tokio::sync::Mutex<Option<recovery::RecoveryCopy>>>,
 }
 
-/// All drives of a peer.
+/// The set of a peer's drives.
 pub(crate) struct DriveSet {
     pub(crate) primary: Arc<Drive>,
     mounts: Option<Arc<dyn Mounts>>,
@@ -60,20 +60,23 @@ pub(crate) struct DriveSet {
     table: Mutex<Arc<DriveTable>>,
     /// Locked while the table is written.
     writing: Mutex<()>,
-    /// A write of the table has failed, so the file may place a replica elsewhere than `table`.
+    /// Set after writing the drive table fails, because the file may then disagree with `table`
+    /// about replica placement.
     in_doubt: AtomicBool,
-    /// Each additional drive, or why it has failed.
+    /// Each additional drive, or the reason that it failed.
     additional: Mutex<BTreeMap<u64, Result<Arc<Drive>, String>>>,
     /// Held while replicas are opened, removed, or switched to another drive.
     pub(crate) replica_changes: tokio::sync::Mutex<()>,
     /// Held while drives are attached, set to drain, or detached.
     pub(crate) drive_changes: tokio::sync::Mutex<()>,
-    /// The group of which a copy is being made or deleted. It gets no new replica meanwhile.
+    /// The group whose copy is being created or deleted. No new replica is created for it in the
+    /// meantime.
     pub(crate) guarded: Mutex<Option<RaftGroupId>>,
 }
 
 impl DriveSet {
-    /// Opens the drives that the data directory lists. A drive that does not open counts as failed.
+    /// Opens the drives listed in the data directory. A drive that cannot be opened is treated as
+    /// failed.
     pub(crate) async fn open(
         options: &CellOptions,
         stores: Arc<dyn Drives>,
@@ -132,7 +135,7 @@ impl DriveSet {
             Err(error) if !error.is_full() => return Err(OpenError::DriveTable(error)),
             _ => *locked(&set.table) = Arc::new(table),
         }
-        // From here on, a copy that was made while the peer was off is an older copy.
+        // From this point, any copy made while the peer was offline is detected as stale.
         set.mark_all().await;
         Ok(set)
     }
@@ -186,7 +189,8 @@ impl DriveSet {
             Some(label) if self.table().drives.contains_key(&label.drive) => {
                 return Err("it is attached under another path".into());
             }
-            // An attempt to attach it was interrupted. A drive gets a mark before any replica.
+            // An earlier attempt to attach the drive was interrupted. A drive is always marked
+            // before it receives a replica.
             Some(label) if label.mark == 0 => {}
             Some(_) => return Err("it holds the files of a former drive; empty it first".into()),
         }
@@ -217,7 +221,7 @@ impl DriveSet {
         }
     }
 
-    /// Detaches an additional drive, if it drains and has no replicas.
+    /// Detaches an additional drive if it is draining and has no replicas.
     pub(crate) async fn detach(self: &Arc<Self>, id: u64) -> Result<(), String> {
         let copy = match self.get(id) {
             // A write in progress would leave its file behind.
@@ -252,7 +256,7 @@ impl DriveSet {
         locked(&self.table).clone()
     }
 
-    /// Whether a write of the table is in progress.
+    /// Whether the drive table is being written.
     pub(crate) fn is_writing(&self) -> bool {
         self.writing.try_lock().is_err()
     }
@@ -276,8 +280,8 @@ impl DriveSet {
         Ok(result)
     }
 
-    /// Makes sure that the next start places all replicas as [`DriveSet::table`] does. No replica
-    /// may be opened, and no copy deleted, before that.
+    /// Ensures that replica placement at the next startup will match [`DriveSet::table`]. This must
+    /// complete before any replica is opened or any copy is deleted.
     pub(crate) async fn settle(self: &Arc<Self>) -> Result<(), String> {
         match self.in_doubt.load(Ordering::SeqCst) {
             true => self.run(|set| set.change(|_| ())).await,
@@ -285,8 +289,9 @@ impl DriveSet {
         }
     }
 
-    /// Raises the mark of an additional drive, so that the next start rejects earlier copies of it.
-    /// Unless `always`, does that only if its log has grown. Blocks.
+    /// Advances an additional drive's mark, so that older copies of the drive are rejected at the
+    /// next startup. Skipped if the log has not grown, unless `always` is set. Performs blocking
+    /// I/O.
     pub(crate) fn mark(&self, drive: &Drive, always: bool) -> Result<(), String> {
         let mut marked = locked(&drive.marked);
         let appends = Some(drive.log.stats().appends);
@@ -312,8 +317,8 @@ impl DriveSet {
         }
     }
 
-    /// Takes an additional drive out of use until the next start. Its log acknowledges nothing
-    /// more.
+    /// Takes an additional drive out of service until the next restart. Its log stops acknowledging
+    /// writes.
     pub(crate) fn fail(&self, drive: &Drive, why: String) {
         if !self.table().drives.contains_key(&drive.id) {
             return;
@@ -328,7 +333,7 @@ impl DriveSet {
 
     /// Like [`DriveSet::fail`], after a failed write of a small file.
     fn fail_unless_it_passes(&self, drive: &Drive, error: &FileError) {
-        // ENOMEM, ENFILE and EMFILE are shortages of the process, not faults of the drive.
+        // ENOMEM, ENFILE and EMFILE indicate resource exhaustion, not a drive fault.
         let code = if let FileError::Io { source, .. } = error { source.raw_os_error() } else { None };
         if !error.is_full() && !matches!(code, Some(12 | 23 | 24)) {
             self.fail(drive, in_words(error));
@@ -338,11 +343,11 @@ impl DriveSet {
     /// Like [`DriveSet::fail`], for a drive that does not respond.
     pub(crate) fn fail_hung(&self, drive: Arc<Drive>) {
         self.fail(&drive, format!("it has not responded for {DEAD_AFTER:?}"));
-        // Dropping the last handle of a log would wait for its disk.
+        // Dropping the last log handle would block on the disk.
         std::mem::forget(drive);
     }
 
-    /// A drive, or why it has failed.
+    /// Returns a drive, or the reason that it failed.
     pub(crate) fn get(&self, id: u64) -> Result<Arc<Drive>, String> {
         match id {
             PRIMARY => Ok(self.primary.clone()),
@@ -352,7 +357,7 @@ impl DriveSet {
         }
     }
 
-    /// The drive of a group's replica. The error names the failed drive.
+    /// Returns the drive that holds a group's replica. The error identifies the failed drive.
     pub(crate) fn of(&self, group: RaftGroupId) -> Result<Arc<Drive>, String> {
         let table = self.table();
         let id = table.drive_of(group);
@@ -388,13 +393,13 @@ impl DriveSet {
         self.failed().into_keys().flat_map(|id| self.table().groups_on(id)).collect()
     }
 
-    /// The stated geometry of a drive, or that of its file system.
+    /// A drive's configured geometry, defaulting to that of its file system.
     pub(crate) fn geometry(&self, id: u64) -> Geometry {
         let stated = self.table().drives.get(&id).and_then(|it| it.geometry);
         stated.unwrap_or_else(|| Geometry::of(self.get(id).map_or(0, |drive| drive.total_bytes)))
     }
 
-    /// The free bytes of the drives that take replicas.
+    /// The free space on the drives that accept replicas.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         let table = self.table();
         let taking = self.working().into_iter().filter(|drive| !table.is_draining(drive.id));

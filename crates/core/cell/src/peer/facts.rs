@@ -15,7 +15,7 @@ use tokio::time::Instant;
 #[derive(Default)]
 pub(crate) struct PublishedFacts(Mutex<BTreeMap<String, (Bytes, Option<Instant>)>>);
 
-// Gossip is told while the lock is held, so it sees the changes in the same order.
+// Gossip is notified while the lock is held, so it sees the changes in the same order.
 impl PeerState {
     pub(crate) fn publish_fact(
         &self,

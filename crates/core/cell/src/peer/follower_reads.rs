@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// For this long after a read, more reads of the same cohort are expected.
+/// How long a cohort is considered in demand after a read.
 const INTEREST: Duration = Duration::from_secs(10);
 /// The maximum number of groups in one request for closed timestamps.
 pub(crate) const GROUPS_MAX: usize = 4096;
@@ -19,7 +19,7 @@ pub(crate) const GROUPS_MAX: usize = 4096;
 /// cohorts by the same amount.
 pub(crate) const WITHIN: Duration = Duration::from_millis(700);
 
-/// The cohorts that clients read here although another peer leads. Clones share them.
+/// The cohorts for which this peer is serving follower reads. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct FollowerReadDemand {
     until: Arc<Mutex<BTreeMap<RaftGroupId, Instant>>>,
@@ -39,7 +39,7 @@ impl FollowerReadDemand {
         }
     }
 
-    /// Returns after the first read of a cohort.
+    /// Waits for the first read from a cohort.
     pub(crate) async fn wait(&self) {
         self.bell.notified().await;
     }

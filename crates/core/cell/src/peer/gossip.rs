@@ -1,10 +1,10 @@
 //! The I/O driver of the gossip protocol (HyParView and Plumtree, in the `skein_gossip` crate): one
 //! task passes it messages, the time and this peer's node attributes, and carries out its effects.
 //!
-//! The results are published as a [`View`]. The addresses of peers are passed to the transport. A
-//! small file keeps what must survive a restart. The incarnation of a run is durable in it before
-//! the run sends its first message. Otherwise other peers might take old node attributes for newer
-//! ones.
+//! The results are published as a [`View`], and peer addresses are passed to the transport. State
+//! that must survive a restart is kept in a small file. Each run persists its incarnation number
+//! before sending its first message; otherwise, other peers might mistake old node attributes for
+//! newer ones.
 
 use crate::peer::gossip::hail::Hails;
 use crate::peer::gossip::memory::{BOOK_MAX, Memory};
@@ -52,16 +52,16 @@ const _: () = assert!(
 const INBOX_MAX: usize = 4096;
 /// Changes are collected for this long before a new view is published.
 const VIEW_WAIT: Duration = Duration::from_millis(20);
-/// The interval between writes of the file.
+/// The interval between writes to the state file.
 const REMEMBER_PERIOD: Duration = Duration::from_secs(10);
-/// The delay before the next write if the last one has not ended yet.
+/// The delay before the next write if the previous write is still in progress.
 const AFTER_LAST: Duration = Duration::from_secs(1);
 
-/// Carries the messages of the protocol. Implemented by [`skein_transport::Transport`].
+/// The transport for gossip messages. Implemented by [`skein_transport::Transport`].
 pub(crate) trait Carrier: Send + Sync + 'static {
     /// Sends a message to an address, at most once.
     fn send_ordered(&self, to: SocketAddr, bytes: Bytes);
-    /// Closes the connection to an address, which gets no more messages for now.
+    /// Closes the connection to an address that is not currently needed.
     fn hang_up(&self, addr: SocketAddr);
     /// Records the address of a host.
     fn learn(&self, host: HostId, addr: SocketAddr);
@@ -112,7 +112,7 @@ struct GossipRequests {
     failed: BTreeSet<HostId>,
 }
 
-/// A handle on the gossip task. Clones share it.
+/// A handle to the gossip task. Clones refer to the same task.
 #[derive(Clone)]
 pub(crate) struct Gossip {
     shared: Arc<GossipState>,
@@ -128,17 +128,17 @@ struct GossipState {
 /// The receiving end of a [`Gossip`] that has not started.
 pub(crate) struct Inbox(mpsc::Receiver<Event>);
 
-/// What the task starts with.
+/// The gossip task's startup parameters.
 pub(crate) struct Setup {
     /// This host and its address.
     pub(crate) me: Peer,
     /// Carries the messages.
     pub(crate) carrier: Arc<dyn Carrier>,
-    /// The disk with the file.
+    /// The disk that holds the state file.
     pub(crate) disk: Arc<dyn Disk>,
-    /// The hosts to look for, each with an address `host:port`.
+    /// The seed hosts, each with a `host:port` address.
     pub(crate) hail: Vec<(HostId, String)>,
-    /// The seed of all random numbers.
+    /// The random number generator seed.
     pub(crate) seed: u64,
     /// The start of this run in microseconds since the Unix epoch.
     pub(crate) wall: u64,
@@ -230,7 +230,7 @@ impl Gossip {
         self.shared.view.subscribe()
     }
 
-    /// The known node attributes of other peers now.
+    /// A snapshot of the other peers' known node attributes.
     pub(crate) fn look(&self) -> Arc<View> {
         self.shared.view.borrow().clone()
     }
@@ -240,7 +240,7 @@ impl Gossip {
         self.queue(Event::Received { from, bytes });
     }
 
-    /// Joins the gossip of a host that was found at this address.
+    /// Joins the gossip network through a host found at this address.
     pub(crate) async fn hail(&self, host: HostId, addr: SocketAddr) {
         // Fails only after the task has ended.
         let _ = self.shared.events.send(Event::Resolved { host, addrs: Ok(vec![addr]) }).await;
@@ -252,8 +252,9 @@ impl Gossip {
         let _ = self.shared.events.send(Event::Moved { addr }).await;
     }
 
-    /// Saves the known addresses of these hosts before it returns, and later ones as soon as they
-    /// are known. This peer needs them after a restart. The addresses of other hosts can wait.
+    /// Persists the known addresses of these hosts before returning, and any new addresses as soon
+    /// as they are learned, because this peer needs them after a restart. Other hosts' addresses
+    /// are saved lazily.
     pub(crate) async fn keep_addrs(&self, near: BTreeSet<HostId>) {
         let (done, kept) = oneshot::channel();
         if self.shared.events.send(Event::Keep { near, done }).await.is_ok() {
@@ -295,14 +296,14 @@ impl Gossip {
     }
 }
 
-/// The task.
+/// The gossip task's state.
 struct Driver {
     node: GossipNode,
     shared: Arc<GossipState>,
     carrier: Arc<dyn Carrier>,
     hails: Hails,
     rng: Xoshiro256PlusPlus,
-    /// The start of the protocol's time.
+    /// Time zero on the protocol's clock.
     began: Instant,
     /// The same instant, in microseconds since the Unix epoch.
     wall: u64,
@@ -449,7 +450,7 @@ impl Driver {
         let own: Vec<_> = own.map(|(key, value)| (key.to_owned(), Bytes::copy_from_slice(value))).collect();
         self.input(Input::Leave);
         self.carrier.share(addr);
-        // Durable before the first message, as at the start.
+        // Persist the incarnation before sending the first message, as at startup.
         self.memory.incarnation += 1;
         self.remember().await;
         let remembered = Remembered { addrs, incarnation: self.memory.incarnation };
@@ -496,7 +497,7 @@ impl Driver {
         self.try_input(input);
     }
 
-    /// Like [`Driver::input`]. Returns whether the protocol took the input.
+    /// Like [`Driver::input`], but returns whether the protocol accepted the input.
     fn try_input(&mut self, input: Input) -> bool {
         let micros = Instant::now().saturating_duration_since(self.began).as_micros();
         let now = Time(u64::try_from(micros).unwrap_or(u64::MAX));
@@ -590,7 +591,7 @@ impl Driver {
         !self.memory.book.iter().any(|(known, at, _)| (*known, *at) == (host, addr))
     }
 
-    /// Saves the address of a nearby host at once.
+    /// Immediately saves a host's address if the host is in `near`.
     fn remember_near(&mut self, host: HostId) {
         if self.near.contains(&host) && self.is_unkept(host) {
             self.remember_due = Some(Instant::now());
@@ -608,7 +609,7 @@ impl Driver {
         self.remembered(stored);
     }
 
-    /// Handles the end of a write.
+    /// Handles the completion of a write.
     fn remembered(&mut self, stored: bool) {
         self.remembering = None;
         if stored {
@@ -652,7 +653,8 @@ fn notify_kept(asked: &mut Vec<oneshot::Sender<()>>) {
     asked.drain(..).for_each(|done| _ = done.send(()));
 }
 
-/// Waits for the end of a write, and returns whether it succeeded. Never returns if there is none.
+/// Waits for the pending write, and returns whether it succeeded. Never returns if no write is
+/// pending.
 async fn ended(remembering: &mut Option<JoinHandle<bool>>) -> bool {
     match remembering {
         Some(task) => task.await.unwrap_or(false),

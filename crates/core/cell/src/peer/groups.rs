@@ -1,4 +1,4 @@
-//! The replicas of cohorts that run on this peer.
+//! The cohort replicas running on this peer.
 
 use skein_cohort::{Cohort, RequestError};
 use skein_model::RaftGroupId;
@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-/// The replicas of cohorts that run on this peer.
+/// The cohort replicas running on this peer.
 #[derive(Default)]
 pub(crate) struct Groups {
     open: Mutex<BTreeMap<RaftGroupId, Cohort>>,
-    /// Why a replica did not open, and when the next attempt is due.
+    /// Why a replica failed to open, and when the next attempt is due.
     failed: Mutex<BTreeMap<RaftGroupId, (RequestError, Instant)>>,
 }
 
@@ -40,7 +40,7 @@ impl Groups {
         self.failed().remove(&group);
     }
 
-    /// The replicas that did not open because of damage, with the details.
+    /// The replicas that failed to open because of corruption, with error details.
     pub(crate) fn damaged(&self) -> Vec<(RaftGroupId, String)> {
         let failed = self.failed();
         let damaged = failed.iter().filter_map(|(group, (why, _))| match why {
@@ -50,7 +50,7 @@ impl Groups {
         damaged.collect()
     }
 
-    /// Why a replica did not open or has stopped.
+    /// The reason that a replica stopped or failed to open.
     pub(crate) fn failure(&self, group: RaftGroupId) -> Option<String> {
         let stopped = self
             .get(group)

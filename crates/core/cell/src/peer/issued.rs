@@ -26,10 +26,10 @@ const WAIT_MAX: Duration = Duration::from_micros(3 * FUTURE_MAX_MICROS);
 const SHORT_WAIT: Duration = Duration::from_millis(5);
 /// The time limit for one poll of the leaders.
 const POLL_WITHIN: Duration = Duration::from_secs(1);
-/// The pause after a poll that some leader did not respond to.
+/// The retry delay after a poll in which a leader failed to respond.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// What this peer has learned about the clocks of leaders.
+/// This peer's knowledge of the leaders' clocks.
 #[derive(Default)]
 pub(crate) struct IssuedTimestamps {
     latest: AtomicU64,
@@ -56,7 +56,7 @@ impl PeerState {
         let wall = TxClock(self.wall());
         let local = self.routes.borrow().replicas.values().map(Cohort::issued).max().unwrap_or_default();
         if wall < local {
-            // The result must not fall when the replica stops leading.
+            // The result must not go backwards when the replica loses leadership.
             self.issued.note(local);
         }
         wall.max(TxClock(self.issued.latest.load(Ordering::Acquire)))

@@ -23,10 +23,10 @@ impl Jobs {
     }
 }
 
-/// A job's status for operators, shown by `skein job list`. Clones share it.
+/// A job's status, shown to operators by `skein job list`. Clones share the same status.
 ///
-/// Every user with the permission `observe` can read these texts, so they must not contain keys or
-/// values of rows.
+/// Any user with the `observe` permission can read these messages, so they must not contain row
+/// keys or values.
 #[derive(Clone)]
 pub struct JobReport {
     status: Arc<Mutex<JobStatus>>,

@@ -31,11 +31,11 @@ const KIND: Kind = Kind { name: "skein-marks", format: 2, bytes_max: 1 << 20 };
 const OWN_MAX: usize = 256;
 /// The maximum number of peers whose marks are kept.
 const OTHERS_MAX: usize = 4096;
-/// The lost part may have had marks that no running peer knows. New numbers start this far beyond
-/// the known ones.
+/// The lost history may have included marks that no running peer knows, so numbering resumes this
+/// far beyond the known marks.
 const GAP: u64 = 1 << 32;
 
-/// Stands for a bound above all groups.
+/// A sentinel bound greater than every group ID.
 const ALL_GROUPS: u64 = u64::MAX;
 
 /// Why a replica must not vote.
@@ -51,7 +51,7 @@ pub(crate) struct Distrust {
 pub(crate) struct SavedMarks {
     /// The number of this peer's newest mark; 0 for none.
     last: u64,
-    /// This peer's newest marks, the latest one last.
+    /// This peer's most recent marks, oldest first.
     own: VecDeque<u64>,
     /// Marks up to this number may be missing. Their loss has been dealt with.
     settled: u64,
@@ -59,14 +59,13 @@ pub(crate) struct SavedMarks {
     others: BTreeMap<HostId, (StoreId, u64, u64)>,
     /// The replicas that must not vote.
     lost: BTreeMap<RaftGroupId, Distrust>,
-    /// The directory may have had replicas of the groups below this one, and lost them without a
-    /// trace. [`ALL_GROUPS`] from the time at which it is found to be an older copy, until the
-    /// newest catalog is known.
+    /// The directory may have silently lost replicas of groups with IDs below this bound. Set to
+    /// [`ALL_GROUPS`] from when a rollback is detected until the newest catalog is known.
     forgotten_below: u64,
 }
 
 impl SavedMarks {
-    /// Whether the directory on this disk is from an earlier time than these marks. Blocks.
+    /// Whether the directory on `disk` predates these marks. Performs blocking I/O.
     pub(crate) fn is_ahead_of(&self, disk: &dyn Disk) -> bool {
         let body = small_file::read(disk, NAME, KIND).ok().flatten();
         let there = body.and_then(|it| wire::decode::<SavedMarks>("marks", &it).ok());
@@ -113,7 +112,7 @@ impl SavedMarks {
         }
     }
 
-    /// Continues after the missing marks of an older copy.
+    /// Skips past the marks that are missing after a rollback.
     fn settle(&mut self, missing: u64) {
         self.last = self.last.max(missing).saturating_add(GAP);
         self.settled = self.last;
@@ -122,16 +121,16 @@ impl SavedMarks {
     }
 }
 
-/// The marks of this peer and of the others.
+/// The marks for this peer and for other peers.
 pub(crate) struct Marks {
     me: StoreId,
     disk: Arc<dyn Disk>,
     saved: Mutex<SavedMarks>,
     /// Held while the file is written.
     writing: tokio::sync::Mutex<()>,
-    /// Why all replicas are distrusted, until that is saved.
+    /// The reason that all replicas are distrusted, held here until it is persisted.
     accused: Mutex<Option<String>>,
-    /// Notified when a mark of another peer must be saved.
+    /// Notified when another peer's mark needs to be saved.
     heard: Notify,
 }
 
@@ -193,22 +192,22 @@ impl Marks {
         let disk = self.disk.clone();
         let write = blocking(move || next.write(&*disk));
         write.await.map_err(|unfinished| failed(&*self.disk, "write", unfinished.into()))??;
-        // Marks of other peers may have arrived meanwhile.
+        // Marks from other peers may have arrived in the meantime.
         change(&mut self.saved());
         Ok(())
     }
 
-    /// Adds a mark, durably.
+    /// Adds a mark and persists it.
     pub(crate) async fn add(&self, id: u64) -> Result<(), FileError> {
         self.change(|saved| saved.draw(id)).await
     }
 
-    /// Returns when a mark of another peer must be saved.
+    /// Waits until another peer's mark needs to be saved.
     pub(crate) async fn heard(&self) {
         self.heard.notified().await;
     }
 
-    /// Marks all replicas as distrusted. Returns `false` if they were already.
+    /// Marks all replicas as distrusted. Returns `false` if they were already distrusted.
     pub(crate) fn accuse(&self, why: &str) -> bool {
         self.accused().replace(why.to_owned()).is_none()
     }
@@ -275,7 +274,7 @@ impl Marks {
         mark.store != self.me || self.saved().has(mark.number, mark.id)
     }
 
-    /// Why the replica of a group must not vote, if so.
+    /// The reason, if any, that a group's replica must not vote.
     pub(crate) fn distrust_of(&self, group: RaftGroupId) -> Option<Distrust> {
         let accused =
             self.accused().clone().map(|why| Distrust { condition: ReplicaCondition::RolledBack, why });
@@ -295,8 +294,8 @@ impl Marks {
         .await
     }
 
-    /// Whether the directory may have had a replica of this group of which nothing is left, because
-    /// it is a copy from before the group began. A new replica must not take that one's ID.
+    /// Whether the directory may have lost all trace of a replica of this group, by being rolled
+    /// back to before the group was created. A new replica must not reuse the lost replica's ID.
     pub(crate) fn may_have_forgotten(&self, group: RaftGroupId) -> bool {
         self.accused().is_some() || group.0 < self.saved().forgotten_below
     }
@@ -306,8 +305,8 @@ impl Marks {
         self.saved().forgotten_below == ALL_GROUPS
     }
 
-    /// Records that the groups from `next` on had not begun when the directory was found to be an
-    /// older copy.
+    /// Records that groups with IDs of `next` or higher had not been created when the rollback was
+    /// detected.
     pub(crate) async fn bound_forgotten(&self, next: RaftGroupId) -> Result<(), FileError> {
         self.change(|saved| saved.forgotten_below = next.0).await
     }
@@ -372,7 +371,7 @@ mod tests {
         assert!(again.may_have_forgotten(RaftGroupId(9)) && again.is_forgotten_unbounded());
         again.bound_forgotten(RaftGroupId(9)).await.unwrap();
         assert!(again.may_have_forgotten(RaftGroupId(8)) && !again.may_have_forgotten(RaftGroupId(9)));
-        // The next older copy is recognised as well.
+        // A subsequent rollback is also detected.
         assert!(!marks.has(again.newest().unwrap()));
         again.trust(RaftGroupId(5)).await.unwrap();
         assert_eq!(again.distrust_of(RaftGroupId(5)), None);

@@ -23,12 +23,13 @@ pub type OwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 /// Opens the log of an additional drive.
 pub type LogOpener = Arc<dyn Fn(Arc<dyn Disk>, LogOptions) -> Result<Log, LogError> + Send + Sync>;
 
-/// The options of one peer. Create them with [`CellOptions::new`], and change what you need.
+/// A peer's configuration. Start from [`CellOptions::new`] and override fields as needed.
 #[derive(Clone)]
 pub struct CellOptions {
     /// The store's directory. The caller holds its lock.
     pub dir: PathBuf,
-    /// The same directory, if it is open already. Its name may refer to another one by now.
+    /// An open handle to `dir`, if available. The path may since have come to refer to a different
+    /// directory.
     pub held: Option<Arc<HeldDir>>,
     /// Called every second by [`Admin::displaced`](crate::Admin::displaced).
     pub owner: Option<OwnerCheck>,
@@ -36,23 +37,22 @@ pub struct CellOptions {
     pub host: HostId,
     /// The cell.
     pub cell: CellId,
-    /// The ID of the directory. In directories of the first format it is the host's number.
+    /// The directory ID. For directories in the original format, this equals the host ID.
     pub store: StoreId,
-    /// The address on which to accept connections of peers. `None` for a cell that stays alone.
+    /// The listen address for peer connections. `None` for a standalone peer.
     pub peer_addr: Option<SocketAddr>,
-    /// The address at which peers reach this host, `host:port`. `None` stands for the actual
-    /// `peer_addr`. If that is a wildcard address, the peer chooses the address from which it
-    /// reaches the hailed hosts or other machines.
+    /// The `host:port` address advertised to other peers. Defaults to the bound `peer_addr`. If
+    /// that is a wildcard address, the peer uses the source address from which it reaches the seed
+    /// hosts or other machines.
     pub share_peer_addr: Option<String>,
-    /// Hosts to look for at first, each with an address `host:port`. One running host is enough.
+    /// The seed hosts, each with a `host:port` address. Only one needs to be running.
     pub hail: Vec<(HostId, String)>,
-    /// Like `hail`, but without host IDs. A name may have several addresses, also this host's own.
-    /// A name without a port stands for its SRV records.
+    /// Like `hail`, but without host IDs. A name may resolve to several addresses, including this
+    /// host's. A name without a port is resolved through SRV records.
     pub hail_names: Vec<String>,
-    /// A file with more such names, one per line. It may change while the peer runs.
+    /// A file of additional seed names, one per line. It may change while the peer is running.
     pub hail_file: Option<PathBuf>,
-    /// The TTL of the multicast by which this peer finds others. `None`, or no `secret`, turns
-    /// multicast off.
+    /// The TTL for multicast peer discovery. Multicast is disabled if this or `secret` is `None`.
     pub find_ttl: Option<u8>,
     /// The secret shared by all peers. Without `tls`, a peer must prove knowledge of it to connect.
     pub secret: Option<Secret>,
@@ -62,7 +62,7 @@ pub struct CellOptions {
     pub solo: bool,
     /// The address at which clients reach this host, `host:port`.
     pub share_http_addr: String,
-    /// Memory for cached blocks of tables.
+    /// The size of the block cache.
     pub cache_bytes: u64,
     /// Memory for rows that are not yet written to tables.
     pub write_buffer_bytes: u64,
@@ -79,23 +79,23 @@ pub struct CellOptions {
     /// The number of clients per replica at which entries start to overlap; see
     /// [`CohortOptions`](skein_cohort::CohortOptions).
     pub overlap_from: usize,
-    /// The maximum number of transactions that wait for the sequencer.
+    /// The maximum number of transactions queued for the sequencer.
     pub waiting_max: usize,
-    /// Transactions are rejected while others wait longer than this; see
+    /// New transactions are rejected while the queueing delay exceeds this; see
     /// [`CohortOptions`](skein_cohort::CohortOptions).
     pub queue_max: Duration,
-    /// The memory budget for requests of other peers. The server in front of the cell uses the same
-    /// budget for requests of clients.
+    /// The memory budget for requests from other peers. The server uses the same budget for client
+    /// requests.
     pub memory: MemoryBudget,
-    /// The initial rate of copies to new replicas.
+    /// The initial rate limit for copying data to new replicas.
     pub copy_rate: CopyRate,
-    /// Memory of each cohort for the change log, which records writes while rows move to another
-    /// cohort.
+    /// The per-cohort memory limit for the change log, which records writes while rows move to
+    /// another cohort.
     pub change_logs_bytes_max: usize,
     /// The interval at which retention is applied.
     pub horizon_interval: Duration,
-    /// How long history stays readable for a scan after its last request. Less than the default
-    /// suits only short scans, as in tests.
+    /// How long history stays readable for a scan after its last request. Values below the default
+    /// are suitable only for short scans, such as in tests.
     pub scans_kept_for: Duration,
     /// The minimum time for which a dropped table can be restored.
     pub dropped_kept_for: Duration,
@@ -110,9 +110,9 @@ pub struct CellOptions {
     /// The TLS identity. With it, all connections between peers use mutual TLS; without it, none
     /// does.
     pub tls: Option<Tls>,
-    /// Where the data is stored. `None` for the directory `dir`.
+    /// The storage backend. `None` stores the data in `dir`.
     pub drives: Option<Arc<dyn Drives>>,
-    /// A log on those drives whose threads the caller runs. `None` to open one with its own
+    /// A log on `drives` whose threads are run by the caller. `None` opens a log with its own
     /// threads.
     pub log: Option<Log>,
     /// [`Log::open`], unless the caller runs the logs of additional drives itself.
@@ -120,9 +120,9 @@ pub struct CellOptions {
     /// The seed for all of this peer's random numbers. `None` uses the system's source. Each start
     /// needs a different seed, or IDs repeat.
     pub seed: Option<u64>,
-    /// The intervals of heartbeats and elections. They must be the same on all peers of a cell.
+    /// The heartbeat and election intervals, which must be the same on all peers in a cell.
     pub timing: Timing,
-    /// Returns how long the machine has been suspended. `None` where that cannot happen.
+    /// Returns how long the machine has been suspended. `None` if it cannot be suspended.
     pub suspend_clock: Option<SuspendClock>,
     /// Whether each read of the current state is confirmed by a majority. For machines that may be
     /// paused without noticing.
@@ -133,13 +133,13 @@ pub struct CellOptions {
     pub wall: skein_cohort::WallClock,
     /// How long a clock must run without adjustment before retention relies on it.
     pub clock_settles_after: Duration,
-    /// Whether the client of a batch over several cohorts waits until the outcome is recorded,
-    /// which takes one more entry. For measurements.
+    /// Whether a multi-cohort batch waits for its outcome to be recorded before responding, at the
+    /// cost of one more log entry. Intended for benchmarks.
     pub wait_for_decisions: bool,
 }
 
 impl CellOptions {
-    /// How this peer introduces itself to others.
+    /// The identity that this peer presents to other peers.
     pub(crate) fn identity(&self) -> Identity {
         Identity { cell: self.cell, host: self.host, store: self.store }
     }
@@ -218,8 +218,8 @@ impl CellOptions {
 }
 
 impl OpenError {
-    /// Whether stored data is damaged, so that neither more disk space nor a restart helps. Damage
-    /// of the log and the drives is reported by their own errors.
+    /// Whether stored data is corrupt, in which case neither freeing disk space nor restarting will
+    /// help. Log and drive corruption is reported through their own error types.
     pub fn is_damage(&self) -> bool {
         match self {
             OpenError::CatalogGone { .. }
@@ -251,12 +251,12 @@ impl From<FileError> for OpenError {
     }
 }
 
-/// The machine's clock. A clock before 1970 counts as 1970.
+/// Reads the system clock. Times before 1970 are clamped to the Unix epoch.
 fn wall_clock() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_micros() as u64)
 }
 
-/// Why a cell did not open. Nothing on disk has changed, except for repairs after a crash.
+/// An error opening a cell. Nothing on disk has changed, apart from crash recovery.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -267,10 +267,10 @@ pub enum OpenError {
         verb: &'static str,
         /// The path.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The catalog did not open.
+    /// The catalog could not be opened.
     #[error(transparent)]
     Catalog(#[from] OpenCatalogError),
     /// The catalog's file is missing, though the log has entries that depend on it.
@@ -282,13 +282,13 @@ pub enum OpenError {
     /// The files for gossip or marks could not be read or written.
     #[error("{0}")]
     Memory(String),
-    /// The transport did not start.
+    /// The transport failed to start.
     #[error(transparent)]
     Transport(#[from] StartError),
-    /// The log did not open.
+    /// The log could not be opened.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The drives, or the engine of a store on them, did not open.
+    /// The drives, or a storage engine on them, could not be opened.
     #[error(transparent)]
     Drives(#[from] DrivesError),
     /// The drive table could not be read or written.
@@ -300,10 +300,10 @@ pub enum OpenError {
     /// The rows could not be read.
     #[error(transparent)]
     Rows(#[from] RowsError),
-    /// The cohort did not start.
+    /// The cohort failed to start.
     #[error("start the cohort")]
     Cohort(#[source] RequestError),
-    /// `--solo` was given, but the atlas of the store names other hosts.
+    /// `--solo` was given, but the stored atlas includes other hosts.
     #[error("the atlas of this store names other hosts than {host}; start without --solo")]
     NotSolo {
         /// This host.

@@ -1,7 +1,7 @@
 //! The latency breakdown of a request, by phase.
 //!
-//! A request notes when it enters another phase. The usual paths pass on a time that they have read
-//! anyway, so a fast request costs no further clock reading, lock or allocation.
+//! A request records each phase transition. The common paths reuse a time that they have already
+//! read, so a fast request incurs no extra clock reads, locks or allocations.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -9,22 +9,22 @@ use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What a request waits for.
+/// What a request is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestPhase {
-    /// The request body, and the check of its user.
+    /// Receiving the request body and checking the user.
     Receive,
-    /// A newer catalog.
+    /// Waiting for a newer catalog.
     Catalog,
-    /// A replica on this peer: its queue, locks, disk and majority.
+    /// Waiting for a local replica, including its queue, locks, disk and quorum.
     Replica,
-    /// The response of another peer.
+    /// Waiting for another peer's response.
     Forward,
-    /// A leader, after an attempt has failed.
+    /// Looking for the leader after a failed attempt.
     FindLeader,
-    /// Rows that move to another cohort.
+    /// Waiting for rows that are moving to another cohort.
     Moving,
-    /// The two-phase commit of several cohorts. This phase lasts until the request ends.
+    /// Running a two-phase commit across cohorts. This phase lasts until the request ends.
     Transaction,
 }
 
@@ -40,7 +40,7 @@ impl RequestPhase {
         RequestPhase::Transaction,
     ];
 
-    /// Notes that the request of this task enters the phase. Does nothing outside
+    /// Records that the current task's request has entered this phase. Does nothing outside
     /// [`PhaseTimes::measure`].
     #[inline]
     pub fn enter(self, now: Instant) {
@@ -54,7 +54,7 @@ impl RequestPhase {
         }
     }
 
-    /// Whether the request of this task is in this phase.
+    /// Whether the current task's request is in this phase.
     pub(crate) fn is_current(self) -> bool {
         CURRENT.get() == Some(self)
     }
@@ -64,8 +64,8 @@ impl RequestPhase {
 /// computes nothing.
 type Spent = [u32; RequestPhase::ALL.len()];
 
-// The phases of the request that this thread is polling. A task-local value of Tokio took more than
-// twice as long, which was 1 % of a read.
+// The phases of the request that this thread is polling. A Tokio task-local took more than twice as
+// long, amounting to 1 % of the cost of a read.
 thread_local! {
     static CURRENT: Cell<Option<RequestPhase>> = const { Cell::new(None) };
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
@@ -88,7 +88,7 @@ pub struct PhaseTimes {
 }
 
 impl PhaseTimes {
-    /// Runs a request, and notes its phases.
+    /// Runs a request and records its phases.
     pub fn measure<F: Future>(&mut self, mut request: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |cx| {
             CURRENT.set(self.current.or(Some(RequestPhase::Receive)));

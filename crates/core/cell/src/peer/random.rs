@@ -1,5 +1,5 @@
-//! Random bytes for transaction IDs. They are fetched from the system in larger portions, because a
-//! system call for each ID would cost more than the transaction's place in the log.
+//! Random bytes for transaction IDs. They are fetched from the operating system in batches, because
+//! a system call per ID would cost more than logging the transaction.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, SeedableRng};
@@ -22,7 +22,8 @@ struct Supply {
 }
 
 impl Random {
-    /// With a seed, all results follow from it. Without one, they come from the system.
+    /// Creates a deterministic source if `seed` is given, and otherwise uses the operating system's
+    /// randomness.
     pub(crate) fn new(seed: Option<u64>) -> Random {
         let seeded = seed.map(Xoshiro256PlusPlus::seed_from_u64);
         Random { supply: Mutex::new(Supply { seeded, bytes: [0; BYTES], used: BYTES }) }
@@ -39,7 +40,7 @@ impl Random {
         let mut supply = locked(&self.supply);
         if supply.used == BYTES {
             // Fails only if the system has no source of randomness, which `skein init` would have
-            // noticed. The IDs are then unique only because of their time.
+            // detected. IDs would then rely on their timestamps alone for uniqueness.
             let Supply { seeded, bytes, .. } = &mut *supply;
             if let Some(rng) = seeded {
                 rng.fill_bytes(bytes);

@@ -13,7 +13,8 @@ pub(crate) struct Rebuilds(Mutex<RebuildState>);
 #[derive(Default)]
 pub(crate) struct RebuildState {
     pub(crate) cases: BTreeMap<RaftGroupId, RebuildCase>,
-    /// Replicas that have no vote yet and know no leader, and since when.
+    /// Replicas that are not yet voters and have no known leader, with the time at which each
+    /// entered that state.
     pub(crate) unled: BTreeMap<RaftGroupId, Instant>,
     /// When replicas were last replaced by new ones.
     pub(crate) renewed: BTreeMap<RaftGroupId, Instant>,

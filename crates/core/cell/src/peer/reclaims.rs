@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The requests of administrators, by group.
+/// Reclaim requests from administrators, by Raft group.
 #[derive(Default)]
 pub(crate) struct Reclaims(Mutex<BTreeMap<RaftGroupId, Progress>>);
 

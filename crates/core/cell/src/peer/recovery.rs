@@ -1,5 +1,5 @@
-//! One peer's part in a forced recovery (loss-of-quorum recovery): it reports its replicas, and
-//! carries out the orders of the coordinating peer (`cell/recovery.rs`).
+//! The participant side of a forced recovery (loss-of-quorum recovery): reports this peer's
+//! replicas, and executes commands from the coordinating peer (`cell/recovery.rs`).
 
 use crate::peer::marks::Distrust;
 use crate::peer::state::PeerState;
@@ -16,8 +16,8 @@ use skein_storage::drives::{DrivesError, ReplicaRecord};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A request to a peer during a forced recovery. Orders describe the replica that was surveyed, so
-/// that a late one cannot harm its successor, or undo another operator's recovery.
+/// A request to a peer during a forced recovery. Commands identify the surveyed replica, so that a
+/// delayed command cannot harm its replacement or undo another operator's recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecoveryStep {
     /// Returns a [`PeerSurvey`], and changes nothing.
@@ -30,7 +30,7 @@ pub(crate) enum RecoveryStep {
     ForceCatalog { surveyed: SurveyedReplica, forced: Box<ForcedCatalog> },
 }
 
-/// The precondition of an order.
+/// The precondition for a recovery command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SurveyedReplica {
     replica_id: ReplicaId,
@@ -59,9 +59,9 @@ impl SurveyedReplica {
 /// A peer's report of its catalogs, replicas and connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerSurvey {
-    /// The newest catalog that it has learned.
+    /// The newest catalog known to the peer.
     pub(crate) state: Arc<CatalogState>,
-    /// The state of its own replica of the catalog.
+    /// The state of the peer's local catalog replica.
     pub(crate) applied: Arc<CatalogState>,
     pub(crate) replicas: BTreeMap<RaftGroupId, ReplicaReport>,
     /// The hosts to which the peer is connected.
@@ -82,7 +82,7 @@ impl PeerState {
     /// Decodes and carries out a [`RecoveryStep`]. The error is for the operator.
     pub(crate) async fn recovery_step(&self, body: Bytes) -> Result<Bytes, String> {
         let step = wire::decode("step of a recovery", &body).map_err(|error| error.to_string())?;
-        // No replica is opened, moved or deleted meanwhile.
+        // Prevent replicas from being opened, moved or deleted during the step.
         let _alone = self.drive_set.replica_changes.lock().await;
         match step {
             RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
@@ -197,7 +197,7 @@ impl PeerState {
         Ok(PeerSurvey { state, applied: self.catalog.applied_state(), replicas, connected })
     }
 
-    /// The groups of which this peer has a replica that was not deleted, whether it runs or not.
+    /// The groups that have an undeleted replica on this peer, whether or not it is running.
     pub(crate) async fn stored_groups(&self) -> Result<BTreeSet<RaftGroupId>, String> {
         let drives = self.drive_set.clone();
         let stored = blocking(move || {
@@ -213,7 +213,7 @@ impl PeerState {
     }
 }
 
-/// Why the source of a recovery stays stopped if its peer crashes in the middle.
+/// The reason recorded for keeping the source replica stopped if its peer crashes during recovery.
 const INTERRUPTED: &str = "skein recover was interrupted";
 
 #[cfg(test)]

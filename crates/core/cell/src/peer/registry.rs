@@ -23,7 +23,7 @@ pub(crate) type PeerResponse = BoxFuture<'static, Result<Bytes, Failure>>;
 
 type Handler = Box<dyn Fn(PeerRequest) -> PeerResponse + Send + Sync>;
 
-/// The handlers, by the number of their [`Service`].
+/// The handlers, indexed by [`Service`] number.
 #[derive(Default)]
 pub(crate) struct Registry([OnceLock<Handler>; 32]);
 

@@ -49,7 +49,7 @@ impl PeerState {
     }
 }
 
-/// The part of the status that any group has.
+/// The status fields common to all Raft groups.
 fn led_status(group: RaftGroupId, status: &RaftGroupStatus) -> LedStatus {
     let replica = |member: &MemberStatus| ReplicaStatus {
         host: member.replica.host,
@@ -81,7 +81,7 @@ fn copy_status(progress: &SnapshotProgress) -> CopyStatus {
     }
 }
 
-/// The timeout for the reports of other peers. Later ones are left out.
+/// The timeout for reports from other peers. Late reports are omitted.
 const ASK_WITHIN: Duration = Duration::from_millis(1500);
 
 impl PeerState {
@@ -104,8 +104,8 @@ impl PeerState {
         reports
     }
 
-    /// Collects reports from all reachable hosts of cohorts. If two peers claim to lead a group,
-    /// the later term wins. Also looks for the catalog's leader.
+    /// Collects reports from all reachable cohort hosts. If two peers claim to lead a group, the
+    /// later term wins. Also looks for the catalog leader.
     pub(crate) async fn reports(&self, deadline: Instant) -> Reports {
         let deadline = deadline.min(Instant::now() + ASK_WITHIN);
         let state = self.catalog_state();

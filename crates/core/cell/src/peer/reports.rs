@@ -1,4 +1,4 @@
-//! The collected reports of several peers.
+//! Status reports collected from several peers.
 
 use crate::rules::wire::LedStatus;
 use skein_api::alerts::AlertKind;
@@ -15,6 +15,6 @@ pub(crate) type LeaderReports = (Instant, Arc<Reports>);
 pub(crate) struct Reports {
     /// The leader of each group, and the group's state.
     pub(crate) led: BTreeMap<RaftGroupId, (HostId, LedStatus)>,
-    /// All alerts, each with a peer that reported it and the text.
+    /// All alerts, each with a reporting peer and the alert message.
     pub(crate) alerts: BTreeMap<(AlertKind, String), (HostId, String)>,
 }

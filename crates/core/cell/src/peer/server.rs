@@ -1,4 +1,4 @@
-//! The RPC server, which receives the messages of other peers and dispatches each to its service.
+//! The RPC server, which receives messages from other peers and dispatches each to its service.
 
 use crate::peer::clocks::Clocks;
 use crate::peer::gossip::Gossip;

@@ -1,4 +1,4 @@
-//! The RPC handlers of the cell's own services for other peers.
+//! RPC handlers for the cell's built-in peer services.
 
 use crate::peer::follower_reads::{GROUPS_MAX, WITHIN};
 use crate::peer::reclaims::Progress;
@@ -29,7 +29,7 @@ pub(super) fn stopping() -> Failure {
 /// are applied.
 const APPLIES_WITHIN: Duration = Duration::from_millis(500);
 
-/// Responses up to this size are sent without a reservation of memory.
+/// Responses up to this size are sent without reserving memory.
 const SMALL_ANSWER_BYTES: usize = 4 << 10;
 
 fn no_room() -> RequestError {
@@ -41,7 +41,7 @@ fn encode(answer: &impl Serialize) -> Result<Bytes, Failure> {
 }
 
 impl PeerState {
-    /// Registers the services of the cell itself.
+    /// Registers the cell's built-in services.
     pub(crate) fn register_services(&self) {
         let register = |service, handler: fn(Arc<PeerState>, PeerRequest) -> PeerResponse| {
             let peer = self.weak();
@@ -150,7 +150,8 @@ impl PeerState {
 
     /// Returns the closed timestamp of each requested group that this peer leads.
     pub(crate) async fn closed_times(&self, body: Bytes) -> Result<Bytes, Failure> {
-        // An ID takes at most ten bytes. The whole of a longer list would take much memory.
+        // An ID takes at most ten bytes. Truncate longer lists to limit the memory used for
+        // decoding.
         let body = body.slice(..body.len().min(10 * (GROUPS_MAX + 2)));
         let groups: Vec<RaftGroupId> = wire::decode("question for closed times", &body).map_err(refused)?;
         if GROUPS_MAX < groups.len() {

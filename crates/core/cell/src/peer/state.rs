@@ -45,7 +45,7 @@ pub(crate) struct PeerState {
     pub(crate) catalog: Catalog,
     /// Limits how often this peer asks for a newer catalog.
     pub(crate) catalog_refresh: CatalogRefresh,
-    /// All drives. `drives` and `log` are those of the data directory.
+    /// All drives. The `drives` and `log` fields refer only to the data directory.
     pub(crate) drive_set: Arc<DriveSet>,
     pub(crate) drives: Arc<dyn Drives>,
     pub(crate) log: Log,
@@ -71,19 +71,19 @@ pub(crate) struct PeerState {
     pub(crate) services: Registry,
     pub(crate) groups: Groups,
     pub(crate) router: Router,
-    /// The cohorts that clients read on this peer although another peer leads them.
+    /// The cohorts for which this peer is serving follower reads.
     pub(crate) read_demand: FollowerReadDemand,
     pub(crate) routes: watch::Sender<Arc<Routes>>,
-    /// What a membership change waits for, by cohort led here.
+    /// What the membership change is waiting for, for each cohort that this peer leads.
     pub(crate) waits: Mutex<BTreeMap<RaftGroupId, String>>,
-    /// The rate of an import of rows, by cohort led here.
+    /// The row import rate for each cohort that this peer leads.
     pub(crate) speeds: Mutex<BTreeMap<RaftGroupId, Speed>>,
     /// Held while a cohort led here takes over an imported slice. The writers of that slice wait
     /// meanwhile, so slices are taken over one at a time.
     pub(crate) opening_slices: Semaphore,
     /// The last reports of all leaders.
     pub(crate) latest_reports: tokio::sync::Mutex<Option<LeaderReports>>,
-    /// A weak reference to this very state, for tasks that must not keep it alive.
+    /// A weak self-reference, for tasks that must not keep the state alive.
     pub(crate) this: Weak<PeerState>,
     /// Becomes true when the peer shuts down.
     pub(crate) stopping: watch::Sender<bool>,
@@ -110,7 +110,7 @@ impl PeerState {
         self.random.random_u64()
     }
 
-    /// Records what a cohort's membership change waits for; `None` if it does not wait.
+    /// Records what a cohort's membership change is waiting for; `None` if it is not waiting.
     pub(crate) fn waits(&self, group: RaftGroupId, what: Option<String>) {
         let mut waits = locked(&self.waits);
         if waits.get(&group) != what.as_ref() {
@@ -157,8 +157,8 @@ impl PeerState {
         self.routes.send_replace(Arc::new(Routes::new(state, self.groups.open().clone())));
     }
 
-    /// Whether this peer should lead nothing, because it is draining, about to stop, or has a wrong
-    /// clock.
+    /// Whether this peer should avoid leadership because it is draining, is about to stop, or has a
+    /// skewed clock.
     pub(crate) fn leads_nothing(&self) -> bool {
         self.gossip.leads_nothing() || self.clocks.is_off()
     }

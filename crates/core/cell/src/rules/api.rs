@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use skein_cohort::{Outcome, Read};
 use skein_model::{HostId, Order, Pick, Refusal, Slice, TableId, TxClock, Value, VersionInfo, Window};
 
-/// The result of a read of one row.
+/// The result of reading one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
     /// The read timestamp. Every subsequent write to the row gets a later timestamp.
@@ -54,7 +54,7 @@ pub enum TxStatus {
 pub struct ScanRequest {
     /// The table.
     pub table: TableId,
-    /// The versions. An open upper bound stands for the present.
+    /// The version window. An open upper bound means the current time.
     pub window: ScanWindow,
     /// First key, inclusive; empty for the start of the table.
     pub key: Bytes,
@@ -64,8 +64,8 @@ pub struct ScanRequest {
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
-    /// The order of keys. The range is the same in both. [`Order::Descending`] is for
-    /// [`Pick::Latest`] only, and ignores `time`.
+    /// The key order, which does not affect the range. [`Order::Descending`] is supported only with
+    /// [`Pick::Latest`], and ignores `time`.
     pub order: Order,
     /// Whether to return only keys and timestamps, with empty values.
     pub keys_only: bool,
@@ -95,8 +95,8 @@ pub struct ScanWindow {
     pub pick: Pick,
     /// Exclusive lower bound.
     pub since: TxClock,
-    /// Inclusive upper bound. `None` stands for the present, which includes every write
-    /// acknowledged before.
+    /// Inclusive upper bound. `None` means the current time, which includes all previously
+    /// acknowledged writes.
     pub until: Option<TxClock>,
 }
 
@@ -110,13 +110,13 @@ impl ScanWindow {
 /// A peer that stores part of a slice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostWeight {
-    /// The number of cohorts of the slice that the peer keeps.
+    /// The number of the slice's cohorts that the peer hosts.
     pub weight: u32,
     /// The peer.
     pub host: HostId,
-    /// Where it serves HTTP, if known.
+    /// The HTTP address, if known.
     pub addr: Option<String>,
-    /// Where it serves HTTPS, if known.
+    /// The HTTPS address, if known.
     pub ssl_addr: Option<String>,
 }
 
@@ -134,15 +134,16 @@ pub enum Readiness {
 pub struct TableInfo {
     /// The table.
     pub id: TableId,
-    /// Its name, if the schema gives one.
+    /// The table name, if the schema defines one.
     pub name: Option<String>,
     /// The oldest readable timestamp.
     pub oldest: TxClock,
     /// The estimated size of the table's rows and their history on this host's disk.
     pub disk_bytes: u64,
-    /// Its replaced and deleted values on this host that can still be read, before compression.
+    /// The uncompressed size of the overwritten and deleted values that are still readable on this
+    /// host.
     pub history_bytes: u64,
-    /// Whether it was ever purged.
+    /// Whether the table has ever been purged.
     pub was_purged: bool,
 }
 

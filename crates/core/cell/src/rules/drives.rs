@@ -6,16 +6,16 @@ use skein_model::{RaftGroupId, ReplicaId, StoreId};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The ID of the data directory among the drives.
+/// The drive ID of the data directory.
 pub(crate) const PRIMARY: u64 = 0;
 
 /// The sizes that an operator specifies for a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Geometry {
-    /// The unit of [`DriveStatus::allocated`] is two to this power.
+    /// The base-2 logarithm of the segment size, which is the unit of [`DriveStatus::allocated`].
     pub segment_bits: u32,
-    /// Stored and returned, without effect.
+    /// Stored and reported, but otherwise ignored.
     pub block_bits: u32,
     /// The peer treats the drive as a disk of this size.
     pub disk_bytes: u64,
@@ -28,23 +28,23 @@ impl Geometry {
         Geometry { segment_bits, block_bits: 13, disk_bytes }
     }
 
-    /// The segments that these bytes take; at least one.
+    /// The number of segments needed for `bytes`, with a minimum of one.
     pub(crate) fn segments(self, bytes: u64) -> u64 {
         bytes.div_ceil(1 << self.segment_bits.min(63)).max(1)
     }
 }
 
-/// The content of the file `drives` in the data directory, the sole authority on where each replica
-/// is.
+/// The contents of the `drives` file in the data directory, which is the sole authority on replica
+/// placement.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveTable {
     /// The drives by ID, including the data directory.
     pub(crate) drives: BTreeMap<u64, DriveEntry>,
     /// The drive and the ID of each replica that is outside the data directory.
     pub(crate) placed: BTreeMap<RaftGroupId, (u64, ReplicaId)>,
-    /// Whether replicas move until the drives hold equal shares.
+    /// Whether replicas are being rebalanced across the drives.
     pub(crate) rebalancing: bool,
-    /// Rises with each change, so that the newest copy of the table can be found.
+    /// Increases with each change, to identify the newest copy of the table.
     pub(crate) generation: u64,
 }
 
@@ -73,20 +73,21 @@ impl DriveTable {
     }
 }
 
-/// The content of the file `skein.drive` on an additional drive.
+/// The contents of the `skein.drive` file on an additional drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DriveLabel {
     /// The ID of the peer's data directory.
     pub store: StoreId,
-    /// The last known path of that directory.
+    /// The last known path of the data directory.
     pub primary: PathBuf,
     pub(crate) drive: u64,
-    /// Rises while the drive is written to, first here and then in the table.
+    /// Increases as the drive is written to. Updated in the label first, then in the drive table.
     pub(crate) mark: u64,
 }
 
 impl DriveLabel {
-    /// Checks that the drive and the table are from the same time.
+    /// Checks that neither the drive nor the drive table has been rolled back relative to the
+    /// other.
     pub(crate) fn check_mark(&self, in_table: u64) -> Result<(), String> {
         match self.mark.checked_sub(in_table) {
             Some(0 | 1) => Ok(()),
@@ -102,24 +103,24 @@ pub(crate) const OLDER_DIRECTORY: &str = "the data directory is an older copy th
 /// A change to a peer's drives, which is applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DriveChange {
-    /// Empty directories that become drives, or draining drives that are to stay.
+    /// Empty directories to attach as drives, or draining drives to keep in use.
     pub attach: Vec<(PathBuf, Option<Geometry>)>,
-    /// Drives whose replicas move to the others.
+    /// Drives to drain by moving their replicas to other drives.
     pub drain: Vec<PathBuf>,
-    /// Whether replicas move until each drive has its share.
+    /// Whether to rebalance replicas across the drives.
     pub rebalance: bool,
 }
 
-/// Why a change of drives was not made.
+/// An error changing the drive configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DriveChangeError {
-    /// The request has these errors.
+    /// The request failed validation with these errors.
     #[error("{}", .0.join("; "))]
     Invalid(Vec<String>),
     /// Some replicas would have no drive to go to.
     #[error("{0}")]
     NoPlace(String),
-    /// The drive table could not be written. The next start may find the change made.
+    /// The drive table could not be written. The change may still take effect at the next startup.
     #[error("{0}")]
     Disk(String),
 }
@@ -128,15 +129,15 @@ pub enum DriveChangeError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DriveState {
-    /// It takes writes and new replicas.
+    /// The drive accepts writes and new replicas.
     Ready,
-    /// Its replicas reject writes.
+    /// The drive is full, and its replicas reject writes.
     Full,
-    /// Its replicas move to other drives.
+    /// The drive's replicas are being moved to other drives.
     Draining,
-    /// The data directory holds no rows, and takes no new replicas.
+    /// The data directory holds no rows, and accepts no new replicas.
     Drained,
-    /// It is missing, out of date or broken. Its replicas do not run.
+    /// The drive is missing, out of date or broken, and its replicas are not running.
     Failed,
 }
 
@@ -146,25 +147,25 @@ pub enum DriveState {
 pub struct DriveStatus {
     /// The absolute path.
     pub path: String,
-    /// The stated or the default sizes.
+    /// The configured or default geometry.
     pub geometry: Geometry,
-    /// The segments that the log and the rows take.
+    /// The number of segments used by the log and the rows.
     pub allocated: u64,
-    /// Whether an operator has asked to drain it.
+    /// Whether an operator has requested that the drive be drained.
     pub draining: bool,
-    /// Whether it is the data directory.
+    /// Whether the drive is the data directory.
     pub primary: bool,
     /// The drive's state.
     pub state: DriveState,
-    /// The bytes of the log and the rows.
+    /// The space used by the log and the rows.
     pub used_bytes: u64,
-    /// The bytes that are left.
+    /// The remaining free space.
     pub free_bytes: u64,
-    /// The number of its replicas.
+    /// The number of replicas on the drive.
     pub replicas: usize,
-    /// How many of them lead.
+    /// The number of leader replicas on the drive.
     pub leads: usize,
-    /// Why it has failed, or why its replicas do not move.
+    /// The reason that the drive failed, or that its replicas cannot be moved.
     pub trouble: Option<String>,
 }
 
@@ -177,7 +178,7 @@ pub(crate) struct DriveShare {
 }
 
 impl DriveShare {
-    /// Replicas per byte, on an arbitrary scale, with `more` further replicas.
+    /// Replicas per byte, on an arbitrary scale, after adding `more` replicas.
     pub(crate) fn density(self, more: usize) -> u128 {
         (((self.replicas + more) as u128) << 90) / u128::from(self.disk_bytes.max(1))
     }

@@ -6,7 +6,7 @@ use skein_gossip::query::{Number, Value};
 
 /// The maximum number of node attributes per host.
 const FACTS_MAX: usize = 32;
-/// The longest name, in bytes.
+/// The maximum name length, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// The maximum total size of a host's attributes. Gossip carries 4 KiB, including the peer's own
 /// attributes.
@@ -17,25 +17,25 @@ const OVERHEAD_BYTES: usize = 12;
 /// The keys of the node attributes that peers publish about themselves. All values but one are
 /// text.
 pub(crate) mod fact {
-    /// The address of its HTTP server, `host:port`.
+    /// The peer's HTTP address, as `host:port`.
     pub(crate) const HTTP: &str = "http";
-    /// Its release.
+    /// The release that the peer is running.
     pub(crate) const BUILD: &str = "build";
-    /// The catalog version that it uses, decimal.
+    /// The catalog version that the peer is using, in decimal.
     pub(crate) const SEEN: &str = "seen";
-    /// "1" while it drains or is about to stop.
+    /// "1" while the peer is draining or about to stop.
     pub(crate) const DRAIN: &str = "drain";
-    /// "1" if it leads only what no other peer can lead.
+    /// "1" if the peer leads a cohort only when no other peer can.
     pub(crate) const LEADS_LAST: &str = "lead.last";
-    /// Free bytes on its drive, as a number that queries can compare.
+    /// The free bytes on the peer's drive, stored as a number so that queries can compare it.
     pub(crate) const DISK_FREE: &str = "disk.free";
-    /// "1" while it should lead nothing because of its disk: the disk is full, hangs, has failed,
-    /// or is much slower than those of other peers. Earlier builds know only the first reason, and
-    /// react in the same way.
+    /// "1" while the peer is unfit to lead because its disk is full, hung, failed or much slower
+    /// than other peers' disks. Earlier builds interpret this only as a full disk, but react in the
+    /// same way.
     pub(crate) const BAD_DISK: &str = "disk.full";
-    /// "1" while its wall clock is wrong.
+    /// "1" while the peer's wall clock is skewed.
     pub(crate) const CLOCK_OFF: &str = "clock.off";
-    /// The start of the process in microseconds since the Unix epoch, decimal. It distinguishes two
+    /// The process start time, in decimal microseconds since the Unix epoch. Distinguishes two
     /// processes with the same host ID.
     pub(crate) const BEGAN: &str = "began";
 
@@ -57,7 +57,7 @@ pub(crate) fn decode_fact(bytes: &[u8]) -> Option<FactValue> {
     }
 }
 
-/// The bytes for gossip.
+/// Encodes a node attribute for gossip.
 pub(crate) fn encode_fact(value: FactValue) -> Result<Bytes, FactError> {
     let is_line = |text: &String| !text.contains(char::is_control);
     let value = match value {

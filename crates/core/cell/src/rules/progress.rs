@@ -1,4 +1,4 @@
-//! Progress of moves, computed from the reports of cohorts' leaders.
+//! Computes move progress from cohort leaders' reports.
 
 use crate::rules::wire::LedStatus;
 use skein_api::status::{CopyStatus, MoveStatus, ReplicaStatus};
@@ -7,9 +7,9 @@ use skein_model::{Cohort, HostId, Slice};
 /// The progress of a cohort's move. `None` if it is settled. `led` is the report of its leader, if
 /// there is one.
 ///
-/// The total is the size of the rows times the number of new hosts. A new host without a copy
-/// counts as nothing. During a copy, the rows that have arrived count. A host that follows the log
-/// counts in full.
+/// The total is the data size multiplied by the number of new hosts. A new host contributes nothing
+/// before its copy starts, the rows received so far during the copy, and the full size once it is
+/// following the log.
 pub(crate) fn of_move(cohort: &Cohort, led: Option<&LedStatus>) -> Option<MoveStatus> {
     if cohort.is_settled() || *cohort == Cohort::Empty {
         return None;
@@ -24,7 +24,7 @@ pub(crate) fn of_move(cohort: &Cohort, led: Option<&LedStatus>) -> Option<MoveSt
         cohort.target().difference(cohort.origin()).map(|host| copy_status(led, *host)).collect();
     let sum = |of: fn(&CopyStatus) -> u64| copies.iter().map(of).sum::<u64>();
     let under_way = copies.iter().filter(|copy| copy.bytes < copy.bytes_total);
-    // The slowest copy decides. If one has not begun, the remaining time is unknown.
+    // The slowest copy determines the remaining time, which is unknown if any copy has not started.
     let left = under_way.map(seconds_left).collect::<Option<Vec<u64>>>();
     Some(MoveStatus {
         bytes: sum(|copy| copy.bytes),
@@ -37,8 +37,8 @@ pub(crate) fn of_move(cohort: &Cohort, led: Option<&LedStatus>) -> Option<MoveSt
     })
 }
 
-/// The progress of the import of one slice. `from` is the report of the old cohort's leader, and
-/// `to` that of the new cohort's leader, if there are any.
+/// The import progress for one slice. `from` and `to` are the reports from the old and new cohorts'
+/// leaders, if available.
 ///
 /// The size is an estimate: the old cohort's size divided by its `count` slices.
 pub(crate) fn of_import(
@@ -87,7 +87,7 @@ fn copy_status(led: &LedStatus, host: HostId) -> CopyStatus {
     let none = CopyStatus { bytes_total: led.bytes, rows_total: led.rows, ..CopyStatus::default() };
     let Some(replica) = led.replicas.iter().find(|replica| replica.host == host) else { return none };
     match replica.copy {
-        // The totals are estimates, and what has arrived is counted.
+        // The totals are estimates, whereas the amounts received are exact.
         Some(copy) => CopyStatus {
             bytes_total: copy.bytes_total.max(copy.bytes),
             rows_total: copy.rows_total.max(copy.rows),
@@ -98,7 +98,8 @@ fn copy_status(led: &LedStatus, host: HostId) -> CopyStatus {
     }
 }
 
-/// Whether a replica has entries of the log. Then it has received its copy, or needs none.
+/// Whether a replica has any log entries, which means that it has received its copy or does not
+/// need one.
 fn follows(replica: &ReplicaStatus, led: &LedStatus) -> bool {
     replica.votes || replica.lag.is_some_and(|lag| lag < led.committed)
 }

@@ -13,24 +13,25 @@ use skein_model::{
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A table that is dropped, and can still be restored.
+/// A dropped table that can still be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedTable {
-    /// Its ID.
+    /// The table ID.
     pub id: TableId,
-    /// The name that it had.
+    /// The table's former name.
     pub name: Option<String>,
-    /// The settings that it had, as in the text of the schema.
+    /// The table's former settings, in schema syntax.
     pub settings: BTreeMap<String, String>,
-    /// How long it can be restored.
+    /// How long the table remains restorable.
     pub kept: Retain,
-    /// When it was dropped: the time of its row in [`DROPPED_TABLES`].
+    /// When the table was dropped: the timestamp of its row in [`DROPPED_TABLES`].
     #[serde(skip)]
     pub time: TxClock,
 }
 
 impl DroppedTable {
-    /// What to keep of a table. It is kept for its retention, and at least for `kept_min`.
+    /// Builds the record for dropping a table. The table is kept for its retention period, or for
+    /// `kept_min` if that is longer.
     pub(crate) fn of(schema: &Schema, id: TableId, kept_min: Duration) -> DroppedTable {
         let name = schema.name_of(id);
         let settings = name.and_then(|name| schema.settings().remove(name)).unwrap_or_default();
@@ -46,14 +47,15 @@ impl DroppedTable {
         Bytes::copy_from_slice(&id.0.to_be_bytes())
     }
 
-    /// Decodes a version of that row.
+    /// Decodes a version of a `DROPPED_TABLES` row.
     pub fn decode(time: TxClock, value: &Value) -> Result<DroppedTable, RequestError> {
         Ok(DroppedTable { time, ..wire::from_value("dropped table", value)? })
     }
 
-    /// The transaction for an event of this table, with one marker for each of `slices` slices.
+    /// Builds the transaction for a table event, with one marker per slice.
     ///
-    /// It is rejected unless the table was dropped at `self.time`, or is in use if that is zero.
+    /// The transaction is rejected unless the table was dropped at `self.time`. If `self.time` is
+    /// zero, the table must be in use instead.
     pub fn transaction(&self, id: TxId, event: TableEvent, slices: usize) -> Transaction {
         let is_dropped = self.time != TxClock::ZERO;
         let op = match event {

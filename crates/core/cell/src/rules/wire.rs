@@ -1,8 +1,8 @@
 //! The wire protocol between the peers of a cell: its messages and their encoding.
 //!
-//! The transport carries bytes for a *service*. Each service has one layout. Its version is that of
-//! the connection, which the handshake settles. Decoding accepts any bytes, and returns a
-//! [`WireError`] for invalid ones.
+//! The transport carries opaque bytes for each *service*, and each service has one message layout.
+//! The version is negotiated per connection in the handshake. Decoding is safe on arbitrary input,
+//! and returns a [`WireError`] if the input is malformed.
 //!
 //! ```text
 //! Group        | group: u64 le | from store: u64 le | to store: u64 le | message of the Raft group |
@@ -46,9 +46,9 @@ use std::time::Duration;
 pub enum Service {
     /// Messages and streams between the replicas of one Raft group.
     Group = 1,
-    /// Requests about rows, to the leader of their cohort.
+    /// Row requests, sent to the leader of the owning cohort.
     Rows = 2,
-    /// Requests about the catalog.
+    /// Catalog requests.
     Catalog = 3,
     /// The state of a peer and of the cohorts that it leads.
     Status = 4,
@@ -58,9 +58,9 @@ pub enum Service {
     Reclaim = 8,
     /// The newest mark of a peer's directory. Has no response.
     Mark = 9,
-    /// Administrative requests that one peer passes on to another one.
+    /// Administrative requests forwarded between peers.
     Relay = 10,
-    /// Requests between the runtimes of apps.
+    /// Requests between app runtimes.
     Apps = 11,
     /// The steps of `skein recover`.
     Recovery = 12,
@@ -68,12 +68,12 @@ pub enum Service {
     ReadyToLead = 13,
 }
 
-/// The maximum number of rows in one chunk of a scan.
+/// The maximum number of rows in a scan chunk.
 pub(crate) const CHUNK_ROWS_MAX: usize = 10_000;
-/// A chunk of a scan ends when it has this many bytes. Its last row may exceed them.
+/// The size limit for a scan chunk. The last row may exceed the limit.
 pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes from a peer are not a valid message.
+/// An error encoding or decoding a peer message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not a {what}: {why}")]
 pub struct WireError {
@@ -88,7 +88,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
     Ok(bytes.into())
 }
 
-/// Decodes a message, which must use all bytes.
+/// Decodes a message, rejecting trailing bytes.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
@@ -97,7 +97,7 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
     }
 }
 
-/// Encodes the value of a row that the server keeps for itself.
+/// Encodes the value for an internal server row.
 pub fn to_value(record: &impl Serialize) -> skein_model::Value {
     // Encoding these types cannot fail.
     skein_model::Value {
@@ -115,8 +115,7 @@ pub fn from_value<T: DeserializeOwned>(
         .map_err(|error| skein_cohort::RequestError::Damaged { detail: error.to_string() })
 }
 
-/// The sender and the receiver of a message of a Raft group. The connection identifies the sender's
-/// host.
+/// The sender and recipient of a Raft message. The connection identifies the sender's host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Envelope {
     /// The group.
@@ -140,7 +139,7 @@ impl Envelope {
         bytes.freeze()
     }
 
-    /// Separates the envelope from the message, without a copy.
+    /// Separates the envelope from the message without copying.
     pub(crate) fn open(mut bytes: Bytes) -> Result<(Envelope, Bytes), WireError> {
         if bytes.len() < Self::BYTES {
             let why = format!("it has {} bytes, fewer than {}", bytes.len(), Self::BYTES);
@@ -153,7 +152,7 @@ impl Envelope {
     }
 }
 
-/// A request about rows, to the leader of their cohort.
+/// A row request, sent to the leader of the owning cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RowCall {
     /// The cohort's group.
@@ -162,7 +161,7 @@ pub(crate) struct RowCall {
     pub(crate) timeout: Duration,
     /// The version of the users and permissions against which the sender checked the request.
     pub(crate) access: u64,
-    /// Whether the catalog that the sender knows still names another cohort for the rows.
+    /// Whether the sender's catalog still assigns the rows to another cohort.
     pub(crate) ahead: bool,
     /// The request.
     pub(crate) request: RowRequest,
@@ -214,18 +213,18 @@ pub(crate) enum RowRequest {
         /// The approximate size in bytes.
         bytes: u32,
     },
-    /// Asks the cohort to take part in an attempt of a transaction over several cohorts.
+    /// Asks the cohort to participate in a multi-cohort transaction attempt.
     Begin {
         /// The attempt.
         begin: Begin,
         /// How long to wait for locked rows.
         timeout: Duration,
     },
-    /// Any other request about such a transaction.
+    /// Any other request concerning a multi-cohort transaction.
     TxQuery {
         /// The transaction's ID.
         id: TxId,
-        /// The fingerprint of its operations; see [`Begin`].
+        /// The fingerprint of the transaction's operations; see [`Begin`].
         fingerprint: u64,
         /// The request.
         question: TxRequest,
@@ -238,7 +237,7 @@ pub(crate) enum RowRequest {
     Settled {
         /// The transaction's ID.
         id: TxId,
-        /// Whether to record that soon.
+        /// Whether to record the settlement promptly.
         at_once: bool,
     },
     /// A step in the search for a consistent cut; see [`skein_cohort::find_cut`].
@@ -267,7 +266,7 @@ pub(crate) enum RowRequest {
         /// How long to wait for a write.
         hold: Duration,
     },
-    /// A request of a cohort that imports rows.
+    /// A request from a cohort that is importing rows.
     Handoff(HandoffRequest),
     /// Counts the next rows of a scan.
     Count {
@@ -276,16 +275,16 @@ pub(crate) enum RowRequest {
         /// Where to start.
         position: Position,
     },
-    /// Reads one row of a table in memory.
+    /// Reads one row from an in-memory table.
     ReadInMemory {
         /// The table.
         table: TableId,
         /// The key.
         key: Bytes,
     },
-    /// Writes one row of a table in memory. It must not be sent again if it may have arrived.
+    /// Writes one row to an in-memory table. Must not be retried if it may have been delivered.
     WriteInMemory(Box<MemoryWrite>),
-    /// Lists the tables that may have rows of a slice at a promised timestamp.
+    /// Lists the tables that may have rows in a slice at a promised timestamp.
     Tables(TxClock, Slice),
     /// Extends the sliding TTL of the row version with this timestamp, and reads the current state.
     ExtendTtl(TableId, Bytes, TxClock),
@@ -307,11 +306,11 @@ impl RowRequest {
     }
 }
 
-/// What the leader of an importing cohort asks of the cohort that has the rows. See
+/// A request from an importing cohort's leader to the cohort that holds the rows. See
 /// [`skein_cohort::ownership`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum HandoffRequest {
-    /// Starts an export, or starts it again.
+    /// Starts or restarts an export.
     Export(ChangeLogScope),
     /// Reads the next rows, from the host that returned [`HandoffResponse::Exporting`].
     Extract {
@@ -343,9 +342,9 @@ pub(crate) enum HandoffRequest {
     CancelExport {
         /// The rows.
         slice: Slice,
-        /// The group that does not import them.
+        /// The group that has abandoned the import.
         to: RaftGroupId,
-        /// The epoch in which that group recorded this.
+        /// The epoch in which that group recorded the cancellation.
         epoch: u64,
     },
 }
@@ -477,9 +476,9 @@ pub(crate) enum RowResponse {
         /// All versions up to here are included.
         upto: ChangesAt,
     },
-    /// The response to [`RowRequest::Changes`]: the cohort no longer remembers writes that old.
+    /// The response to [`RowRequest::Changes`] when the requested writes are no longer buffered.
     Forgotten {
-        /// Writes after this timestamp are remembered.
+        /// Writes after this timestamp are still buffered.
         floor: TxClock,
     },
     /// The response to [`RowRequest::Count`].
@@ -506,14 +505,14 @@ impl From<Changes> for RowResponse {
     }
 }
 
-/// The progress of an import of rows.
+/// The progress of a row import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImportStatus {
     /// The rows.
     pub(crate) slice: Slice,
     /// The number of rows that have arrived.
     pub(crate) rows: u64,
-    /// Their size in bytes.
+    /// The number of bytes received.
     pub(crate) bytes: u64,
     /// The current bytes per second, if known.
     pub(crate) bytes_per_second: Option<u64>,
@@ -522,9 +521,9 @@ pub(crate) struct ImportStatus {
 /// The state of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostReport {
-    /// The groups that it leads.
+    /// The groups that the peer leads.
     pub(crate) led: Vec<LedStatus>,
-    /// The alerts that are active on it.
+    /// The peer's active alerts.
     pub(crate) alerts: Vec<Alert>,
 }
 
@@ -543,11 +542,11 @@ pub(crate) struct LedStatus {
     pub(crate) rows: u64,
     /// The replicas.
     pub(crate) replicas: Vec<ReplicaStatus>,
-    /// The slice that it is importing, if there is one.
+    /// The slice import in progress, if any.
     pub(crate) import: Option<ImportStatus>,
-    /// Whether its members are changing.
+    /// Whether a membership change is in progress.
     pub(crate) changing: bool,
-    /// What the membership change waits for.
+    /// What the membership change is waiting for.
     pub(crate) waits_for: Option<String>,
 }
 
@@ -562,7 +561,7 @@ pub(crate) struct AskReclaim {
     pub(crate) begin: bool,
 }
 
-/// The codes of [`Failure`]s, for all services.
+/// The [`Failure`] codes shared by all services.
 pub(crate) mod failure {
     /// The request is invalid, or for another peer.
     pub(crate) const REFUSED: u16 = 1;

@@ -20,7 +20,7 @@ const LOOK_AGAIN: Duration = Duration::from_secs(5);
 const ANYWHERE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// An address for peers, and how it was chosen.
+/// The address advertised to peers, and how it was chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AdvertisedAddr {
     pub(crate) ip: IpAddr,
@@ -39,7 +39,7 @@ pub(crate) enum Reason {
     Nowhere,
 }
 
-/// Looks up the address of a name.
+/// Resolves a name to an address.
 pub(crate) async fn look_up(addr: &str) -> Result<SocketAddr, String> {
     if let Ok(addr) = addr.parse() {
         return Ok(addr);
@@ -49,7 +49,7 @@ pub(crate) async fn look_up(addr: &str) -> Result<SocketAddr, String> {
     found.next().ok_or_else(|| "the name has no address".to_owned())
 }
 
-/// The text of the alert while this peer's own name cannot be looked up.
+/// The alert message for when this peer's own name cannot be resolved.
 pub(crate) fn unresolved(why: &str) -> String {
     format!(
         "set with --share-peer-addr, cannot be resolved: {why}; until then this peer advertises the \
@@ -82,8 +82,8 @@ impl Job for ResolveOwnAddress {
     }
 }
 
-/// Chooses the address for a peer that listens on all addresses of the family of `listen`. `finds`
-/// indicates whether it looks for peers by multicast.
+/// Chooses the address to advertise when listening on the wildcard address `listen`. `finds`
+/// indicates whether multicast discovery is enabled.
 pub(crate) async fn choose(listen: IpAddr, hail: &[String], finds: bool) -> AdvertisedAddr {
     let found = hail.iter().map(|name| async {
         // A name that is unknown now is looked up again later.

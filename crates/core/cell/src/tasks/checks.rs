@@ -1,8 +1,9 @@
 //! Health checks: checks this peer and its cell for faults once a second, and raises or clears
 //! alerts.
 //!
-//! [`faults`] decides, and the other functions collect its input. A fault is reported after it has
-//! lasted for [`GRACE`], so that elections and quick restarts cause no alert.
+//! [`faults`] contains the decision logic, and the other functions collect its input. A fault is
+//! reported only after it has lasted for [`GRACE`], so that elections and quick restarts do not
+//! raise alerts.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -26,12 +27,14 @@ const PERIOD: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(2);
 /// The timeout for a peer's response. A connected peer that is slower still counts as up.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// Connected peers are asked in every tenth round, because unused connections are closed.
+/// Connected peers are probed every tenth round, because idle connections are closed.
 const ASK_EVERY: u64 = 10;
-/// For this long after a leader elsewhere was last seen, requests still find it or its successor.
+/// How long after a remote leader was last seen that requests can still be expected to reach it or
+/// its successor.
 const LEADER_KEPT: Duration = Duration::from_secs(5);
-/// The number of hosts that each peer watches besides those that share a group with it. Each host
-/// is watched by as many peers, so the cost per peer does not grow with the cell.
+/// The number of hosts that each peer monitors in addition to those that share a group with it.
+/// Each host is monitored by the same number of peers, so the per-peer cost is independent of cell
+/// size.
 const WATCHED_MIN: usize = 16;
 /// The kinds of alerts that only this module raises and clears.
 const KINDS: [AlertKind; 8] = [
@@ -45,20 +48,21 @@ const KINDS: [AlertKind; 8] = [
     AlertKind::DiskFull,
 ];
 
-/// The current faults: kind and subject, with the text.
+/// The current fault messages, keyed by kind and subject.
 type Faults = BTreeMap<(AlertKind, String), String>;
 
 /// The input of [`faults`].
 struct HealthInputs {
     me: HostId,
     state: Arc<CatalogState>,
-    /// For each group with a replica here, whether it has a leader that a majority follows.
+    /// For each group with a local replica, whether it has a leader with a quorum.
     replicas: BTreeMap<RaftGroupId, bool>,
     /// The watched hosts that cannot be reached, and why.
     unreachable: BTreeMap<HostId, String>,
-    /// The hailed hosts that have not responded since this peer started: their addresses, and why.
+    /// The seed hosts that have not responded since this peer started, with their addresses and
+    /// errors.
     unanswered: BTreeMap<HostId, (String, String)>,
-    /// Why this peer cannot serve any row, if so.
+    /// The reason, if any, that this peer cannot serve any rows.
     not_serving: Option<String>,
     /// Whether this peer has no connection, because the others reject it.
     is_rejected: bool,
@@ -132,7 +136,7 @@ pub(super) fn watched(state: &CatalogState, me: HostId) -> BTreeSet<HostId> {
     watched.into_iter().filter(|host| *host != me).collect()
 }
 
-/// Some of the other hosts that keep rows. They change from round to round.
+/// A sample of the other hosts that store rows, which varies from round to round.
 fn holders(state: &CatalogState, me: HostId, round: u64) -> Vec<HostId> {
     let hosts: BTreeSet<HostId> = state.known_groups().flat_map(|known| known.hosts).collect();
     let others: Vec<HostId> = hosts.into_iter().filter(|host| *host != me).collect();
@@ -265,8 +269,8 @@ impl PeerState {
         let hailed: BTreeMap<HostId, &String> = hailed.map(|(host, addr)| (*host, addr)).collect();
         let watched = watched(&state, me);
         let leader = self.check_results.leader();
-        // If no cohort is led here, another peer must know a leader: the one that knew it last, or
-        // any.
+        // If no local replica knows of a leader, ask other peers: the last peer that reported a
+        // leader, or else any peer.
         let candidates = match leader {
             _ if replicas.values().any(|led| *led) => Vec::new(),
             Some((host, seen)) if seen.elapsed() < 2 * PERIOD => vec![host],
@@ -319,8 +323,8 @@ impl PeerState {
         }
     }
 
-    /// Whether a host leads a cohort, or why it cannot be reached. A host that does not respond in
-    /// time leads nothing.
+    /// Returns whether a host leads a cohort, or the reason that it is unreachable. A host that
+    /// times out is treated as not leading.
     async fn ask_whether_it_leads(&self, host: HostId) -> Result<bool, String> {
         let deadline = Instant::now() + ANSWER_WITHIN;
         match self.client.request(host, Service::Status, Bytes::new(), deadline).await {

@@ -17,7 +17,7 @@ const AHEAD_MICROS: u64 = 30_000_000;
 /// The job `compare-clocks`.
 #[derive(Default)]
 pub(crate) struct CompareClocks {
-    /// Whether gossip says that this clock is wrong.
+    /// Whether this peer has announced by gossip that its clock is skewed.
     reported: bool,
 }
 
@@ -62,7 +62,7 @@ fn describe(offset: i64, clocks: usize) -> String {
     )
 }
 
-/// A duration in a readable unit.
+/// Formats a duration in human-readable units.
 fn length(micros: u64) -> String {
     let seconds = (micros + 500_000) / 1_000_000;
     match seconds {

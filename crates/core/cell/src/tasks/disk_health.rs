@@ -5,8 +5,8 @@
 //! writes take several times as long as on a majority of the other replicas. The decision is based
 //! on the worst drive in use. All cohorts are transferred concurrently and independently.
 //!
-//! If all disks are slow, all leaders stay: a disk is compared by the entries that a majority of
-//! the others has already written. [`SlowDiskDetector`] is pure.
+//! If all disks are slow, no leadership is transferred, because a disk is judged only on entries
+//! that a majority of the other replicas has already written. [`SlowDiskDetector`] performs no I/O.
 
 use crate::peer::gossip::fact;
 use crate::peer::handle::Cell;
@@ -28,18 +28,19 @@ const PERIOD: Duration = Duration::from_millis(100);
 /// A write that takes longer than this is considered hung. Healthy but busy disks usually need less
 /// than a tenth of this time.
 const HANGS_AFTER: Duration = Duration::from_millis(1200);
-/// A disk that is mostly faster than this is not slow, however fast the others are.
+/// A disk whose typical latency is below this is never considered slow, however fast the others
+/// are.
 const SLOW_MIN: Duration = Duration::from_millis(20);
-/// The number of observations that are needed to call a disk slow.
+/// The minimum number of observations required to classify a disk as slow.
 const LOOKS_MIN: f64 = 15.0;
-/// A disk is slow if entries wait only for it during this share of their time. It is then four
-/// times as slow as the others.
+/// A disk is slow if entries spend this fraction of their time waiting for it alone, which makes it
+/// four times as slow as the others.
 const SHARE_MIN: f64 = 0.75;
-/// How long a peer leads nothing after its disk was last bad. Doubled each time that this happens
-/// again soon.
+/// How long a peer avoids leadership after its last disk fault. Doubles each time that a fault
+/// recurs quickly.
 const REST_MIN: Duration = Duration::from_secs(10);
 const REST_MAX: Duration = Duration::from_secs(320);
-/// A write that takes longer is reported, even if no other peer is better.
+/// A write that takes longer than this is reported, even if no other peer is healthier.
 const REPORTED_AFTER: Duration = Duration::from_secs(3);
 /// The interval between attempts to transfer leadership.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
@@ -55,8 +56,8 @@ enum DiskFault {
 /// Decides whether a disk is so much worse than the others that its peer should not lead.
 #[derive(Debug)]
 struct SlowDiskDetector {
-    /// Over the latest observations: the sum of the shares of groups that waited only for this
-    /// disk, and the number of observations.
+    /// The fraction of groups waiting only for this disk, summed over recent observations, and the
+    /// number of those observations.
     own: f64,
     looks: f64,
     /// The current fault, and when it expires unless it is seen again.
@@ -123,7 +124,7 @@ impl SlowDiskDetector {
             return;
         }
         if 2.0 * LOOKS_MIN <= self.looks {
-            // Older observations count less.
+            // Give older observations less weight.
             (self.own, self.looks) = (self.own / 2.0, self.looks / 2.0);
         }
         self.own += own / (own + others);
@@ -214,7 +215,8 @@ impl PeerState {
         self.drive_set.in_use().iter().any(|drive| drive.space.full_for().is_some())
     }
 
-    /// Concurrently transfers the leadership of all groups that another peer would lead better.
+    /// Concurrently transfers leadership of all groups for which another peer would be a better
+    /// leader.
     fn step_aside(&self, leaving: &mut BTreeSet<RaftGroupId>, handovers: &mut JoinSet<RaftGroupId>) {
         let cohorts: Vec<_> =
             self.groups.all().into_iter().filter(|(_, it)| it.leader().borrow().leading).collect();
@@ -226,8 +228,8 @@ impl PeerState {
         let full = self.has_full_drive();
         let transferees =
             |status: &RaftGroupStatus, suffice: bool, preferred: Option<HostId>| -> Vec<ReplicaAddr> {
-                // If a majority needs this peer's disk, another leader is as slow, and none can be
-                // elected while the disk hangs.
+                // If the quorum depends on this peer's disk, another leader would be just as slow,
+                // and none can be elected while the disk is hung.
                 if !(suffice || full && !self.disk_health.hangs()) {
                     return Vec::new();
                 }

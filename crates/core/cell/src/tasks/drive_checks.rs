@@ -25,7 +25,7 @@ const MARK_EVERY: u64 = 4;
 #[derive(Default)]
 pub(crate) struct CheckDrives {
     checks: JoinSet<u64>,
-    /// When the running check of each drive began.
+    /// The start time of each drive's in-progress check.
     running: BTreeMap<u64, Instant>,
     round: u64,
 }
@@ -97,8 +97,8 @@ impl PeerState {
         self.alerts.set(AlertKind::DriveFailed, alerts.collect());
     }
 
-    /// Closes the replicas on failed drives. Returns those that the operator has given up, and that
-    /// other hosts can refill.
+    /// Closes the replicas on failed drives. Returns the replicas that the operator has abandoned
+    /// and that can be rebuilt from other hosts.
     pub(crate) async fn close_stranded(&self) -> BTreeMap<RaftGroupId, String> {
         let (table, mut given_up) = (self.drive_set.table(), BTreeMap::new());
         for group in self.drive_set.stranded() {

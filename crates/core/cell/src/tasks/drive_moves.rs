@@ -28,7 +28,7 @@ const PERIOD: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(3);
 /// How long requests in progress may take before their replica stops.
 const GRACE: Duration = Duration::from_secs(1);
-/// If the rest of the log takes longer, the replica continues on its old drive.
+/// The timeout for copying the rest of the log, after which the replica resumes on its old drive.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
 
 /// The job `move-between-drives`.
@@ -47,7 +47,7 @@ impl Job for MoveBetweenDrives {
     }
 }
 
-/// Keeps a group from getting a new replica on this peer, until it is dropped.
+/// A guard that prevents a new replica of a group from being created on this peer.
 struct GroupGuard<'a>(&'a PeerState);
 
 impl Drop for GroupGuard<'_> {
@@ -57,7 +57,7 @@ impl Drop for GroupGuard<'_> {
 }
 
 impl PeerState {
-    /// One round. Returns what failed, by the subject of its alert.
+    /// Runs one round. Returns the failures, keyed by alert subject.
     async fn tend_drives(&self) -> BTreeMap<String, String> {
         let (table, mut stuck) = (self.drive_set.table(), BTreeMap::new());
         if table.drives.len() == 1 && !table.rebalancing {
@@ -124,7 +124,7 @@ impl PeerState {
         Ok(GroupGuard(self))
     }
 
-    /// Deletes the copies on a drive that the table does not name.
+    /// Deletes the replica copies on a drive that are not listed in the drive table.
     async fn delete_leftovers(&self, drive: &Drive) -> Result<(), RelocationError> {
         let stores = drive.stores.clone();
         let stored = skein_storage::blocking(move || stores.groups()).await??;
@@ -172,7 +172,7 @@ impl PeerState {
                 record_replica(to.stores.clone(), group, cohort.replica_id()).await?;
             }
             let copy = cohort.copy_to(to.stores.clone(), || wanted() && cohort.failure().is_none()).await?;
-            // Shows that the table can be written, before the replica stops.
+            // Verify that the drive table is writable before stopping the replica.
             let marked = to.clone();
             set.run(move |set| set.mark(&marked, true)).await?;
             Ok(copy)
@@ -191,8 +191,8 @@ impl PeerState {
         self.unless_failed(&[from.id], async { Ok(from.clear(group).await?) }).await
     }
 
-    /// Stops the replica, and opens it on the new drive or, after an error, on the old one. Returns
-    /// the time in between.
+    /// Stops the replica and reopens it on the new drive, or on the old drive after an error.
+    /// Returns the downtime.
     async fn switch_drive(
         &self,
         group: RaftGroupId,
@@ -204,7 +204,8 @@ impl PeerState {
         let _alone = set.replica_changes.lock().await;
         cohort.failure().map_or(Ok(()), Err)?;
         if to.id == PRIMARY {
-            // Only under the lock: this record would bring back a replica that was just deleted.
+            // This must run under the lock, or the record could resurrect a replica that was just
+            // deleted.
             record_replica(to.stores.clone(), group, replica_id).await?;
         }
         self.hand_over_now(cohort).await;

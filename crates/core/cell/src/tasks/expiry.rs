@@ -1,4 +1,4 @@
-//! TTL expiry: deletes the expired rows of the cohorts that this peer leads.
+//! TTL expiry: deletes expired rows from the cohorts that this peer leads.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -66,7 +66,7 @@ impl Job for ExpireRows {
 }
 
 impl PeerState {
-    /// Makes the tables in memory follow the schema.
+    /// Updates the in-memory tables to match the schema.
     fn resize_memory_tables(&self) {
         let state = self.catalog_state();
         let mut tables = locked(self.router.memory_tables());

@@ -1,20 +1,20 @@
-//! Reads the seed addresses of `--hail-file`, one per line. `#` begins a comment.
+//! Reads seed addresses from `--hail-file`, one per line. `#` starts a comment.
 
 use skein_storage::blocking;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// A longer file is most likely the wrong one.
+/// The maximum file size. A larger file was most likely specified by mistake.
 const BYTES_MAX: u64 = 1 << 20;
-/// The number of lines that are hailed. Gossip finds the other peers.
+/// The maximum number of entries to contact. Gossip discovers the remaining peers.
 const NAMES_MAX: usize = 32;
 
 /// A snapshot of the file's contents.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct HailFile {
-    /// Its valid lines.
+    /// The valid entries.
     pub(crate) names: Vec<String>,
-    /// Why it cannot be read, or which lines are invalid.
+    /// The read error, or a description of the invalid lines.
     fault: Option<String>,
 }
 
@@ -49,7 +49,8 @@ impl HailFile {
         HailFile { names, fault }
     }
 
-    /// What is wrong with the file. An empty one is a fault until the peer belongs to a cell.
+    /// The problem with the file, if any. An empty file is a fault until the peer belongs to a
+    /// cell.
     pub(crate) fn fault(&self, is_in_cell: bool) -> Option<&str> {
         self.fault.as_deref().or((self.names.is_empty() && !is_in_cell).then_some("names no peer yet"))
     }

@@ -1,5 +1,5 @@
-//! DNS-based seed discovery: finds the hosts behind the entries of `--hail` and `--hail-file` that
-//! name no host ID.
+//! DNS-based seed discovery: identifies the hosts for `--hail` and `--hail-file` entries that have
+//! no host ID.
 //!
 //! The task resolves each name and asks every address to identify itself. It never ends, because a
 //! name may gain its addresses one by one, as in a Kubernetes StatefulSet. An address that has
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 const PERIOD: Duration = Duration::from_secs(1);
 /// The interval between lookups once all addresses have responded.
 const RELAXED: Duration = Duration::from_secs(10);
-/// The timeout for a lookup, and again for a connection.
+/// The timeout applied separately to each lookup and each connection attempt.
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// The job `resolve-seeds`.
@@ -54,7 +54,7 @@ impl Job for ResolveSeeds {
             self.answered.extend(tried.iter().flatten().filter(|(_, it)| it.is_ok()).map(|(addr, _)| *addr));
             match tried.and_then(|addrs| verdict(&addrs)) {
                 Ok(()) => drop(self.complete.insert(name.clone())),
-                // Later failures are those of known peers, which have alerts of their own.
+                // Later failures involve known peers, which are covered by separate alerts.
                 Err(_) if self.complete.contains(name) && peer.catalog_state().is_bootstrapped() => {}
                 Err(why) => {
                     let flag = if given.contains(name) { "--hail" } else { "--hail-file" };
@@ -97,7 +97,7 @@ fn verdict(addrs: &[Hailed]) -> Result<(), String> {
 }
 
 impl PeerState {
-    /// Looks a name up, and hails its addresses unless they have responded before.
+    /// Resolves a name, and contacts each address that has not responded before.
     async fn hail_name(&self, name: &str, answered: &BTreeSet<SocketAddr>) -> Result<Vec<Hailed>, String> {
         let found = timeout(WITHIN, skein_transport::addresses_of(name)).await;
         let mut addrs = found.map_err(|_| "the name server does not answer".to_owned())??;
@@ -110,7 +110,7 @@ impl PeerState {
         Ok(join_all(hailed).await)
     }
 
-    /// Connects to an address, and joins the gossip of the peer there.
+    /// Connects to an address, and joins the gossip network through that peer.
     pub(super) async fn hail_addr(&self, addr: SocketAddr) -> Result<(), String> {
         let transport = self.client.transport().ok_or("this peer has no port for peers")?;
         let host = match transport.identify(addr, Instant::now() + WITHIN).await {

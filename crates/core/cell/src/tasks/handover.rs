@@ -1,5 +1,5 @@
-//! Raft leadership transfer: to the preferred leader of each cohort, or away from a peer that
-//! drains, stops, or has a bad disk or clock.
+//! Raft leadership transfer: to the preferred leader of each cohort, or away from a peer that is
+//! draining, is stopping, or has a faulty disk or clock.
 
 use crate::peer::state::PeerState;
 use crate::rules::wire::{self, Service};
@@ -11,15 +11,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A voter that has been silent for longer does not take over.
+/// A voter that has been silent for longer than this is not eligible to take over.
 const WITHIN: Duration = Duration::from_secs(5);
-/// A voter that lacks more entries than this does not take over, because writes would wait for it.
+/// A voter that lags by more than this many entries is not eligible to take over, because writes
+/// would stall while it caught up.
 const LAG_MAX: u64 = 1000;
 /// The timeout for asking a voter whether it is ready.
 const ASK_WITHIN: Duration = Duration::from_secs(2);
 
 impl PeerState {
-    /// The hosts that drain, are about to stop, or have a wrong clock.
+    /// The hosts that are draining, are about to stop, or have a skewed clock.
     fn draining(&self) -> BTreeSet<HostId> {
         let view = self.gossip.look();
         let mut draining: BTreeSet<HostId> =
@@ -45,7 +46,8 @@ impl PeerState {
         preferred_leaders(&self.catalog_state().atlas, &(&self.draining() | &self.avoided()), &last)
     }
 
-    /// The hosts that should not lead, because they are unhealthy, away, or have a bad disk.
+    /// The hosts that should not lead, because they are unhealthy, are offline, or have a faulty
+    /// disk.
     pub(crate) fn avoided(&self) -> BTreeSet<HostId> {
         let view = self.gossip.look();
         let bad_disk = view.peers.iter().filter(|(_, it)| it.bad_disk).map(|(host, _)| *host);
@@ -86,8 +88,9 @@ impl PeerState {
         }
     }
 
-    /// Asks a host whether it is ready to lead. The leader cannot tell: it does not know how much a
-    /// follower has applied, and gossip may not have told it yet that the host drains.
+    /// Asks a host whether it is ready to lead. The leader cannot determine this itself: it does
+    /// not know how much a follower has applied, and may not yet have learned by gossip that the
+    /// host is draining.
     async fn agrees_to_lead(&self, host: HostId, group: RaftGroupId, status: &RaftGroupStatus) -> bool {
         let Ok(body) = wire::encode(&(group, status.committed_end)) else { return false };
         let response = self.client.request(host, Service::ReadyToLead, body, Instant::now() + ASK_WITHIN);
@@ -124,8 +127,8 @@ impl PeerState {
         }
     }
 
-    /// The voters that have responded recently, in the order of their lag. Draining hosts come last
-    /// or, unless `to_any`, are left out.
+    /// The voters that have responded recently, sorted by lag. Draining hosts come last if `to_any`
+    /// is set, and are otherwise omitted.
     pub(crate) fn transferees(&self, status: &RaftGroupStatus, to_any: bool) -> Vec<ReplicaAddr> {
         let draining = self.draining();
         let drains = |member: &MemberStatus| draining.contains(&member.replica.host);

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 /// The interval between requests while this peer is alone.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The interval while it has neighbours, but no cell yet. They may all have missed the others.
+/// The search interval while this peer has neighbours but no cell yet, in case none of them has
+/// discovered the remaining peers.
 const RELAXED: Duration = Duration::from_secs(10);
 
 /// The job `search-lan`.
@@ -48,7 +49,7 @@ impl Job for AnswerLan {
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         let Some(transport) = cell.peer.client.transport().cloned() else { return Ok(Next::Done) };
         let (lan, is_fixed) = (self.0.clone(), cell.peer.options.share_peer_addr.is_some());
-        // This never ends, and must not keep the peer alive.
+        // This future never completes, so it must not keep the peer alive.
         Ok(Next::When(Box::pin(async move { lan.answer(|| transport.advertised_addr(), is_fixed).await })))
     }
 }
@@ -59,8 +60,8 @@ impl SearchLan {
     }
 
     async fn search(&mut self, peer: &PeerState, transport: &Transport) {
-        // Until the peer belongs to a cell, it must find one itself. It then asks the found peers
-        // before it creates a cell.
+        // Until the peer belongs to a cell, it must search for one. It consults the discovered
+        // peers before creating a new cell.
         let is_in_cell = peer.catalog_state().is_bootstrapped();
         let is_content = is_in_cell || self.has_found && Instant::now() < self.due;
         if is_content && !transport.connected().is_empty() {
@@ -82,7 +83,7 @@ impl SearchLan {
     }
 }
 
-/// Hails some of the found hosts. The error explains why none could be reached.
+/// Contacts some of the discovered hosts. The error explains why none could be reached.
 async fn hail(peer: &PeerState, found: impl IntoIterator<Item = (HostId, SocketAddr)>) -> Result<(), String> {
     let mut hosts: BTreeMap<HostId, Vec<SocketAddr>> = BTreeMap::new();
     for (host, addr) in found {
@@ -97,7 +98,7 @@ async fn hail(peer: &PeerState, found: impl IntoIterator<Item = (HostId, SocketA
     join_all(hailed).await.into_iter().fold(Err(none.to_owned()), Result::or)
 }
 
-/// Tries the addresses of a host until one leads to it.
+/// Tries each of a host's addresses until one reaches the host.
 async fn hail_host(peer: &PeerState, host: HostId, mut addrs: Vec<SocketAddr>) -> Result<(), String> {
     addrs.sort_by_key(|addr| addr.ip().is_loopback());
     let mut failures = Vec::new();

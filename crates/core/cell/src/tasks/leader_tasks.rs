@@ -52,10 +52,11 @@ impl PeerState {
         }
     }
 
-    /// Takes one step towards the members that the atlas names, and reports progress to the
-    /// catalog. Returns whether the members are as wanted.
+    /// Moves the membership one step towards the atlas, and reports progress to the catalog.
+    /// Returns whether the membership matches the atlas.
     async fn reconcile_members(&self, group: RaftGroupId, cohort: &Cohort) -> bool {
-        // Read first, because the report names the catalog version that was used for the members.
+        // Read the catalog first, because the report must carry the version that was used to
+        // determine the membership.
         let state = self.catalog_state();
         let Some(position) = state.position(group) else { return false };
         let wanted = state.wanted_replicas(position);
@@ -64,7 +65,7 @@ impl PeerState {
             self.waits(group, Some("a host of the cohort has to join first".into()));
             // After a forced recovery, the surviving hosts need not wait for the excluded ones.
             if (hosts - &state.excluded_hosts()).len() == wanted.len() && !wanted.is_empty() {
-                // The next round continues.
+                // Any unfinished work continues in the next round.
                 let _ = tokio::time::timeout(WITHIN, cohort.reconcile(&wanted)).await;
             }
             return false;

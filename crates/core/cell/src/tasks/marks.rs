@@ -11,8 +11,8 @@ use skein_model::HostId;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval between marks. Another peer saves a mark with its own next one, so it recognises a
-/// copy that was made at least two intervals before it lost contact.
+/// The interval between marks. A peer persists received marks along with its own next mark, so it
+/// can detect a copy made at least two intervals before it lost contact.
 ///
 /// An idle peer adds marks as well: the peer that must recognise the copy may be gone by the time
 /// of the next write.
@@ -71,7 +71,8 @@ impl PeerState {
         let (Some(transport), Some(mark)) = (self.client.transport(), self.marks.newest()) else { return };
         let Ok(body) = wire::encode(&(mark.number, mark.id)) else { return };
         for host in witnesses {
-            // A peer that misses it gets the next one, or this one in the next handshake.
+            // A peer that misses this mark receives the next mark, or receives this one in the next
+            // handshake.
             let _ = transport.send(*host, Service::Mark as u8, body.clone(), None);
         }
     }

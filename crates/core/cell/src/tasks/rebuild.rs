@@ -1,15 +1,16 @@
-//! Rebuilds replicas on this peer that lack entries which they acknowledged. The end of the log may
-//! be missing, the directory may be an older copy, or stored data may be damaged.
+//! Rebuilds local replicas that have lost entries that they acknowledged, because the log tail is
+//! missing, the directory was rolled back, or stored data is corrupt.
 //!
-//! Such a replica has stopped and does not vote, even after a restart (`peer/marks.rs`). It is
-//! deleted when the group's leader confirms that a majority without it has everything. The leader
-//! then fills the new replica like that of an added host.
+//! An affected replica stays stopped and does not vote, even after a restart (`peer/marks.rs`). It
+//! is deleted once the group's leader confirms that a majority has all the data without it. The
+//! leader then populates the new replica as it would for a newly added host.
 //!
-//! Nothing else ends its wait. In particular no timeout does, because a peer that is down, however
-//! long, may have the only copy of an acknowledged write. A replica with committed entries that the
-//! leader lacks is never deleted automatically. These cases need `skein recover`.
+//! The replica waits indefinitely for this confirmation. There is no timeout, because a peer that
+//! is down, however long, may hold the only copy of an acknowledged write. A replica with committed
+//! entries that the leader lacks is never deleted automatically. These cases require `skein
+//! recover`.
 //!
-//! A replica that does not receive the rows that it lacks is also reported, for example one on a
+//! This module also reports replicas that are not receiving their missing rows, for example on a
 //! new host.
 
 use crate::peer::marks::Distrust;
@@ -31,11 +32,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout for the responses of other replicas.
+/// The timeout for responses from other replicas.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 /// Why a diverged replica waits for the operator.
 const DIVERGED: &str = "it has acknowledged writes that the other replicas lack, and keeps them";
-/// If data is damaged again within this time, the drive is to blame, and the operator must act.
+/// Corruption that recurs within this time is attributed to the drive, and requires operator
+/// action.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(600);
 /// How long a replica may wait for a leader, or fail to receive its copy, before that is reported.
 const MISSED_AFTER: Duration = Duration::from_secs(30);
@@ -88,7 +90,8 @@ fn wait_for_others(advice: &RebuildAdvice, others: usize) -> RebuildWait {
 }
 
 impl PeerState {
-    /// Whether the replica of a group is being rebuilt. Its failure then needs no operator.
+    /// Whether a group's replica is being rebuilt, in which case its failure needs no operator
+    /// action.
     pub(crate) fn is_rebuilding(&self, group: RaftGroupId) -> bool {
         self.rebuilds.state().cases.contains_key(&group)
     }
@@ -175,7 +178,7 @@ impl PeerState {
         self.alerts.set(AlertKind::RecoveryNeeded, stuck);
     }
 
-    /// The replicas that do not receive what they lack, and why.
+    /// The replicas that are not receiving their missing data, with the reasons.
     fn find_missed(&self) -> BTreeMap<RaftGroupId, String> {
         let (me, now) = (self.me().host, Instant::now());
         let (mut unled, mut found) = (BTreeMap::new(), BTreeMap::new());
@@ -203,13 +206,13 @@ impl PeerState {
         }
     }
 
-    /// Whether the replica here votes, or is not supposed to.
+    /// Whether the local replica is a voter, or is not meant to be one.
     pub(crate) fn votes(&self, group: RaftGroupId) -> bool {
         self.group_status(group).is_some_and(|status| is_voter(&status))
             || !self.hosts(group).contains(&self.me().host)
     }
 
-    /// The hosts that keep a group, according to the catalog.
+    /// The hosts that replicate a group, according to the catalog.
     fn hosts(&self, group: RaftGroupId) -> BTreeSet<HostId> {
         let state = self.catalog_state();
         match state.known_groups().find(|known| known.group == group) {
@@ -311,7 +314,7 @@ impl PeerState {
                 match replica_id.map_err(|error| error.to_string())? {
                     Some(ReplicaRecord::Exists(replica_id)) => replica_id,
                     None => ReplicaId::of_store(self.me().store),
-                    // The others have confirmed it, and the deletion was interrupted.
+                    // The other replicas already approved the deletion, but it was interrupted.
                     Some(ReplicaRecord::Removed) => return self.begin_anew(group, None).await,
                 }
             }
@@ -354,7 +357,8 @@ impl PeerState {
         }
     }
 
-    /// The catalog known here does not have the group. Checks that with the catalog's leader.
+    /// Handles a group that is missing from the local catalog, confirming its absence with the
+    /// catalog leader.
     async fn give_up_if_unneeded(&self, group: RaftGroupId) -> Result<RebuildStep, String> {
         if !self.may_remove_ended(group).await? {
             let what = "the newest catalog, which lists the other replicas";

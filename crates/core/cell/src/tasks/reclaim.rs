@@ -1,10 +1,10 @@
-//! MVCC garbage collection: frees the disk space of deleted and replaced versions that are past
-//! their retention. Each replica does so for its own store.
+//! MVCC garbage collection: frees the disk space used by deleted and overwritten versions that are
+//! past their retention. Each replica collects garbage in its own store.
 //!
-//! A reclaim rewrites a whole keyspace of a store, so it must be worth the cost. A large amount of
-//! garbage is reclaimed at once. A small amount waits until its space, multiplied by the time,
-//! outweighs the rewriting. So no garbage stays forever. One store is reclaimed at a time,
-//! beginning with the one that has the most garbage.
+//! A reclaim rewrites an entire keyspace, so it must be worth the cost. A large amount of garbage
+//! is reclaimed immediately. A small amount waits until its size multiplied by its age outweighs
+//! the cost of the rewrite, so all garbage is eventually reclaimed. Stores are processed one at a
+//! time, starting with the store that has the most garbage.
 
 use crate::peer::disk_space::DiskSpace;
 use crate::peer::handle::Cell;
@@ -23,13 +23,13 @@ use tokio::time::Instant;
 
 /// How long the other replicas take to learn of a raised horizon.
 const KNOWN_WITHIN: Duration = Duration::from_millis(500);
-/// The pause before a store without enough room is tried again.
+/// The delay before retrying a store that had insufficient disk space.
 const ROOM_PAUSE: Duration = Duration::from_secs(10);
 
 /// Decides when a reclaim of one keyspace is worth the cost. Pure.
 #[derive(Debug, Default, Clone, Copy)]
 struct Wait {
-    /// The cost of the garbage so far: its bytes times the seconds for which they existed.
+    /// The accumulated cost of the garbage: its size in bytes multiplied by its age in seconds.
     byte_seconds: f64,
 }
 
@@ -47,7 +47,7 @@ impl Wait {
         const FIXED: f64 = (4 << 20) as f64;
         /// Larger keyspaces are rewritten less often, in proportion to their size.
         const LARGE: f64 = (1 << 30) as f64;
-        /// The assumed garbage of a store that was just opened and has not been counted.
+        /// The amount of garbage assumed for a newly opened store that has not been measured yet.
         const UNCOUNTED_MIN: u64 = 64 << 10;
         let freed = match garbage.counted {
             true => garbage.freed,
@@ -67,7 +67,7 @@ impl Wait {
     }
 }
 
-/// The temporary room that a reclaim needs, which is the size of the data that it keeps.
+/// The temporary disk space that a reclaim needs, which is the size of the retained data.
 fn room_for(keyspace: Keyspace, garbage: Reclaimable, disk_bytes: u64) -> u64 {
     let all = garbage.freed + garbage.kept;
     // The heads of live rows are not counted.
@@ -83,7 +83,8 @@ struct Store {
     waits: [Wait; Rows::RECLAIMED.len()],
     looked: Option<Instant>,
     not_before: Option<Instant>,
-    /// Whether the last attempt had no room. It is retried, which ends the alert.
+    /// Whether the last attempt lacked disk space. If so, it is retried so that the alert can
+    /// clear.
     lacked_room: bool,
     /// When the deletion of dead files last failed.
     failed: Option<Instant>,
@@ -99,7 +100,7 @@ struct Due {
 }
 
 impl Store {
-    /// Deletes the files of purged and emptied tables. That needs no room and no pause.
+    /// Deletes the files of purged and emptied tables. This needs no free space and no throttling.
     async fn delete_dead_files(&mut self, group: RaftGroupId, cohort: &Cohort) {
         let rows = cohort.rows();
         if !rows.may_have_dead_files() || self.failed.is_some_and(|at| at.elapsed() < ROOM_PAUSE) {
@@ -163,7 +164,7 @@ impl Job for ReclaimSpace {
             // first.
             let asked = peer.reclaims.asked(group, interval + KNOWN_WITHIN);
             self.stores.entry(group).or_default().delete_dead_files(group, &cohort).await;
-            // A resharding needs the disk more, and reads the history.
+            // Resharding takes priority for disk access, and also reads the history.
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
                 if asked {
                     let why = "its rows are moving to other cohorts; repeat the command when `skein status` shows them settled";
@@ -227,7 +228,8 @@ fn disk_bytes(stats: &EngineStats) -> u64 {
 }
 
 impl PeerState {
-    /// Reclaims what is due in one store. Returns whether there was room for all of it.
+    /// Runs the reclaims that are due in one store. Returns whether there was enough space for all
+    /// of them.
     async fn reclaim(&self, due: &Due) -> bool {
         let Due { group, cohort, .. } = due;
         let Ok(drive) = self.drive_set.of(*group) else { return true };
@@ -265,7 +267,8 @@ impl PeerState {
     }
 }
 
-/// The keyspaces for which there is room, and the problem with the others.
+/// Returns the keyspaces that there is enough space to reclaim, and the reason for skipping the
+/// others.
 fn with_room(due: &Due, stats: &EngineStats, space: &DiskSpace) -> (Vec<Keyspace>, Option<String>) {
     let rows = due.cohort.rows();
     let needed =
@@ -289,7 +292,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
 
-    /// After how many seconds a reclaim is due.
+    /// The number of seconds until a reclaim is due.
     fn due_after(garbage: Reclaimable, disk_bytes: u64) -> Option<u64> {
         let mut wait = Wait::default();
         let looks = |_: &u64| wait.is_due(garbage, disk_bytes, 16 * MIB, Duration::from_secs(1));

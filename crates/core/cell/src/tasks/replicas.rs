@@ -1,15 +1,14 @@
-//! The reconciliation loop that opens, creates and removes this peer's replicas of cohorts to match
-//! the catalog.
+//! The reconciliation loop that opens, creates and removes this peer's cohort replicas to match the
+//! catalog.
 //!
-//! One task brings the replicas in line with the catalog, after every change of the catalog and at
-//! regular intervals. Only then does this peer publish, in the node attribute `seen`, that it uses
-//! that catalog.
+//! A single task reconciles the replicas after every catalog change and at regular intervals. Only
+//! then does this peer publish the catalog version in its `seen` node attribute.
 //!
-//! Every replica that this peer keeps is opened, even if the atlas no longer names this host,
-//! because the group may still need its vote. It is removed only if the atlas has settled without
-//! this host *and* the group's leader confirms that. The confirmation is needed because the atlas
-//! known here may be old. From its request on, the replica tells the others that it is leaving, so
-//! that it is not made a member again.
+//! Every stored replica is opened, even if this host is no longer in the atlas, because the group
+//! may still need its vote. A replica is removed only after the atlas has settled without this host
+//! *and* the group's leader has confirmed this, because the local atlas may be stale. Once it has
+//! requested confirmation, the replica reports that it is leaving, so that it is not added back to
+//! the group.
 //!
 //! Before any removal, the replica's committed entries are compared with those of the group's
 //! leader. If a resharding has replaced the group, that leader first saves their lineage in the
@@ -35,11 +34,11 @@ use tokio::time::Instant;
 
 /// The maximum interval between rounds.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The timeout for the responses of other peers.
+/// The timeout for responses from other peers.
 const ASK_WITHIN: Duration = Duration::from_secs(2);
-/// The pause before a replica that did not open, or was not removed, is tried again.
+/// The delay before retrying a failed attempt to open or remove a replica.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long a start waits for replicas that are their cohort's only voter.
+/// How long startup waits for replicas that are their cohort's only voter.
 const LEAD_WITHIN: Duration = Duration::from_secs(20);
 
 /// The job `manage-replicas`.
@@ -89,7 +88,8 @@ impl PeerState {
         let kept = self.kept(&state).await;
         for known in state.known_groups() {
             let wanted = known.hosts.contains(&me.host) || kept.contains(&known.group);
-            // If the catalog knows another directory for this host, the host must join first.
+            // If the catalog has a different directory registered for this host, the host must join
+            // first.
             if !wanted || state.replica(me.host) != Some(me) {
                 continue;
             }
@@ -111,8 +111,8 @@ impl PeerState {
         }
         self.publish_routes();
         if state.is_bootstrapped() {
-            // A cohort settles only after all its hosts have published this version. From then on
-            // they find each other again, whichever of them is down.
+            // A cohort settles only after all its hosts have published this version. Saving the
+            // addresses first lets them find each other again, whichever host is down.
             self.keep_addrs(&state).await;
             self.gossip.publish(crate::peer::gossip::fact::SEEN, Some(state.version.to_string()));
             self.catalog.saw(me.host, state.version);
@@ -120,7 +120,7 @@ impl PeerState {
         self.remove_replicas(removing).await;
     }
 
-    /// The groups of which this peer has a replica that is not running and was not deleted.
+    /// The groups whose local replica is neither running nor deleted.
     async fn kept(&self, state: &CatalogState) -> BTreeSet<RaftGroupId> {
         let known: BTreeSet<RaftGroupId> = state.known_groups().map(|known| known.group).collect();
         let running: BTreeSet<RaftGroupId> = self.groups.open().keys().copied().collect();
@@ -151,7 +151,7 @@ impl PeerState {
                     &cohort,
                     self.stopping.subscribe(),
                 );
-                // Under this lock, so that the discovery of an older copy cannot miss the replica.
+                // Hold this lock so that rollback detection cannot miss the replica.
                 let mut open = self.groups.open();
                 if let Some(distrust) = self.marks.distrust_of(group) {
                     cohort.distrust(&distrust.why);
@@ -231,13 +231,14 @@ impl PeerState {
                     // If there is still no leader, the peer starts anyway, and the health check
                     // reports it.
                     let leads = tokio::time::timeout(LEAD_WITHIN, replica.leads()).await.unwrap_or(Ok(()));
-                    // A replica that fails this soon is reported to the caller. But `skein recover`
-                    // needs a running peer to deal with one that must not vote.
+                    // An early replica failure is reported to the caller, unless the replica is
+                    // barred from voting: `skein recover` needs a running peer to handle that case.
                     if self.marks.distrust_of(facts.group).is_none() {
                         leads.and(replica.failure().map_or(Ok(()), Err))?;
                     }
                 }
-                // The other drives serve their rows, and an alert names these.
+                // The other drives continue to serve their rows, and an alert reports the
+                // unavailable replicas.
                 None if self.drive_set.table().placed.contains_key(&facts.group) => {}
                 None if self.has_lost_the_only_copy(facts.group).await => {}
                 None => self.open_on_its_drive(facts.group).await.map(drop)?,
@@ -321,16 +322,17 @@ impl PeerState {
         }
     }
 
-    /// Whether the group has ended, and the replica here has no write that its successors lack.
+    /// Whether the group has been retired, and the local replica has no writes that its successors
+    /// lack.
     pub(super) async fn may_remove_ended(&self, group: RaftGroupId) -> Result<bool, String> {
-        // The state known here may be old, so the catalog's leader is asked.
+        // The local state may be stale, so query the catalog leader.
         let state = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await;
         let Some(state) = state.ok().filter(|state| state.has_ended(group)) else { return Ok(false) };
         if self.marks.distrust_of(group).is_some_and(|it| it.condition == ReplicaCondition::Discarded) {
             return Ok(true);
         }
         match state.ended.get(&group) {
-            // The group may need this replica's vote to elect the leader that reports.
+            // The group may need this replica's vote to elect a leader that can report the lineage.
             Some(None) => self.stored_lineage(group).await.map(|own| own.is_none()),
             Some(Some(committed)) => self.is_superseded(group, committed).await,
             // A resharding that would have used the group was cancelled, or it ended long ago.
@@ -342,8 +344,8 @@ impl PeerState {
         self.marks.distrust_of(group).is_some_and(|it| it.condition == ReplicaCondition::Diverged)
     }
 
-    /// The committed entries of the replica here, which is opened for this. `None` if it is
-    /// unreadable, or its deletion has begun.
+    /// Opens the local replica and returns the lineage of its committed entries. `None` if the
+    /// replica is unreadable or is being deleted.
     pub(super) async fn stored_lineage(&self, group: RaftGroupId) -> Result<Option<Lineage>, String> {
         if self.summary(group).is_none() {
             if self.drive_set.of(group).is_err() || !self.stored_groups().await?.contains(&group) {
@@ -358,14 +360,14 @@ impl PeerState {
         }
     }
 
-    /// Whether the group's `committed` entries make the replica here unnecessary. If its own
+    /// Whether the group's `committed` entries supersede the local replica. If the replica's
     /// entries conflict with them, it is recorded as diverged.
     async fn is_superseded(&self, group: RaftGroupId, committed: &Lineage) -> Result<bool, String> {
         if self.stored_lineage(group).await?.is_some_and(|own| own.conflicts_with(committed)) {
             self.note_divergence(group).await?;
             return Ok(false);
         }
-        // The operator may yet choose the catalog of this peer, which still has the replica here.
+        // The operator may still choose this peer's catalog, which includes the local replica.
         Ok(!self.has_diverged(RaftGroupId::CATALOG))
     }
 
@@ -377,7 +379,8 @@ impl PeerState {
         self.marks.lose([(group, diverged)].into()).await.map_err(|error| error.to_string())
     }
 
-    /// Whether this peer's replica of a group may be removed: no member counts on it, now or later.
+    /// Whether this peer's replica can be removed because no member depends on it, now or in the
+    /// future.
     async fn may_remove_replica(&self, group: RaftGroupId) -> Result<bool, String> {
         let me = self.me();
         if self.catalog_state().position(group).is_none() {
@@ -399,7 +402,7 @@ impl PeerState {
                 }
             }
         };
-        // The atlas known here may be old, and this host may have been added again meanwhile.
+        // The local atlas may be stale, and this host may have been added back in the meantime.
         let Ok(state) = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await else {
             return Ok(false);
         };

@@ -55,23 +55,23 @@ const CHUNK_BYTES: u32 = 64 << 10;
 const CHANGE_LOG_BYTES: u32 = 64 << 10;
 /// The old cohort freezes the slice when no more than this is left in the change log.
 const NEARLY: u64 = 64 << 10;
-/// The number of cohorts for which one peer imports at the same time.
+/// The maximum number of cohorts for which a peer runs imports concurrently.
 const SIDE_BY_SIDE: usize = 4;
 /// The maximum time for which a chunk waits for writers, so that the old cohort does not drop the
 /// change log.
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
-/// The pause before a request that waits for transactions is retried.
+/// The delay before retrying a request that is blocked by pending transactions.
 const HELD_PAUSE: Duration = Duration::from_millis(3);
-/// How long a slice stays frozen while the new cohort waits for undecided transactions before it
-/// takes the slice over. Transactions that need the frozen rows can end only when a cohort serves
-/// these again.
+/// How long a slice stays frozen while the new cohort waits for undecided transactions before
+/// cutover. Transactions that need the frozen rows cannot finish until a cohort serves those rows
+/// again.
 const FROZEN_FOR: Duration = Duration::from_millis(500);
 /// How long a cohort waits for its turn before it reads the change log again.
 const TURN_WITHIN: Duration = Duration::from_secs(1);
 /// How often the change log is checked while stored rows are copied.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// This much of the change log may wait until all stored rows are here. Its versions that arrived
-/// with the rows need not be sent again.
+/// The change log backlog that may be deferred until all stored rows have been copied. Versions
+/// that arrive with the stored rows then need not be sent again.
 const LEFT_MAX: u64 = 512 << 10;
 /// How long the freeze may take to appear in the change log. No cohort serves the rows meanwhile.
 const FREEZE_WITHIN: Duration = Duration::from_secs(1);
@@ -130,8 +130,8 @@ impl Job for Reshard {
         ));
         for new in &change.cohorts {
             let group = new.group;
-            // For a lost cohort, the leader of the old cohort of its first slice returns the frozen
-            // rows.
+            // If a new cohort is lost, its frozen rows are returned by the leader of the old cohort
+            // that held its first slice.
             let first = || {
                 state
                     .slice_moves()
@@ -225,7 +225,7 @@ impl PeerState {
             state.slice_moves().into_iter().filter(|slice_move| slice_move.to == group).collect();
         if change.phase == ReshardPhase::Cancelled && !change.dropped.contains(&group) {
             self.return_slices(&slice_moves, last_epoch(change.since)).await?;
-            // Takes precedence over all reports of the lost group's leaders.
+            // Takes precedence over all reports from the lost group's leaders.
             let report = Report::of(group, u64::MAX, state.version, None);
             self.report_cohort(Report { dropped: Some(change.since), ..report }).await;
         }
@@ -244,7 +244,8 @@ impl PeerState {
         Ok(())
     }
 
-    /// Reports to the catalog which slices the cohort has taken over, or that it imports nothing.
+    /// Reports to the catalog which slices the cohort has taken over, or that it has stopped
+    /// importing.
     async fn report_opened(
         &self,
         state: &CatalogState,
@@ -347,7 +348,7 @@ impl PeerState {
                 opened => {
                     opened?;
                     failpoint::pass(self.me().host, Step::Opened).await;
-                    // The time for which no cohort served the rows.
+                    // How long the rows were unavailable.
                     let pause_ms = frozen.elapsed().as_millis() as u64;
                     let number = slice_move.number;
                     tracing::info!(slice = number, group = %to, pause_ms, "rows are served by their new cohort");
@@ -398,8 +399,7 @@ impl PeerState {
             let rested = Instant::now() + piece.wait.max(here).min(HELD_BACK_MAX);
             loop {
                 if looked + LOOK_EVERY <= Instant::now() {
-                    // If the writers are faster than this import, the stored rows still get their
-                    // turn.
+                    // Keep copying stored rows even if the writers outpace this import.
                     let until = Instant::now() + LOOK_EVERY;
                     while LEFT_MAX < self.copy_changes(cohort, source, LEFT_MAX).await?.behind
                         && Instant::now() < until
@@ -452,7 +452,7 @@ impl PeerState {
     }
 
     /// Copies the rest of the change log, and has the old cohort freeze the slice. Returns the old
-    /// cohort's ceiling, when the freeze was requested, and the permit to take the slice over.
+    /// cohort's ceiling, the time of the freeze request, and the cutover permit.
     async fn catch_up(
         &self,
         change: &Resharding,
@@ -462,7 +462,8 @@ impl PeerState {
         let (slice_move, of) = (source.slice_move, source.of);
         let mut asked = Instant::now();
         let (mut turn, mut backlog) = (None, Backlog::new(asked));
-        // Since when new transactions that touch these rows, or rows of this cohort, must wait.
+        // The time at which new transactions on these rows, or on this cohort's rows, were first
+        // blocked.
         let mut closed: Option<Instant> = None;
         let mut frozen: Option<Instant> = None;
         loop {
@@ -474,8 +475,8 @@ impl PeerState {
                 return Err(Interrupted::Anew);
             }
             if closed.is_some_and(|since| FROZEN_FOR <= since.elapsed()) {
-                // A pending transaction cannot end, perhaps because it needs a third cohort. The
-                // others must not wait for it.
+                // A pending transaction cannot finish, perhaps because it needs a third cohort. It
+                // must not block other transactions.
                 self.waits(slice_move.to, Some("the end of transactions over several cohorts".to_owned()));
                 turn = None;
                 tokio::time::sleep(LET_IN_FOR).await;
@@ -487,8 +488,8 @@ impl PeerState {
                 return Ok((ceiling, asked, turn));
             }
             if turn.is_none() && chunk.behind <= LEFT_MAX {
-                // After a long wait there is more in the change log, which does not mean that this
-                // import is stuck.
+                // The change log grows during a long wait, which does not mean that this import is
+                // stuck.
                 turn = tokio::time::timeout(TURN_WITHIN, self.opening_slices.acquire())
                     .await
                     .ok()
@@ -507,8 +508,8 @@ impl PeerState {
                 tokio::time::sleep(backlog.rest(chunk.behind, began.elapsed(), Instant::now())).await;
                 continue;
             }
-            // This cohort takes over the slice right after the freeze, so no pending transaction
-            // may delay that.
+            // The cutover immediately follows the freeze, and must not be delayed by a pending
+            // transaction.
             closed.get_or_insert_with(Instant::now);
             match cohort.pause_transactions(Slice::ALL, step_deadline()).await {
                 Ok(()) => {
@@ -559,7 +560,8 @@ where
     }
 }
 
-/// Limits the size of a chunk so that it surely fits into one entry, including its last row.
+/// Limits the chunk size so that the chunk, including its last row, is guaranteed to fit in one log
+/// entry.
 fn at_most(bytes: u32, cohort: &Cohort) -> u32 {
     bytes.min(u32::try_from(cohort.entry_bytes_max() / 2).unwrap_or(bytes))
 }

@@ -23,17 +23,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout for one attempt. The next interval tries again.
+/// The timeout for one attempt. A failed attempt is retried at the next interval.
 const RAISE_WITHIN: Duration = Duration::from_secs(10);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
-/// The progress of links changes many times a second, and only its recent versions are read.
+/// Replication link progress is updated many times a second, and only recent versions are read.
 const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
-/// Only backups read the history of events.
+/// Only backups read event history.
 const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 
-/// The job `apply-retention`.
+/// The `apply-retention` job.
 #[derive(Default)]
 pub(crate) struct ApplyRetention {
     warned: Option<Instant>,
@@ -51,7 +51,7 @@ impl Job for ApplyRetention {
         let state = peer.catalog_state();
         let mut tables: BTreeMap<TableId, Retain> =
             state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
-        // The repair of TTLs needs these records for as long as it can read the rows.
+        // TTL repair needs these records for as long as it can read the rows.
         let reach = |retain: &Retain| retain.readable_until(TxClock::ZERO).unwrap_or(TxClock::MAX);
         let longest =
             tables.values().copied().filter(|it| reach(&Retain::default()) < reach(it)).max_by_key(reach);
@@ -66,7 +66,7 @@ impl Job for ApplyRetention {
         }
         for chunks in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
             let owner = chunks.owner_of_chunks().filter(|owner| state.schema.has(*owner));
-            // Without a name, a table that has a horizon of its own keeps it.
+            // An unnamed table keeps its own horizon, if it has one.
             tables.extend(owner.map(|owner| (chunks, state.schema.retain(owner))));
         }
         // A resharding is identified by the version in which it began.
@@ -97,7 +97,7 @@ impl Job for ApplyRetention {
                     let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
                     let is_backed_up =
                         table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
-                    // The default horizon is that of the origin index.
+                    // The origin index uses the default horizon.
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
                         group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
                     });
@@ -105,7 +105,7 @@ impl Job for ApplyRetention {
                 };
                 let raised = cohort.raise_horizons(&tables, &unless_pinned, over, deadline).await;
                 match raised.and(purge_old_tables(peer, &cohort, &oldest, deadline).await) {
-                    // If another replica leads now, it raises the horizons.
+                    // If leadership has moved, the new leader raises the horizons.
                     Ok(_) | Err(RequestError::NotLeader { .. }) => {}
                     Err(error) => {
                         report.error(format!("group {group}: {error}"));
@@ -134,7 +134,8 @@ impl PeerState {
         pinned.unwrap_or(TxClock::MAX)
     }
 
-    /// Whether history is kept for the other cells of groups. It is not while disk space is short.
+    /// Whether history is retained for other cells in replication groups. False while disk space is
+    /// low.
     fn keeps_history_for_groups(&self) -> bool {
         if !self.catalog_state().geo.groups.is_empty() && self.is_short_of_space() {
             let why = "disk space is short, so history is no longer kept for other cells; \
@@ -147,14 +148,15 @@ impl PeerState {
     }
 
     fn is_short_of_space(&self) -> bool {
-        // A full drive has room for zero bytes, and a young store has no files yet.
+        // Ask for at least one byte: a new store has no files yet, and even a full drive has room
+        // for zero bytes.
         let wanted = |drive: &Drive| 1 + drive.stores.stats().disk_bytes.iter().sum::<u64>() / 4;
         let has_room = |drive: &Drive| drive.space.has_room_for(wanted(drive));
         !self.drive_set.in_use().iter().all(|drive| has_room(drive))
     }
 }
 
-/// Purges the dropped tables that this cohort has the record of, once they were kept long enough.
+/// Purges the dropped tables recorded in this cohort once their retention period has passed.
 async fn purge_old_tables(
     peer: &Arc<PeerState>,
     cohort: &Cohort,
@@ -168,7 +170,8 @@ async fn purge_old_tables(
             rows.newest(DROPPED_TABLES, &key)?.and_then(|version| Some((version.time, version.value?)));
         let Some((time, value)) = record else { continue };
         let table = DroppedTable::decode(time, &value)?;
-        // A table with a name is about to be restored, or waits for the administrator's decision.
+        // A table that has a name is either about to be restored or awaiting the administrator's
+        // decision.
         if oldest(table.kept) < time || peer.catalog_state().schema.name_of(id).is_some() {
             continue;
         }

@@ -19,24 +19,24 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// The interval at which a peer checks whether it must run a job of the leader.
+/// How often a peer checks whether it should run a leader-only job.
 const PLACEMENT_PERIOD: Duration = Duration::from_millis(500);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
-/// A job whose steps all fail for this long raises an alert.
+/// An alert is raised if a job fails continuously for this long.
 const ALERT_AFTER: Duration = Duration::from_secs(300);
 
-/// Background work. [`Cell::start_job`] starts it.
+/// A background job, started with [`Cell::start_job`].
 ///
 /// Between steps a job should hold no [`Cell`], because that would keep a dropped peer alive. A
 /// step that reads or writes many rows calls [`Cell::throttle`].
 pub trait Job: Send + 'static {
-    /// The name in `skein job list`.
+    /// The job name shown by `skein job list`.
     const NAME: &'static str;
-    /// The peers on which it runs.
+    /// The peers on which the job runs.
     const PLACEMENT: Placement = Placement::EveryPeer;
 
-    /// Does the next piece of work. The future is dropped when the peer stops, or ceases to be the
-    /// leader that the placement names. After an error the step is retried with backoff.
+    /// Performs the next unit of work. The future is dropped when the peer stops or loses the
+    /// leadership that the placement requires. A failed step is retried with backoff.
     fn step(&mut self, cell: &Cell, report: &JobReport) -> impl Future<Output = JobResult> + Send;
 
     /// Cleans up when the peer stops, or when the job moves to another peer.
@@ -48,15 +48,15 @@ pub trait Job: Send + 'static {
 /// The result of a step.
 pub type JobResult = Result<Next, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The peers on which a job runs. While leadership changes, two peers may run a leader's job at
-/// once, so its writes need conditions.
+/// The peers on which a job runs. During a leader change, two peers may run a leader-only job
+/// concurrently, so the job must use conditional writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
-    /// All peers. Work on each slice iterates over [`Cell::led_slices`].
+    /// All peers. Jobs that do per-slice work iterate over [`Cell::led_slices`].
     EveryPeer,
-    /// The leader of the cohort that has the rows with this hash.
+    /// The leader of the cohort that owns this row hash.
     LeaderOf(u32),
-    /// The leader of the catalog.
+    /// The catalog leader.
     CatalogLeader,
 }
 
@@ -88,9 +88,9 @@ pub enum Next {
     Again,
     /// After a pause.
     After(Duration),
-    /// This long after the last step began, or at once if that step took longer.
+    /// This long after the previous step started, or immediately if that step took longer.
     Every(Duration),
-    /// When the catalog has changed, and at the latest after this time.
+    /// When the catalog changes or this timeout elapses, whichever comes first.
     Idle(Duration),
     /// When the future completes.
     When(BoxFuture<'static, ()>),
@@ -98,15 +98,16 @@ pub enum Next {
     Done,
 }
 
-/// What becomes of a running step when the peer stops.
+/// What happens to a running step when the peer stops.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnStop {
     Cancel,
-    /// For steps that use the disk from other threads, which dropping them would not stop.
+    /// For steps that do disk I/O on other threads, which would continue even if the future were
+    /// dropped.
     Finish,
 }
 
-/// A [`Job`] behind a pointer, so that the runner is compiled once.
+/// A type-erased [`Job`], so that the runner is compiled only once.
 trait BoxedJob: Send {
     fn step<'a>(&'a mut self, cell: &'a Cell, report: &'a JobReport) -> BoxFuture<'a, JobResult>;
     fn stand_down<'a>(&'a mut self, cell: &'a Cell) -> BoxFuture<'a, ()>;

@@ -1,5 +1,5 @@
-//! Removes expired tokens from the catalog. A peer without replicas knows only its own clock, so a
-//! token that is gone stays invalid there, even if that clock is set back.
+//! Removes expired tokens from the catalog. A peer without replicas relies solely on its own clock;
+//! removal ensures that a token stays invalid on that peer even if the clock is set back.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 /// The interval between checks.
 const PERIOD: Duration = Duration::from_secs(30);
-/// The timeout for the change.
+/// The timeout for the catalog update.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The job `expire-tokens`.
+/// The `expire-tokens` job.
 pub(crate) struct ExpireTokens;
 
 impl Job for ExpireTokens {

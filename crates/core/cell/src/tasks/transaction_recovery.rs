@@ -31,19 +31,19 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_millis(100);
 /// An attempt younger than this is left alone.
 const TIMEOUT: Duration = Duration::from_millis(300);
-/// After this time the first attempt is rejected where possible. The time doubles with each
-/// attempt, because one that waits for many rows needs longer.
+/// After this timeout, the first attempt is rejected where possible. The timeout doubles with each
+/// attempt, because an attempt that waits for many rows takes longer.
 const PREVENT_AFTER: Duration = Duration::from_millis(1200);
-/// The maximum number of doublings.
+/// The maximum number of times that the timeout is doubled.
 const PREVENT_DOUBLINGS_MAX: u32 = 3;
 /// How long an anchor keeps a committed transaction before it checks whether all participants know
 /// the outcome.
 const CONFIRM_AFTER: Duration = Duration::from_secs(3);
 /// The timeout for one transaction.
 const WITHIN: Duration = Duration::from_secs(3);
-/// The number of transactions that are handled at the same time.
+/// The number of transactions recovered concurrently.
 const SIDE_BY_SIDE: usize = 16;
-/// The number of transactions that are handled in one round.
+/// The maximum number of transactions processed per round.
 const ROUND_MAX: usize = 256;
 
 /// Runs until the replica closes or the peer stops.
@@ -84,8 +84,8 @@ impl PeerState {
             return;
         }
         let Ok(routes) = self.router.routes(Instant::now() + WITHIN).await else { return };
-        // Cohorts that did not respond in this round. Transactions that do not need them must not
-        // wait behind many that do.
+        // Cohorts that did not respond in this round. Transactions that depend on these cohorts
+        // must not hold up the rest.
         let mut silent = BTreeSet::new();
         let mut found = found.into_iter();
         for _ in 0..ROUND_MAX / SIDE_BY_SIDE {
@@ -103,8 +103,7 @@ impl PeerState {
         }
     }
 
-    /// The other cohort without which nothing can be done: the anchor, or the only other
-    /// participant.
+    /// The remote cohort that recovery depends on: the anchor, or the only other participant.
     fn needed(&self, group: RaftGroupId, routes: &Routes, it: &Undecided) -> Option<RaftGroupId> {
         let place = |hash: u32| place_of(self, routes, hash).ok().map(|place| place.group);
         if it.intent.committed.is_none() {
@@ -116,7 +115,7 @@ impl PeerState {
         others.next().filter(|_| others.next().is_none())
     }
 
-    /// Returns whether the needed cohorts responded.
+    /// Returns whether the required cohorts responded.
     async fn recover_transaction(&self, group: RaftGroupId, routes: &Routes, it: &Undecided) -> bool {
         let (intent, number) = (&it.intent, it.intent.attempt.number);
         let Ok(anchor) = place_of(self, routes, intent.id.anchor()) else { return true };
@@ -137,7 +136,7 @@ impl PeerState {
                 return false;
             }
         };
-        // The anchor knows the result. This message is for the rows in this cohort.
+        // The anchor already knows the result. This message resolves the rows in this cohort.
         let row = intent.rows.first().map(|((table, key), _)| row_hash(*table, key));
         if case.anchor.group != group
             && let about = row.unwrap_or(intent.id.anchor())
@@ -176,8 +175,8 @@ impl PeerState {
         let routes = self.router.routes(deadline).await?;
         let anchor = place_of(self, &routes, id.anchor())?;
         let case = PendingTx { id, fingerprint: 0, attempt: 1, anchor };
-        // Of all requests about an attempt, only this one needs no knowledge of the transaction's
-        // content.
+        // This is the only request about an attempt that does not require the transaction's
+        // contents.
         let question = TxRequest::Prepared { attempt: 1, prevent: false, division: 0 };
         match case.ask(self, &case.anchor, id.anchor(), question, deadline).await? {
             TxState::Decided(Outcome::Committed(time)) => Ok(Some(TxStatus::Committed(time))),
@@ -199,8 +198,8 @@ impl PeerState {
         let case = PendingTx { id, fingerprint: 0, attempt: 0, anchor };
         loop {
             let question = TxRequest::Decide { owner: None };
-            // An abort caused by this request harms no one, so an error is not reported as an
-            // unknown outcome.
+            // An abort caused by this request is harmless, so errors are not reported as an unknown
+            // outcome.
             let (attempt, fingerprint, participants, division) =
                 match case.ask(self, &case.anchor, id.anchor(), question, deadline).await? {
                     TxState::Decided(Outcome::Committed(time)) => return Ok(TxStatus::Committed(time)),
@@ -210,8 +209,8 @@ impl PeerState {
                     }
                     other => return Err(unexpected(&RowResponse::TxState(other))),
                 };
-            // The transaction is in progress. Its coordinator gets a moment, and then the
-            // participants reject what they have not prepared.
+            // The transaction is in progress. Give its coordinator a short grace period, after
+            // which participants that have not prepared the attempt reject it.
             let prevent = PREVENT_AFTER <= started.elapsed();
             let staged = PendingTx { id, fingerprint, attempt, anchor: case.anchor.clone() };
             let found =
@@ -230,7 +229,7 @@ impl PeerState {
 /// What the anchor has recorded about an attempt.
 enum AnchorRecord {
     Committed(TxClock),
-    /// The attempt was given up, or another one has replaced it.
+    /// The attempt was abandoned or superseded.
     Nothing,
     /// There is no result yet.
     Open,
@@ -266,8 +265,8 @@ impl PendingTx<'_> {
         }
     }
 
-    /// Determines the result of the attempt by asking the anchor and, if necessary, all
-    /// participants. The anchor records it.
+    /// Determines the result of the attempt by querying the anchor and, if necessary, all
+    /// participants. The result is recorded at the anchor.
     async fn look(
         &self,
         peer: &PeerState,
@@ -324,7 +323,8 @@ impl PendingTx<'_> {
         Ok(found)
     }
 
-    /// Tells all participants that the transaction is committed. Returns whether all know it now.
+    /// Notifies all participants that the transaction has committed. Returns whether all of them
+    /// acknowledged.
     async fn settle(
         &self,
         peer: &PeerState,

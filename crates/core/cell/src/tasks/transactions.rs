@@ -1,5 +1,5 @@
-//! Drives two-phase commit with parallel commits for transactions over several cohorts: sends the
-//! requests of the [`Coordinator`], and passes it the responses.
+//! Drives two-phase commit (with parallel commits) for multi-cohort transactions: sends requests on
+//! behalf of the [`Coordinator`] and feeds the responses back to it.
 
 use crate::peer::routing::router::unexpected;
 use crate::peer::routing::routes::{Place, Routes};
@@ -24,52 +24,53 @@ use tokio::time::{Instant, timeout_at};
 
 /// How long the first attempt waits for locked rows. Most transactions end within that time.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(50);
-/// The part of a request's time that is reserved for aborting the transaction.
+/// The portion of the request timeout reserved for aborting the transaction.
 const LAST_MOMENT: Duration = Duration::from_millis(1000);
 /// The timeout for notifying participants of the outcome after responding to the client.
 const SETTLE_WITHIN: Duration = Duration::from_secs(5);
 /// How long to keep notifying participants of an abandoned attempt before the next attempt proceeds
 /// without them.
 const RELEASE_WITHIN: Duration = Duration::from_millis(500);
-/// The first pause before moving rows are looked for again. It doubles each time.
+/// The initial backoff before trying again to locate rows that are being moved. It doubles on each
+/// retry.
 const REPLAN_MIN: Duration = Duration::from_millis(5);
-/// The maximum pause.
+/// The maximum backoff.
 const REPLAN_MAX: Duration = Duration::from_millis(200);
-/// After one cohort has named unique index keys to reserve, the others get this long to name
-/// theirs.
+/// Once one cohort has reported unique index keys to reserve, how long to wait for the other
+/// cohorts to report theirs.
 const INDEX_KEYS_WITHIN: Duration = Duration::from_millis(250);
-/// The interval at which a transaction of another coordinator is checked.
+/// The polling interval for a transaction that another coordinator is running.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// A cohort that takes part in the transaction, with its operations.
 struct Participant {
     place: Place,
-    /// The positions of its operations in the whole transaction.
+    /// The positions of this participant's operations within the full transaction.
     ops: Vec<u32>,
     tx: Transaction,
-    /// The hash of one of its rows, which identifies the cohort.
+    /// The hash of one of the participant's rows, used to identify the cohort.
     about: u32,
 }
 
-/// A transaction, divided by cohorts.
+/// A transaction, partitioned by cohort.
 struct Plan {
     id: TxId,
     fingerprint: u64,
     owner: u64,
-    /// The division of the rows into cohorts on which the plan is based.
+    /// The row-to-cohort assignment that the plan is based on.
     division: u64,
     whole: Transaction,
     participants: Vec<Participant>,
     anchor: usize,
     /// Whether the cell's replication groups admit the transaction.
     admission: Admission,
-    /// The index keys that participants have asked it to reserve.
+    /// The index keys that participants have asked the coordinator to reserve.
     unreserved: Mutex<Vec<Unreserved>>,
 }
 
 type Answer = (usize, SiteReply<RequestError>, bool);
 
-/// Adds reservations on index keys of unique indexes to a transaction, before a deadline.
+/// Adds unique index key reservations to a transaction, subject to a deadline.
 pub(crate) type Reserver = Box<
     dyn Fn(Transaction, Vec<Unreserved>, Instant) -> BoxFuture<'static, Result<Transaction, RequestError>>
         + std::marker::Send
@@ -99,8 +100,8 @@ impl Plan {
     fn of(peer: &PeerState, routes: &Routes, mut tx: Transaction, owner: u64) -> Result<Plan, RequestError> {
         let admission = routes.state.admit(&mut tx.ops);
         let anchor = routes.place_at(tx.id.anchor())?;
-        // All transactions use the same order of cohorts. Group IDs never change, but positions in
-        // the atlas do.
+        // All transactions order cohorts the same way. Group IDs are stable, unlike atlas
+        // positions.
         let mut ops: BTreeMap<RaftGroupId, (Place, Vec<u32>)> =
             BTreeMap::from([(anchor.group, (anchor.clone(), Vec::new()))]);
         for (at, op) in tx.ops.iter().enumerate() {
@@ -156,7 +157,7 @@ impl Plan {
                 let (fingerprint, division) = (self.fingerprint, self.division);
                 let begin = Begin { tx, fingerprint, attempt, division, stage };
                 let timeout = if patient { Duration::MAX } else { FIRST_TIMEOUT };
-                // Longer than any deadline, and short enough to be added to a time.
+                // Longer than any deadline, but short enough to add to an instant without overflow.
                 (to, RowRequest::Begin { begin, timeout: timeout.min(Duration::from_secs(3600)) })
             }
             Send::GiveUp { to, attempt } => {
@@ -177,7 +178,7 @@ impl Plan {
         RowRequest::TxQuery { id: self.id.clone(), fingerprint: self.fingerprint, question, outcome, about }
     }
 
-    /// The reply, with operations numbered as in the whole transaction.
+    /// Maps the operation numbers in a reply back to positions in the full transaction.
     fn renumbered(&self, from: usize, state: TxState) -> TxState {
         let whole = |op: u32| self.participants[from].ops.get(op as usize).copied().unwrap_or(op);
         match state {
@@ -211,12 +212,12 @@ impl Plan {
                 Ok(other) => SiteReply::Failed(unexpected(&other)),
                 Err(error) if error.is_locked() => SiteReply::RowsLocked,
                 Err(RequestError::Moved { .. }) => SiteReply::Moved,
-                // The next plan has the reservations.
+                // The next plan will include the reservations.
                 Err(RequestError::Unreserved { index_keys }) => {
                     locked(&plan.unreserved).extend(index_keys);
                     SiteReply::Moved
                 }
-                // The next plan has a newer catalog.
+                // The next plan will use a newer catalog.
                 Err(RequestError::Fenced) => match plan.admission.after_fence() {
                     Ok(()) => {
                         let _ = peer.catalog_refresh.refresh(&peer.catalog, &peer.router, deadline).await;
@@ -247,7 +248,7 @@ async fn coordinate(
 ) -> Result<TxOutcome, RequestError> {
     let started = Instant::now();
     let left = deadline.saturating_duration_since(started);
-    // The end of all attempts. The remaining time is for aborting the transaction.
+    // The deadline for all attempts. The remaining time is reserved for aborting the transaction.
     let trying = deadline - LAST_MOMENT.min(left / 4);
     let (mut core, first) = Coordinator::new(plan.sites());
     let mut pause = Backoff::new(REPLAN_MIN, REPLAN_MAX);
@@ -278,7 +279,8 @@ async fn coordinate(
                 continue;
             }
             NextStep::Replan { staged } => {
-                // The index keys of all cohorts are reserved together, so that they have one order.
+                // Reserve the index keys for all cohorts together, so that they are acquired in a
+                // consistent order.
                 if !locked(&plan.unreserved).is_empty() {
                     let until = trying.min(Instant::now() + INDEX_KEYS_WITHIN);
                     while let Ok(Some(_)) = timeout_at(until, under_way.next()).await {}
@@ -291,8 +293,8 @@ async fn coordinate(
                 if staged && let Some(outcome) = call_off(peer, &plan, core.attempt(), trying).await {
                     break End::Decided(outcome);
                 }
-                // A cohort stages nothing while it waits to take over rows, and the cohort that has
-                // these rows may be waiting for the locks of the first attempt.
+                // A cohort does not stage attempts while it is waiting to take over rows, and the
+                // current owner of those rows may be waiting for the first attempt's locks.
                 if staged {
                     unreleased = None;
                 } else if let Some(first) =
@@ -339,8 +341,9 @@ async fn coordinate(
     finish(peer, &plan, core.attempt(), end).await
 }
 
-/// Asks the anchor to abandon an attempt of this coordinator, so that its locks do not delay the
-/// cohorts that take over the rows. Returns the outcome if the transaction turns out to be decided.
+/// Asks the anchor to abandon one of this coordinator's attempts, so that its locks do not delay
+/// the cohorts that are taking over the rows. Returns the outcome if the transaction has already
+/// been decided.
 async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: Instant) -> Option<Outcome> {
     let request = plan.ask(plan.anchor, TxRequest::Settle { attempt, commit: None }, Outcome::Aborted);
     match peer.router.ask(&plan.participants[plan.anchor].place, request, None, until, None).await {
@@ -349,7 +352,7 @@ async fn call_off(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32, until: 
             give_up_later(peer, plan, attempt);
             None
         }
-        // The attempt may still be staged. The next one continues from there.
+        // The attempt may still be staged, in which case the next attempt resumes from that state.
         Err(_) => None,
     }
 }
@@ -398,7 +401,7 @@ async fn follow(
     }
 }
 
-/// Returns the client's response. The remaining messages are sent in the background.
+/// Returns the response for the client. The remaining messages are sent in the background.
 async fn finish(
     peer: &Arc<PeerState>,
     plan: &Arc<Plan>,
@@ -429,7 +432,7 @@ async fn finish(
         }
         End::Failed(error) => {
             give_up_later(peer, plan, attempt);
-            // The transaction is aborted permanently, so its outcome is not unknown.
+            // The transaction is permanently aborted, so do not report an unknown outcome.
             Err(match error {
                 RequestError::Unknown { why, .. } => RequestError::Unreachable {
                     detail: format!("the transaction was aborted, because {why}"),
@@ -461,7 +464,7 @@ impl Plan {
     }
 }
 
-/// Releases the locks of an attempt that was given up, in the background. The anchor knows already.
+/// Releases an abandoned attempt's locks in the background. The anchor has already been notified.
 fn give_up_later(peer: &Arc<PeerState>, plan: &Arc<Plan>, attempt: u32) {
     let (peer, plan) = (peer.clone(), plan.clone());
     tokio::spawn(async move {
@@ -488,7 +491,7 @@ pub(crate) struct Settle {
     pub(crate) anchor: Place,
     /// The participants other than the anchor, each with the hash of one of its rows.
     pub(crate) others: Vec<(Place, u32)>,
-    /// Whether the anchor should soon record that all participants know.
+    /// Whether the anchor should promptly record that all participants know the outcome.
     pub(crate) at_once: bool,
 }
 
@@ -524,7 +527,7 @@ pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Inst
     router.ask(&settle.anchor, request, None, deadline, None).await.is_ok()
 }
 
-/// The place of the cohort with this hash.
+/// Locates the cohort that owns this hash.
 pub(crate) fn place_of(peer: &PeerState, routes: &Routes, hash: u32) -> Result<Place, RequestError> {
     routes.place_at(hash).map(|place| peer.router.near(place))
 }

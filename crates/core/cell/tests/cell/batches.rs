@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const THREE_COHORTS: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 3], &[1, 2, 3], &[1, 2, 3]];
-/// The sum of all accounts.
+/// The total balance of all accounts.
 const TOTAL: u64 = 800;
 const ACCOUNTS: usize = 8;
 
@@ -27,7 +27,7 @@ fn batch(cell: &Cell, ops: Vec<RowOp>) -> Transaction {
     Transaction { id: cell.draw_tx_id(&ops), id_from_client: false, condition: None, author: None, ops }
 }
 
-/// A key whose row is in the cohort at this position among four.
+/// Returns a key that maps to the given cohort in a four-cohort atlas.
 fn key_in(cohort: u32) -> String {
     (0..).map(key).find(|key| row_hash(TABLE, key.as_bytes()) & 3 == cohort).unwrap()
 }
@@ -49,7 +49,7 @@ async fn read(cell: &Cell, key: &str) -> Result<(TxClock, u64), RequestError> {
     Ok((read.time, text.map_or(0, |text| text.parse().unwrap())))
 }
 
-/// The sum of all accounts in one scan.
+/// Sums all account balances in a single scan.
 async fn total(cell: &Cell) -> Result<u64, RequestError> {
     let mut scan = cell.scan(whole_table(None), soon()).await?;
     let mut sum = 0;
@@ -73,7 +73,8 @@ async fn a_batch_is_written_at_one_time_in_all_cohorts_or_refused_in_all() {
     for (n, key) in keys.iter().enumerate() {
         assert_eq!(read(peers.cell(1 + n as u64 % 3), key).await.unwrap(), (time, 7), "{key}");
     }
-    // One existing row is enough to reject the batch. Its position is that in the whole batch.
+    // One existing row is enough to reject the batch. The reported position is relative to the
+    // whole batch.
     let mut ops: Vec<RowOp> = keys.iter().map(|key| update(key, "8")).collect();
     ops[3].op = WriteOp::Create(value("8"));
     let refused = peers.cell(3).write(batch(peers.cell(3), ops.clone()), soon()).await.unwrap();
@@ -87,7 +88,7 @@ async fn a_batch_is_written_at_one_time_in_all_cohorts_or_refused_in_all() {
     for key in &keys[1..] {
         assert_eq!(read(peers.cell(1), key).await.unwrap(), (time, 7), "{key}");
     }
-    // A hold writes nothing and lets the other operations pass.
+    // A hold writes nothing and allows the other operations to succeed.
     let good = Transaction { condition: Some(later), ..batch(peers.cell(3), ops) };
     assert!(matches!(peers.cell(3).write(good, soon()).await.unwrap(), TxOutcome::Committed(_)));
     assert_eq!(read(peers.cell(1), &keys[3]).await.unwrap(), (time, 7));
@@ -117,7 +118,7 @@ async fn a_transaction_is_known_by_its_id_on_every_peer_and_an_id_is_good_for_on
         let other = Transaction { ops: vec![update(&keys[0], "2")], ..tx };
         let reused = peers.cell(2).write(other, soon()).await;
         assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");
-        // The first request for the status decides the transaction.
+        // The first status query fixes the transaction's outcome.
         let unknown = TxId::from_be_bytes(&[0xCD, number]);
         assert_eq!(peers.cell(2).tx_status(unknown.clone(), soon()).await.unwrap(), TxStatus::Aborted);
         let ops = keys.iter().map(|key| update(key, "4")).collect();
@@ -130,23 +131,23 @@ async fn a_transaction_is_known_by_its_id_on_every_peer_and_an_id_is_good_for_on
     peers.stop().await;
 }
 
-/// Transfers one unit between two accounts, unless they change meanwhile. Returns whether it was
-/// done.
+/// Transfers one unit between two accounts, unless they are modified concurrently. Returns whether
+/// the transfer committed.
 async fn transfer(cell: &Cell, from: &str, to: &str) -> Result<bool, RequestError> {
     let ((from_time, has), (to_time, gets)) = (read(cell, from).await?, read(cell, to).await?);
     if has == 0 {
         return Ok(false);
     }
     let mut ops = vec![update(from, &(has - 1).to_string()), update(to, &(gets + 1).to_string())];
-    // Each has its own condition, because they were read at different times.
+    // Each account needs its own condition, because the accounts were read at different timestamps.
     ops[0].expect.push(Expect::NotAfter(from_time));
     ops[1].expect.push(Expect::NotAfter(to_time));
     let tx = batch(cell, ops);
     Ok(matches!(cell.write(tx, Instant::now() + Duration::from_secs(10)).await?, TxOutcome::Committed(_)))
 }
 
-/// Runs transfers between all accounts through these peers during `meanwhile`, and scans that must
-/// always return the same sum.
+/// While `meanwhile` runs, makes transfers between all accounts through the given peers and checks
+/// that scans always return the same total.
 async fn bank(peers: &mut Peers, through: &[u64], meanwhile: impl AsyncFnOnce(&mut Peers)) -> (u64, u64) {
     let over = Arc::new(AtomicBool::new(false));
     let (done, scanned) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
@@ -167,7 +168,7 @@ async fn bank(peers: &mut Peers, through: &[u64], meanwhile: impl AsyncFnOnce(&m
                         done.fetch_add(1, Ordering::Relaxed);
                     }
                     Ok(false) => {}
-                    // A transfer with an unknown outcome was done completely or not at all.
+                    // A transfer is atomic even if its outcome is unknown.
                     Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
             }
@@ -222,7 +223,7 @@ async fn transfers_go_on_when_a_peer_that_runs_some_of_them_and_leads_cohorts_is
         tokio::time::sleep(Duration::from_secs(4)).await;
     })
     .await;
-    // No lock remains, and no transfer is half done.
+    // No locks remain, and no transfer is partially applied.
     for n in 0..ACCOUNTS {
         peers.put(1, &format!("{} beside", key(n)), "0").await;
         assert!(read(peers.cell(1 + n as u64 % 2), &key(n)).await.is_ok());

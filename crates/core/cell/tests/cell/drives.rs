@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 
 const SEGMENT_BYTES: u64 = 128 << 10;
 
-/// Opens a log whose syncs take a millisecond of the paused clock.
+/// Opens a log whose syncs each take one millisecond of simulated time.
 fn open_log(disk: Arc<dyn Disk>, options: LogOptions) -> Result<Log, LogError> {
     let (log, driver) = Log::open_with_manual_driver(disk, options)?;
     let work = Arc::new(tokio::sync::Notify::new());
@@ -277,7 +277,7 @@ async fn creates_key(cell: &Cell, key: &str) -> bool {
     cell.catalog().put_key(key, value("1"), KeyExpect::Absent, soon()).await.is_ok()
 }
 
-/// The drives after the data directory has died, and a new one was made from `/b`.
+/// Returns the drives after the data directory has been lost and rebuilt from `/b`.
 fn recover(old: &MemDrives, dead: &[&str]) -> Result<MemDrives, String> {
     let new = MemDrives::new();
     new.additional().clone_from(&old.additional());

@@ -10,7 +10,7 @@ fn status(cell: &Cell, name: &str) -> Option<JobStatus> {
     cell.monitor().jobs().into_iter().find(|job| job.name == name)
 }
 
-/// Has one step that never ends, during which it holds a clone of its token.
+/// A job with a single step that holds a clone of the token and never finishes.
 struct OnLeader(Arc<()>);
 
 impl Job for OnLeader {
@@ -38,7 +38,7 @@ async fn a_job_of_the_leader_moves_with_the_leadership_and_ends_with_its_peer() 
     let first = running(&peers)[0];
     peers.cell(first).admin().drain(true);
     peers.until("another peer runs it", |peers| matches!(running(peers)[..], [it] if it != first)).await;
-    // The test, three jobs, and one step.
+    // References are held by the test, three jobs and one running step.
     assert_eq!(Arc::strong_count(&token), 5);
     peers.stop().await;
     assert_eq!(Arc::strong_count(&token), 1);

@@ -21,7 +21,7 @@ fn soon() -> Instant {
     Instant::now() + Duration::from_secs(60)
 }
 
-/// A cell of one peer. This thread runs its log.
+/// Opens a single-peer cell whose log runs on the current thread.
 async fn open() -> Cell {
     let drives = MemDrives::new();
     let options = LogOptions { segment_bytes: 4 << 20, cache_bytes: 1 << 20, ..LogOptions::default() };
@@ -135,7 +135,8 @@ fn a_long_catch_up_ends_at_the_present_and_tells_each_version_once() {
                     }
                 }
             }
-            // The client is so slow that the pass takes longer than recent writes are remembered.
+            // The client is slow enough that recent writes are evicted before the catch-up pass
+            // finishes.
             sleep(Duration::from_millis(20)).await;
         };
         let behind = Duration::from_micros(cell.now().0 - closed.0);

@@ -1,5 +1,5 @@
-//! Whole cells in one process, with a network in memory. The tests share one binary, because each
-//! additional binary would have to link the cell again.
+//! Tests complete cells in a single process, using an in-memory network. The tests share one binary
+//! to avoid linking the cell repeatedly.
 #![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod batches;

@@ -1,5 +1,5 @@
-//! Several peers in one process, with a network in memory. They find each other, share an atlas,
-//! move rows, and continue when one of them is lost.
+//! Tests multiple peers in a single process, using an in-memory network: peer discovery, atlas
+//! distribution, row migration and surviving the loss of a peer.
 
 use crate::peers::{Peers, TABLE, hosts, key, now, soon};
 use skein_cell::{MemoryBudget, PutAtlasError, Readiness, RequestError, TxOutcome};
@@ -11,7 +11,7 @@ async fn a_first_atlas_put_on_one_peer_is_served_by_all() {
     let mut peers = Peers::new();
     peers.start_all(3).await;
     let reader = peers.cell(3).clone();
-    // Before there is an atlas no peer serves rows, and each says so.
+    // Until an atlas is set, no peer serves rows, and every peer reports that it is not ready.
     assert!(matches!(reader.monitor().readiness(), Readiness::NotReady(why) if why.contains("atlas")));
     peers.put_atlas(2, &[&[1, 2, 3]]).await;
     let time = peers.put(1, "apple", "1").await;
@@ -71,7 +71,7 @@ async fn when_the_leader_dies_writes_resume_and_nothing_acknowledged_is_lost() {
     let after = peers.put(others[0], "b", "after").await;
     assert!(before < after);
     assert_eq!(peers.get(others[1], "a").await, Some((before, "before".into())));
-    // It returns, and is a member again.
+    // The old leader restarts and rejoins.
     peers.start(leader).await;
     assert_eq!(peers.get(leader, "b").await, Some((after, "after".into())));
     peers.stop().await;
@@ -82,7 +82,7 @@ async fn a_peer_that_keeps_no_catalog_tells_who_leads_it_also_when_the_leader_di
     let mut peers = Peers::new();
     peers.start_all(4).await;
     peers.put_atlas(1, &[&[1, 2, 3]]).await;
-    // The catalog begins with one member. Until there are three, it would be lost with that one.
+    // The catalog starts with one member, and cannot survive losing that member until it has three.
     peers.until_catalog_voters(1, 3).await;
     let before = peers.catalog_leader(4, None).await;
     let catalog = peers.cell(4).monitor().status(soon()).await.catalog;
@@ -109,7 +109,7 @@ async fn a_scan_over_four_cohorts_is_one_snapshot_in_key_order() {
     for host in 1..=3 {
         assert_eq!(peers.scan(host, 1, 0, 7).await, wanted, "through {host}");
     }
-    // Slices that are read through different peers add up to the table.
+    // Slices read through different peers together cover the whole table.
     for nslices in [2, 8] {
         let mut all = Vec::new();
         for slice in 0..nslices {
@@ -183,7 +183,7 @@ async fn a_peer_that_steps_down_serves_on_without_leading_until_it_is_started_ag
     let after = peers.put(1, "b", "after").await;
     assert_eq!(peers.get(1, "b").await, Some((after, "after".into())));
     assert!(!peers.cell(1).admin().is_draining(), "only a drained peer stays drained");
-    // Longer than leaders take to check who should lead.
+    // Wait longer than the leader placement check interval.
     tokio::time::sleep(Duration::from_millis(1200)).await;
     peers.until_leads("nobody hands it back", |leads| leads[0] == 0 && leads.iter().sum::<u32>() == 1).await;
     peers.restart(1).await;
@@ -203,7 +203,7 @@ async fn a_host_that_comes_back_with_an_empty_disk_is_refused_until_it_is_forgot
     peers.kill(3).await;
     peers.wipe(3);
     peers.start(3).await;
-    // No peer accepts its connections, so it serves nothing.
+    // The other peers reject this peer's connections, so it cannot serve requests.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(matches!(peers.cell(3).monitor().readiness(), Readiness::NotReady(_)));
     peers.cell(1).admin().forget(skein_model::HostId(3), soon()).await.unwrap();
@@ -336,8 +336,8 @@ async fn a_leader_whose_clock_is_wrong_gives_right_times_and_hands_over_until_th
             .await;
         peers.set_clock(leader, 0);
     }
-    // This peer starts with a wrong clock and is the only voter of its cohort. It learns the time
-    // before it leads.
+    // This peer starts with an incorrect clock and is its cohort's only voter. It learns the
+    // correct time before becoming leader.
     peers.put_atlas(1, &[&[3]]).await;
     peers.until_settled(1).await;
     peers.set_clock(3, YEAR);
@@ -368,7 +368,7 @@ async fn a_timestamp_from_a_cohort_that_is_ahead_is_valid_on_every_peer_and_in_e
         issued = peers.put(1, &ahead, "2").await;
     }
     (1..=3).for_each(|host| peers.set_clock(host, 0));
-    // This peer has no replica, and forgets all that it has seen.
+    // This peer has no replicas, so a restart discards everything that it has observed.
     peers.restart(3).await;
     let read = |at| peers.cell(3).read(TABLE, behind.clone().into(), Some(at), soon());
     assert_eq!(read(issued).await.unwrap().read_time, issued);

@@ -1,5 +1,5 @@
-//! A cell of one host in a real directory: accepted and rejected requests, and what a restart
-//! keeps.
+//! Tests a single-host cell in a real directory: accepted and rejected requests, and persistence
+//! across restarts.
 
 use bytes::Bytes;
 use skein_admin::Tables;
@@ -25,7 +25,7 @@ const T: TableId = TableId(1);
 const HOST: HostId = HostId(7);
 const START: u64 = 1_700_000_000_000_000;
 
-/// A wall clock that the test sets.
+/// A wall clock controlled by the test.
 #[derive(Clone)]
 struct Wall(Arc<AtomicU64>);
 
@@ -394,7 +394,7 @@ async fn history_goes_with_the_retention_of_its_table_and_stays_readable_until_t
     let first = commit(&cell, put(&cell, "k", "1")).await;
     let second = commit(&cell, put(&cell, "k", "2")).await;
     assert_eq!(get(&cell, "k", Some(first)).await, Some((first, Bytes::from_static(b"1"))));
-    // Horizons rise by at least a second.
+    // Horizons advance in steps of at least one second.
     wall.set(START + 2_000_000);
     let oldest = loop {
         match cell.read(T, Bytes::from_static(b"k"), Some(first), soon()).await {
@@ -427,7 +427,7 @@ async fn a_start_with_a_clock_that_is_days_ahead_erases_no_history() {
     for ahead in [10 * DAY, 400 * DAY] {
         wall.set(START + ahead);
         let cell = open().await;
-        // Long enough for many rounds of retention.
+        // Wait long enough for the retention job to run many times.
         tokio::time::sleep(Duration::from_millis(300)).await;
         assert!(START + ahead < commit(&cell, put(&cell, "k", "3")).await.0);
         close(cell).await;

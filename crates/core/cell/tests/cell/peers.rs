@@ -1,4 +1,4 @@
-//! Peers for tests, and functions to start, stop and query them.
+//! Test helpers for starting, stopping and querying peers.
 
 use bytes::Bytes;
 use skein_api::status::Health;
@@ -23,7 +23,7 @@ pub const TABLE: TableId = TableId(1);
 /// Longer than any successful operation takes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The newest versions of all rows, at a time or at present.
+/// A scan of the latest version of every row, as of the given timestamp or the current time.
 pub fn whole_table(until: Option<TxClock>) -> ScanRequest {
     ScanRequest {
         table: TABLE,
@@ -45,7 +45,7 @@ pub fn key(n: usize) -> String {
     format!("key {n:05}")
 }
 
-/// Cohorts with these hosts.
+/// Builds cohorts from lists of hosts.
 pub fn hosts(cohorts: &[&[u64]]) -> Vec<Cohort> {
     cohorts
         .iter()
@@ -66,16 +66,16 @@ pub struct Peers {
     network: MemoryNetwork,
     drives: BTreeMap<u64, (StoreId, MemDrives)>,
     cells: BTreeMap<u64, Cell>,
-    /// The network of each host's running process.
+    /// The network handle for each running host.
     plugs: BTreeMap<u64, MemoryNetwork>,
-    /// By how many microseconds each host's clock is ahead.
+    /// How far ahead each host's clock is, in microseconds.
     clocks: BTreeMap<u64, Arc<AtomicI64>>,
-    /// The copy rate of peers that are started from now on.
+    /// The copy rate for newly started peers.
     pub copy_rate: CopyRate,
     /// See [`CellOptions::change_logs_bytes_max`].
     pub change_logs_bytes_max: usize,
     pub log_segment_bytes: u64,
-    /// The memory budget of peers that are started from now on.
+    /// The memory budget for newly started peers.
     pub memory: MemoryBudget,
 }
 
@@ -99,8 +99,8 @@ impl Peers {
     }
 
     async fn open(&mut self, host: u64, solo: bool) {
-        // The founder hails no host. The others hail the first, and it hails the second when it
-        // returns.
+        // The founder has no seed addresses. The other hosts hail the first host, which hails the
+        // second after a restart.
         let others: &[u64] = if self.drives.is_empty() { &[] } else { &[1, 2] };
         let (store, drives) =
             self.drives.entry(host).or_insert_with(|| (StoreId(100 + host), MemDrives::new())).clone();
@@ -140,7 +140,7 @@ impl Peers {
         self.open(host, true).await;
     }
 
-    /// Starts the hosts 1 to `count`, and waits until they know each other.
+    /// Starts hosts 1 to `count` and waits until they have discovered each other.
     pub async fn start_all(&mut self, count: u64) {
         for host in 1..=count {
             self.start(host).await;
@@ -148,10 +148,10 @@ impl Peers {
         self.until_met(count as usize).await;
     }
 
-    /// Kills the peer. Its drives lose what was not synced.
+    /// Kills the peer, discarding any unsynced data on its drives.
     pub async fn kill(&mut self, host: u64) {
-        // First it is cut off from the others, because what it still syncs is not on the drives of
-        // its next process.
+        // Disconnect the peer first, because anything that it syncs after this point will be
+        // missing when it restarts.
         self.plugs[&host].pull();
         let (_, drives) = self.drives.get_mut(&host).unwrap();
         let left = drives.crash(host);
@@ -165,22 +165,22 @@ impl Peers {
         self.start(host).await;
     }
 
-    /// Ends the peer as SIGTERM does.
+    /// Shuts the peer down gracefully, as on SIGTERM.
     pub async fn stop_one(&mut self, host: u64) {
         let cell = self.cells.remove(&host).unwrap();
         cell.admin().step_down(Duration::from_secs(3)).await;
         cell.shutdown(Duration::from_secs(10)).await;
     }
 
-    /// The term of each cohort, as this peer's replicas know it.
+    /// Each cohort's term, as seen by this peer's replicas.
     pub fn terms(&self, host: u64) -> Vec<u64> {
         let replicas = self.cell(host).monitor().replicas();
         replicas.iter().map(|(_, cohort)| cohort.leader().borrow().term).collect()
     }
 
-    /// Waits until three seconds pass without a change of leaders. That is longer than a lease, and
-    /// longer than leaders take to check who should lead. On a busy machine a leader may lose an
-    /// election once, but a fault that repeats itself never leaves three seconds.
+    /// Waits until leadership has been stable for three seconds, which is longer than both a lease
+    /// and the leader placement check interval. On a busy machine a leader may lose an occasional
+    /// election, but a recurring fault never allows three stable seconds.
     pub async fn until_leaders_stay(&self, why: &str) {
         for _ in 0..10 {
             let terms = self.terms(1);
@@ -192,7 +192,7 @@ impl Peers {
         panic!("leaders go on changing: {why}");
     }
 
-    /// Wipes the host's disk, so that the host returns with a new directory.
+    /// Wipes the host's disk, so that the host restarts with a new data directory.
     pub fn wipe(&mut self, host: u64) {
         self.drives.insert(host, (StoreId(1000 + host), MemDrives::new()));
     }
@@ -203,7 +203,7 @@ impl Peers {
         }
     }
 
-    /// The number of stores that the host has.
+    /// The number of stores on the host.
     pub fn stores(&self, host: u64) -> usize {
         self.drives[&host].1.groups().unwrap().len()
     }
@@ -216,7 +216,7 @@ impl Peers {
         }
     }
 
-    /// Waits until every peer knows this many, including itself.
+    /// Waits until every peer knows of `count` peers, including itself.
     pub async fn until_met(&self, count: usize) {
         self.until("the peers have met", |peers| {
             peers.cells.values().all(|cell| {
@@ -234,7 +234,7 @@ impl Peers {
         self.until("the atlas is settled", |peers| peers.cell(host).atlas().is_settled()).await;
     }
 
-    /// Waits until the numbers of led cohorts satisfy a condition. They are ordered by host.
+    /// Waits until the per-host leader counts, in host order, satisfy a condition.
     pub async fn until_leads(&self, what: &str, done: impl Fn(&[u32]) -> bool) {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -260,7 +260,7 @@ impl Peers {
         }
     }
 
-    /// Waits until a wiped host votes with its new directory, in the first cohort and in the
+    /// Waits until a wiped host's new data directory is a voter in both the first cohort and the
     /// catalog.
     pub async fn until_votes_again(&self, host: u64, other: u64) {
         let until = Instant::now() + PATIENCE;
@@ -269,7 +269,7 @@ impl Peers {
             let status = self.cell(other).monitor().status(soon()).await;
             let rows = status.cohorts[0].replicas.iter().any(|it| it.votes && it.store == store);
             let voters = self.cell(other).catalog().info().voters;
-            // During the joint change, the lost directory still counts for the majority.
+            // During joint consensus, the lost directory still counts towards the quorum.
             let is_replaced = status.cohorts[0].replicas.len() == 3;
             if rows && is_replaced && voters.len() == 3 && voters.iter().any(|it| it.store == store) {
                 return;
@@ -279,7 +279,7 @@ impl Peers {
         }
     }
 
-    /// Waits until this member knows `count` voters of the catalog's group.
+    /// Waits until this member sees `count` voters in the catalog group.
     pub async fn until_catalog_voters(&self, member: u64, count: usize) {
         let until = Instant::now() + PATIENCE;
         while self.cell(member).catalog().info().voters.len() != count {
@@ -288,7 +288,7 @@ impl Peers {
         }
     }
 
-    /// The leader of the first cohort, as this peer knows it.
+    /// The first cohort's leader, as seen by this peer.
     pub async fn leader(&self, host: u64) -> u64 {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -300,7 +300,7 @@ impl Peers {
         }
     }
 
-    /// The leader of the catalog, as this peer knows it, but not `not`.
+    /// The catalog leader as seen by this peer, ignoring the host given in `not`.
     pub async fn catalog_leader(&self, host: u64, not: Option<u64>) -> u64 {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -315,7 +315,8 @@ impl Peers {
 
     pub async fn put_atlas(&self, host: u64, cohorts: &[&[u64]]) {
         let until = Instant::now() + PATIENCE;
-        // Hosts that know each other may not have joined yet, and the rejection says so.
+        // Hosts that have discovered each other may not have joined yet, in which case the error
+        // reports that.
         while let Err(error) = self.cell(host).admin().put_atlas(hosts(cohorts), None, soon()).await {
             assert!(Instant::now() < until, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -362,7 +363,7 @@ impl Peers {
         read.value.map(|value| (read.time, value.bytes))
     }
 
-    /// The keys of a slice, from a scan through a peer with batches of this size.
+    /// Scans a slice through a peer with the given batch size, and returns the keys.
     pub async fn scan(&self, host: u64, nslices: u64, slice: u64, batch: usize) -> Vec<String> {
         let slice = Slice::new(slice as i64, nslices as i64).unwrap();
         let request = ScanRequest { slice, ..whole_table(None) };

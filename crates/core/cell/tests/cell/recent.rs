@@ -39,7 +39,7 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
         .until("peer 3 reads all rows by itself", |peers| {
             let cell = peers.cell(3).clone();
             futures_util::future::FutureExt::now_or_never(async move {
-                // The replica is not fresh enough at once.
+                // The replica takes a while to become fresh enough.
                 for n in 0..40 {
                     if recent(&cell, &key(n), LONG).await.read_time < last {
                         return false;
@@ -76,7 +76,7 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
     assert_eq!(scanned, times);
     let at = times[19].1;
     let (_, half) = rows(cell.scan(whole_table(Some(at)), soon()).await.unwrap()).await;
-    // A cohort that has changed its leader assigns timestamps ahead of the others.
+    // After a leader change, a cohort's timestamps run ahead of the other cohorts'.
     let there: Vec<_> = times.iter().filter(|(_, time)| *time <= at).cloned().collect();
     assert_eq!(half, there);
     // Once the last lease has expired, no peer serves current reads, or reads at timestamps that

@@ -1,5 +1,5 @@
-//! Resharding while rows are written and read, with several peers in one process and a network in
-//! memory.
+//! Tests resharding under concurrent reads and writes, with multiple peers in one process and an
+//! in-memory network.
 
 use crate::peers::{Peers, TABLE, key, soon, whole_table};
 use bytes::Bytes;
@@ -14,15 +14,16 @@ use tokio::time::Instant;
 
 const KEYS: usize = 48;
 
-/// What one writer has learned: all versions of each row, and the outcome of each transaction.
+/// The history observed by one writer: every version of each row, and the outcome of each
+/// transaction.
 #[derive(Default)]
 struct Writes {
     versions: BTreeMap<String, BTreeMap<TxClock, String>>,
     outcomes: Vec<(TxId, TxClock)>,
 }
 
-/// Writes its own rows through a peer, sometimes two at a time, and reads them again, until it is
-/// stopped.
+/// Starts a writer that writes its own rows through a peer, sometimes two at a time, and reads them
+/// back until stopped.
 fn writer(number: usize, cell: Cell, stop: Arc<AtomicBool>, count: Arc<AtomicU64>) -> JoinHandle<Writes> {
     tokio::spawn(async move {
         let mut writes = Writes::default();
@@ -99,7 +100,7 @@ impl Writes {
     }
 }
 
-/// Waits until all these peers know a settled atlas with this many cohorts.
+/// Waits until all of these peers see a settled atlas with the given number of cohorts.
 async fn until_number(peers: &Peers, count: u64, cohorts: usize) {
     let what = format!("there are {cohorts} cohorts");
     peers
@@ -146,7 +147,7 @@ async fn change_the_number_under_writes(count: u64, plans: &[&[&[u64]]]) {
         peers.until("rows are written", enough(written.load(Ordering::Relaxed) + 200)).await;
         assert_eq!(scanned(peers.cell(count), Some(early.until())).await.unwrap(), wanted);
     }
-    // A scan that began before the resharding continues to its end.
+    // A scan that started before resharding runs to completion.
     let mut rows = first.len();
     loop {
         let some = early.next(50, 1 << 20).await.unwrap();
@@ -183,8 +184,8 @@ async fn one_cohort_of_three_peers_becomes_two_and_one_again_while_rows_are_writ
     change_the_number_under_writes(3, &[&[&[1, 2, 3], &[1, 2, 3]], &[&[1, 2, 3]]]).await;
 }
 
-/// Rows are copied four times as fast as they are written, and the change log has room for the
-/// writes of one and a half seconds.
+/// Rows are copied four times as fast as they are written, and the change log holds 1.5 seconds of
+/// writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_comes_to_its_end_though_more_is_written_meanwhile_than_an_old_cohort_can_keep() {
     const VALUE_BYTES: usize = 64 << 10;
@@ -229,7 +230,7 @@ async fn rows_are_carried_over_in_pieces_that_fit_into_the_smallest_segments_of_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_whose_new_cohort_lost_its_only_disk_can_be_cancelled_and_all_rows_are_where_they_were() {
     let mut peers = Peers::new();
-    // So slow that the disk is lost long before the new cohort takes over anything.
+    // Copy slowly, so that the disk is lost long before the new cohort takes over any rows.
     peers.copy_rate = CopyRate::Bytes(50_000);
     peers.start_all(4).await;
     peers.put_atlas(1, &[&[1, 2, 3]]).await;

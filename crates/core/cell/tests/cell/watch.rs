@@ -1,5 +1,5 @@
-//! Watches of a table that changes while leaders fail and rows move. They return the history in
-//! timestamp order, each version once.
+//! Tests watches on a changing table during leader failures and row migration. A watch must deliver
+//! each version exactly once, in timestamp order.
 
 use crate::peers::{Peers, TABLE, key, soon, whole_table};
 use bytes::Bytes;
@@ -32,7 +32,7 @@ async fn history(cell: &Cell, since: TxClock, until: TxClock) -> Vec<Version> {
     }
 }
 
-/// What a watch has returned up to the last closed timestamp.
+/// The versions that a watch has delivered up to the last closed timestamp.
 #[derive(Default)]
 struct Delivered {
     versions: Vec<Version>,
@@ -100,7 +100,7 @@ async fn watchers_are_told_every_version_once_while_leaders_die_and_cohorts_move
     peers.start_all(4).await;
     peers.put_atlas(1, &[&[1, 2, 3], &[1, 2, 3], &[2, 3, 4], &[2, 3, 4]]).await;
     let start = peers.put(2, "first", "0").await;
-    // One watch runs all the time. The other one is interrupted again and again.
+    // One watch runs continuously, while the other is repeatedly interrupted.
     let steady = Arc::new(Mutex::new(Delivered { closed: Some(start), ..Delivered::default() }));
     let (cell, noted) = (peers.cell(2).clone(), steady.clone());
     let watching = tokio::spawn(async move {
@@ -147,8 +147,8 @@ async fn a_watch_begins_now_or_at_any_time_that_is_kept_and_sees_only_its_range(
     for n in 0..300 {
         times.push(peers.put(1, ["a", "b", "c"][n % 3], "1").await);
     }
-    // Starting from an old timestamp makes a pass over the history, with the oldest version of each
-    // row first.
+    // A watch that starts at an old timestamp replays the history, oldest version of each row
+    // first.
     let mut delivered = Delivered { closed: Some(before), ..Delivered::default() };
     let all = history(&cell, before, times[299]).await;
     watch_until(&cell, &mut delivered, times[299]).await;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 const CLOSE_EVERY: Duration = Duration::from_millis(100);
 
 impl Cohort {
-    /// Subscribes to the events of a slice that this replica applies from now on.
+    /// Subscribes to a slice's events as this replica applies them, starting now.
     pub fn event_arrivals(&self, slice: Slice) -> EventArrivals {
         self.inner.shared.arrivals.listen(slice)
     }
@@ -43,13 +43,13 @@ impl Cohort {
             if let Some(failure @ RequestError::Damaged { .. }) = shared.failure() {
                 return Err(failure);
             }
-            // Every write applied after this line is either recorded or not later than
-            // `max_exposed_time`.
+            // Every write applied after this point is either recorded or has a timestamp at or
+            // before `max_exposed_time`.
             locked(&shared.recent).want(shared.max_exposed_time(), Instant::now());
             if self.leader().borrow().leading {
                 self.close_for_watchers(at.whole(), &mut closing, until).await;
             }
-            // The ownership is checked before and after the closed timestamp is read; see below.
+            // Check ownership both before and after reading the closed timestamp; see below.
             self.answers_for(watched.slice)?;
             let closed = self.closed();
             let rows = shared.rows();
@@ -64,7 +64,7 @@ impl Cohort {
                 if at.whole() < oldest {
                     return Err(RequestError::Gone { oldest });
                 }
-                // Only the history records the rows that were deleted by emptying their table.
+                // Rows deleted by truncating the table appear only in the history.
                 let state = rows.usable_table(watched.table, at.whole())?;
                 if let Some(floor) = state.map(|state| state.emptied_by(closed))
                     && at.whole() < floor
@@ -108,7 +108,7 @@ impl Cohort {
             return;
         }
         *last = Some(Instant::now());
-        // After an error, the next call tries again.
+        // Errors are ignored, because the next call retries.
         let _ = self.close_time(until.max(Instant::now() + CLOSE_EVERY)).await;
     }
 

@@ -18,8 +18,8 @@ impl Cohort {
     /// Closes a timestamp on the leader: the current timestamp if that can be done quickly,
     /// otherwise the latest timestamp that can be promised.
     ///
-    /// Writes an entry if the ceiling is too low. In a quiet cohort, that happens about every
-    /// second as long as there are requests.
+    /// Writes a log entry if the ceiling is too low. In an otherwise idle cohort, this happens
+    /// about once a second while requests keep arriving.
     ///
     /// # Errors
     ///
@@ -103,8 +103,8 @@ impl Cohort {
         (!damaged && at <= self.closed()).then(|| shared.rows())
     }
 
-    /// Reads a row at a closed timestamp, whether or not this replica leads; `None` if the
-    /// timestamp is not closed here.
+    /// Reads a row at a closed timestamp, on either a leader or a follower. Returns `None` if the
+    /// timestamp is not closed on this replica.
     ///
     /// # Errors
     ///
@@ -123,8 +123,8 @@ impl Cohort {
         Ok(Some(Read::found(at, version)))
     }
 
-    /// Like [`Cohort::scan_chunk`], but at a closed timestamp, whether or not this replica leads;
-    /// `None` if the timestamp is not closed here.
+    /// Like [`Cohort::scan_chunk`], but reads at a closed timestamp, on either a leader or a
+    /// follower. Returns `None` if the timestamp is not closed on this replica.
     ///
     /// This does not pin any history, because only the leader raises horizons. A scan must
     /// therefore request a chunk from the leader periodically.

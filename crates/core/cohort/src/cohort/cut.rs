@@ -16,7 +16,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// Those of [`Cohort::present`], [`Cohort::raise_to`] and [`Cohort::has_shown_nothing_after`].
+    /// Any error from [`Cohort::present`], [`Cohort::raise_to`] or
+    /// [`Cohort::has_shown_nothing_after`].
     pub async fn cut(&self, ask: CutRequest, deadline: Instant) -> Result<CutResponse, RequestError> {
         Ok(match ask {
             CutRequest::Present => CutResponse::Present(self.present()?),
@@ -82,9 +83,9 @@ impl Cohort {
         }
     }
 
-    /// Whether this cohort has exposed nothing later than `at` since the leader of `term` was
-    /// raised to `at`, and owns the rows of `about`. The result holds at some instant after the
-    /// call. It is also false if the leader cannot tell or leads another term.
+    /// Returns whether this cohort owns the rows in `about` and has exposed no timestamp later than
+    /// `at` since the leader of `term` advanced its clock to `at`. The result holds at some instant
+    /// after the call. Returns false if the leader cannot determine this or is in a different term.
     ///
     /// A multi-cohort transaction may be acknowledged, with a timestamp from another cohort, before
     /// this cohort learns of it. If every cohort that could have assigned the timestamp is queried,
@@ -93,7 +94,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::NotLeader`], [`RequestError::TimedOut`], those of [`Cohort::answers_for`].
+    /// [`RequestError::NotLeader`], [`RequestError::TimedOut`], or any error from
+    /// [`Cohort::answers_for`].
     pub async fn has_shown_nothing_after(
         &self,
         at: TxClock,
@@ -129,7 +131,8 @@ impl Cohort {
                 return Ok(false);
             }
         }
-        // This check comes last, as for a single row, because the rows may have moved meanwhile.
+        // As with a single-row read, check ownership last, because the rows may have moved in the
+        // meantime.
         self.answers_for(about)?;
         Ok(true)
     }

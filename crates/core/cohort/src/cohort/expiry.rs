@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// The maximum number of rows that one transaction deletes.
 const ROWS_MAX: usize = 1000;
 
-/// The position reached in deleting expired rows. The default is the start.
+/// A cursor that tracks the deletion of expired rows. The default cursor starts at the beginning.
 #[derive(Debug, Clone, Default)]
 pub struct ExpiryCursor {
     /// The last row examined.
@@ -25,8 +25,8 @@ pub struct ExpiryCursor {
 }
 
 impl Cohort {
-    /// Extends the sliding TTL of a row's version, unless it is superseded or has expired. Returns
-    /// when readers see the result.
+    /// Extends the sliding TTL of a row version, unless the version has been superseded or has
+    /// expired. Returns once the result is visible to readers.
     pub async fn extend_ttl(
         &self,
         table: TableId,
@@ -116,7 +116,7 @@ impl Cohort {
             if self.check_owned(|owned| owned.has(row_hash(row.table, &row.key))).is_err() {
                 continue;
             }
-            // The rows of a dropped table stay as they are.
+            // Rows in a dropped table are left unchanged.
             let Ok(state) = rows.usable_table(row.table, TxClock::MAX) else { continue };
             let latest = rows.latest(row.table, &row.key).map_err(|e| self.rows_error(e))?;
             if latest.ttl.is_some_and(|ttl| ttl.deadline == row.end) {
@@ -140,7 +140,8 @@ impl Cohort {
             match self.write(tx, false, deadline).await {
                 // Index updates and trigger events increase the size of a deletion.
                 Err(RequestError::TooLarge { .. }) if 1 < ops.len() => at_once = ops.len() / 2,
-                // Nothing can be rejected, because every operation may be skipped.
+                // The transaction cannot be rejected, because each of its operations can be
+                // skipped.
                 written => rest = written.map(|_| &rest[ops.len()..])?,
             }
         }

@@ -25,10 +25,10 @@ use tokio::time::Instant;
 /// The exporter's response at the start of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportStart {
-    /// The number of the change log that this replica keeps for the importer. Requests for chunks
-    /// need it, too.
+    /// Identifies the change log that this replica keeps for the importer. Chunk requests must also
+    /// include this number.
     pub change_log: u64,
-    /// The rows for the chunks include everything at or before this timestamp.
+    /// The exported chunks include every write at or before this timestamp.
     pub settled: TxClock,
     /// The oldest readable timestamps, per table and (`None`) for all other tables. They stay fixed
     /// during the export.
@@ -44,7 +44,7 @@ pub struct ExportedRows {
     pub chunk: Bytes,
     /// The number of rows in the chunk.
     pub rows: u64,
-    /// Where to continue; `None` at the end.
+    /// The position to resume from; `None` at the end.
     pub next: Option<Bytes>,
     /// How long to wait before the next request, to limit the impact on the exporter's writers.
     pub wait: Duration,
@@ -55,9 +55,9 @@ pub struct ExportedRows {
 pub struct Attempt {
     /// The attempt's epoch.
     pub epoch: u64,
-    /// Whether its first pass over the exporter's rows starts at the beginning. Otherwise it
-    /// continues an earlier pass. Then another pass must follow, over everything later than the
-    /// start of both, because rows that the earlier pass had read may have been written since.
+    /// Whether the attempt's first pass over the exporter's rows starts from the beginning. If not,
+    /// it resumes an earlier pass, whose rows may have been modified since they were read. Another
+    /// pass must then copy everything written since either pass started.
     pub whole: bool,
 }
 
@@ -86,8 +86,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::StaleHandoff`] during another import or any export, if the cohort has the
-    /// slice already, or if it knows of a later target.
+    /// [`RequestError::StaleHandoff`] if another import or any export is in progress, if the cohort
+    /// already owns the slice, or if it knows of a later target.
     pub async fn start_import(
         &self,
         slice: Slice,
@@ -98,8 +98,8 @@ impl Cohort {
         self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
         self.put_step(OwnershipStep::StartImport { slice, from, epoch }, deadline).await?;
-        // This must not be read earlier, because a chunk of the previous epoch may have been in
-        // flight.
+        // Ownership must not be read any earlier, because a chunk from the previous epoch may have
+        // been in flight.
         let ownership = self.ownership();
         let import =
             ownership.import.as_ref().filter(|it| it.epoch == epoch).ok_or(RequestError::StaleHandoff)?;
@@ -186,14 +186,14 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::TransactionsPending`] while such transactions are in progress. These
-    /// continue, and no new ones begin.
+    /// [`RequestError::TransactionsPending`] while multi-cohort transactions are in progress on the
+    /// slice. Running transactions continue, but no new ones start.
     pub async fn pause_transactions(&self, slice: Slice, deadline: Instant) -> Result<(), RequestError> {
         self.change_ownership(OwnershipCommand::PauseTransactions(slice), deadline).await
     }
 
-    /// Starts to export a slice, or starts again, which undoes a freeze for an earlier epoch of
-    /// this importer. Returns what is needed to fetch the slice from this replica.
+    /// Starts or restarts the export of a slice. Restarting undoes any freeze from an earlier epoch
+    /// of this importer. Returns the parameters needed to fetch the slice from this replica.
     ///
     /// # Errors
     ///
@@ -303,15 +303,14 @@ impl Cohort {
         Ok(chunk)
     }
 
-    /// Checks that the change log with this number exists and has this scope. Numbers start again
-    /// with each process.
+    /// Checks that the given change log exists and has the expected scope. Change log numbers are
+    /// reset on restart.
     fn check_change_log(&self, given: ChangeLogScope, change_log: u64) -> Result<(), RequestError> {
         let of = self.inner.shared.change_logs.of(change_log, Instant::now());
         if of == Some(given) { Ok(()) } else { Err(RequestError::StaleHandoff) }
     }
 
-    /// Freezes the exported slice. The cohort does not own it any more, unless the importer
-    /// cancels.
+    /// Freezes the exported slice. The cohort gives up ownership unless the importer cancels.
     ///
     /// # Errors
     ///
@@ -324,8 +323,8 @@ impl Cohort {
             .await
     }
 
-    /// Cancels an export, even after a freeze. The importer has recorded its cancellation under
-    /// this epoch. Does nothing if the cancellation is known.
+    /// Cancels an export, even after a freeze. The importer must already have recorded the
+    /// cancellation under this epoch. Does nothing if the export is already cancelled.
     pub async fn cancel_export(
         &self,
         slice: Slice,
@@ -348,8 +347,8 @@ impl Cohort {
         self.change_ownership(OwnershipCommand::Step { step, records: Vec::new() }, deadline).await
     }
 
-    /// Changes the ownership, and returns when that is durable. After an error that does not come
-    /// from the sequencer, the change may still happen.
+    /// Changes ownership and waits until the change is durable. If an error is returned that did
+    /// not come from the sequencer, the change may still take effect.
     async fn change_ownership(
         &self,
         command: OwnershipCommand,

@@ -24,13 +24,13 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-/// The budgets of a lookup, in the order in which they are tried. The second budget lets ordinary
-/// batches run in parallel without reserving the memory of the last budget.
+/// The lookup budget tiers, in the order in which they are tried. The second tier lets ordinary
+/// batches run in parallel without reserving as much memory as the last tier.
 const TIERS: [Cost; 3] = [Cost::INLINE, Cost { work: 24 << 20, bytes: 6 << 20 }, Cost::TRANSACTION];
 /// The fixed cost of finding one row in the store, excluding the per-byte cost.
 const ROW_WORK: usize = 512;
 
-/// The memory for the slow lookups of all cohorts of a peer.
+/// The memory pool for slow lookups, shared by all cohorts on a peer.
 #[derive(Debug)]
 pub struct LookUpPool {
     /// One permit per KiB.
@@ -38,11 +38,11 @@ pub struct LookUpPool {
     attempts: Mutex<RecentAttempts>,
 }
 
-/// The costs incurred on this peer by attempts of multi-cohort transactions.
+/// The costs that multi-cohort transaction attempts have incurred on this peer.
 #[derive(Debug, Default)]
 struct RecentAttempts {
     costs: BTreeMap<(TxId, u32), AttemptCosts>,
-    /// Expired attempts are removed when there are more than this many in all.
+    /// Expired attempts are removed when the total number of attempts exceeds this threshold.
     sweep_above: usize,
 }
 
@@ -94,11 +94,11 @@ impl LookUpPool {
     }
 }
 
-/// The budget that a request has reached. It holds the memory of the lookup's results, so it must
-/// live until the request completes.
+/// A request's current budget tier. It holds the memory reservation for the lookup results, so it
+/// must live until the request completes.
 #[derive(Default)]
 pub(super) struct Allowance {
-    /// The position in [`TIERS`].
+    /// An index into [`TIERS`].
     tier: usize,
     memory: Option<OwnedSemaphorePermit>,
     /// The operation at which the last budget was exhausted. That work is not repeated.
@@ -116,13 +116,13 @@ impl Allowance {
 pub(super) struct LookUpRequest<'a> {
     pub(super) rows: &'a Rows,
     pub(super) tx: &'a Transaction,
-    /// The number of the attempt, if `tx` is this cohort's part of a multi-cohort transaction.
+    /// The attempt number, if `tx` is this cohort's part of a multi-cohort transaction.
     pub(super) attempt: Option<u32>,
 }
 
 impl Cohort {
-    /// Completes `observed`. Returns false if it had to wait for memory instead. The caller then
-    /// starts again with the same allowance, because `observed` may be too old by now.
+    /// Fills in `observed`. Returns false if the lookup had to wait for memory instead. The caller
+    /// must then retry with the same allowance, because `observed` may be stale.
     pub(super) async fn look_up(
         &self,
         leadership: &Leadership,
@@ -136,7 +136,7 @@ impl Cohort {
             looked_up = Box::pin(self.look_up_slowly(request, allowance, observed, deadline)).await;
         }
         match looked_up {
-            // A rejection is valid only if this replica still leads afterwards.
+            // A rejection is valid only if this replica is still the leader afterwards.
             Err(error) if !error.is_fatal() => {
                 Box::pin(self.confirm(leadership, deadline)).await.and(Err(error))
             }
@@ -160,7 +160,7 @@ impl Cohort {
         Ok(allowance.tier == 0)
     }
 
-    /// Completes `observed` on a blocking thread, or waits for memory and returns false.
+    /// Fills in `observed` on a blocking thread, or waits for memory and returns false.
     async fn look_up_slowly(
         &self,
         request: LookUpRequest<'_>,
@@ -179,7 +179,7 @@ impl Cohort {
             let others = record(Cost::default());
             let is_last = allowance.tier + 1 == TIERS.len();
             let limit = if is_last { Cost::TRANSACTION.minus(others) } else { TIERS[allowance.tier] };
-            // Any single row can be written and deleted, whatever its indexes cost.
+            // A single row can always be written or deleted, regardless of its indexing cost.
             let limits_only_patches = is_last && client_ops <= 1 && others == Cost::default();
             if !others.is_within(Cost::TRANSACTION) {
                 (observed.over_budget, allowance.over_budget, allowance.memory) = (Some(0), Some(0), None);
@@ -197,7 +197,8 @@ impl Cohort {
             let used;
             (*observed, used, allowance.memory) = done.await.map_err(unfinished)??;
             if is_last || observed.over_budget.is_none() {
-                // The other cohorts may have finished meanwhile. If this one has failed, they stop.
+                // Other cohorts may have finished in the meantime. A failure in this cohort stops
+                // the others too.
                 let others = record(if observed.over_budget.is_some() { Cost::UNLIMITED } else { used });
                 if others != Cost::default() && !others.plus(used).is_within(Cost::TRANSACTION) {
                     observed.reject(observed.over_budget.unwrap_or(0));
@@ -230,7 +231,7 @@ fn is_of_client(op: &RowOp) -> bool {
     !op.table.is_reserved() && Origin::is_local(op.origin) && !matches!(op.expect[..], [Expect::Expired(_)])
 }
 
-/// Why a lookup ends early.
+/// The reason that a lookup ended early.
 enum LookUpError {
     OverBudget,
     Failed(RequestError),
@@ -248,7 +249,7 @@ impl From<RequestError> for LookUpError {
     }
 }
 
-/// One run of a lookup.
+/// A single execution of a lookup.
 struct LookUp<'a> {
     cohort: &'a Cohort,
     request: LookUpRequest<'a>,
@@ -328,8 +329,8 @@ impl<'a> LookUp<'a> {
         Ok(())
     }
 
-    /// Applies the state of an operation's table: rejects the operation for a dropped table or a
-    /// fence, and notes the triggers that it fires. Returns the state if it changes indexes.
+    /// Checks an operation against its table's state: rejects it if the table is dropped or fenced,
+    /// and records the triggers that it fires. Returns the table state if indexes need updating.
     fn consult_table(
         &mut self,
         op: &RowOp,
@@ -354,7 +355,7 @@ impl<'a> LookUp<'a> {
         Ok((op.op.writes() && !state.config().indexes.is_empty()).then_some(state))
     }
 
-    /// The newest version of a row whose value is not needed.
+    /// Looks up the latest version of a row when the value is not needed.
     fn latest(&mut self, op: &RowOp) -> Result<Latest, LookUpError> {
         let LookUpRequest { rows, tx, .. } = self.request;
         let (latest, bytes) =
@@ -368,8 +369,8 @@ impl<'a> LookUp<'a> {
         Ok(Latest { time, live: latest.live, ttl: latest.ttl, origin: latest.origin })
     }
 
-    /// Whether an operation is a replicated write that is superseded and that its row has already
-    /// received. Both a full sync and the replication link may deliver the same write.
+    /// Whether the operation is a duplicate of a replicated write that has since been superseded. A
+    /// full sync and the replication link may both deliver the same write.
     fn is_repeated_copy(&mut self, op: &RowOp, latest: Latest) -> Result<bool, LookUpError> {
         let ([Expect::Precedes(rules)], Some(origin)) = (&op.expect[..], op.origin) else { return Ok(false) };
         if !rules.lists_conflict || Origin::of(latest.origin, latest.time, |_| rules.home) < origin {

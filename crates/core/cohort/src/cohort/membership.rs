@@ -1,4 +1,4 @@
-//! Membership, leadership and messages of the Raft group.
+//! Raft group membership, leadership and message handling.
 
 use super::Cohort;
 use crate::rules::error::RequestError;
@@ -23,15 +23,15 @@ impl Cohort {
         self.inner.group.retire(on);
     }
 
-    /// Bootstraps the cohort with these members; see [`skein_raft::Group::initialise`]. Every
-    /// member may get this call, each with the same set. The call does nothing if the replica
-    /// already has members.
+    /// Bootstraps the cohort with these members; see [`skein_raft::Group::initialise`]. May be
+    /// called on every member with the same set. Does nothing if the replica already has members.
     pub async fn initialise(&self, members: &BTreeSet<ReplicaAddr>) -> Result<(), RequestError> {
         self.inner.group.initialise(members).await.map_err(|error| self.group_error(error))
     }
 
-    /// Returns once this replica leads and serves rows. Returns an error if that can never happen.
-    /// A replica whose disk fails later continues to serve reads; see [`Cohort::failure`].
+    /// Waits until this replica is the leader and is serving rows. Returns an error if that can
+    /// never happen. A replica whose disk fails later continues to serve reads; see
+    /// [`Cohort::failure`].
     pub async fn leads(&self) -> Result<(), RequestError> {
         let shared = &self.inner.shared;
         let mut changes = shared.watch_applied();
@@ -59,7 +59,7 @@ impl Cohort {
         self.inner.group.is_led()
     }
 
-    /// The members, their progress, and the progress of snapshots.
+    /// The group's members, their replication progress, and snapshot progress.
     pub fn status(&self) -> RaftGroupStatus {
         self.inner.group.status()
     }
@@ -70,12 +70,13 @@ impl Cohort {
         self.inner.group.reconcile(wanted).await.map_err(|error| self.group_error(error))
     }
 
-    /// Transfers the leadership to a member; see [`skein_raft::Group::transfer`].
+    /// Transfers leadership to another member; see [`skein_raft::Group::transfer`].
     pub async fn transfer(&self, to: StoreId) -> Result<(), RequestError> {
         self.inner.group.transfer(to).await.map_err(|error| self.group_error(error))
     }
 
-    /// What this leader's uncommitted entries wait for; see [`skein_raft::Group::commit_wait`].
+    /// What this leader's uncommitted entries are waiting for; see
+    /// [`skein_raft::Group::commit_wait`].
     pub fn commit_wait(&self) -> CommitWait {
         self.inner.group.commit_wait()
     }
@@ -86,7 +87,7 @@ impl Cohort {
         self.inner.group.is_left_behind()
     }
 
-    /// Whether the other replicas suffice without this one; see
+    /// Whether the group can operate without this replica; see
     /// [`skein_raft::Group::others_suffice`].
     pub fn others_suffice(&self) -> bool {
         self.inner.group.others_suffice()

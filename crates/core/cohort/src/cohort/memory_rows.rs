@@ -1,5 +1,5 @@
-//! Reads and writes of tables that are kept in memory only. They need the leader's lease and its
-//! clock, but no log entry.
+//! Reads and writes on in-memory tables. These use the leader's lease and clock, but do not write
+//! log entries.
 
 use super::look_up::unfinished;
 use super::{Cohort, Read};
@@ -45,8 +45,7 @@ impl Cohort {
     ) -> Result<(Outcome, Option<Value>), RequestError> {
         let shared = &self.inner.shared;
         let after = write.condition.unwrap_or_default();
-        // The result of a patch that was too slow to compute under the lock, and the value that it
-        // started from.
+        // The input value and result of a patch that was too slow to compute under the lock.
         let mut computed: Option<(Option<Value>, Result<Value, PatchFault>)> = None;
         let mut _memory = None;
         loop {

@@ -1,5 +1,5 @@
-//! The cohort's leader as participant and anchor in two-phase commit. It serves coordinators and
-//! transaction recovery, and makes readers wait where necessary.
+//! The cohort leader's participant and anchor roles in two-phase commit. Handles requests from
+//! coordinators and transaction recovery, and blocks readers where necessary.
 //!
 //! **Reads concurrent with undecided writes.** An attempt that a cohort prepared at timestamp p
 //! commits, if at all, at a timestamp t at or after p. A read at an explicit timestamp before p is
@@ -32,8 +32,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The interval at which a reader that waits for undecided transactions checks whether this replica
-/// still leads.
+/// How often a reader blocked on undecided transactions checks that this replica is still the
+/// leader.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
 /// An undecided transaction and its age.
@@ -41,7 +41,7 @@ pub(crate) const LOOK: Duration = Duration::from_millis(500);
 pub struct Undecided {
     /// The transaction.
     pub intent: Arc<PreparedTx>,
-    /// Its age, as far as this replica knows.
+    /// The transaction's age, as seen by this replica.
     pub age: Duration,
 }
 
@@ -54,15 +54,15 @@ enum Recorded {
 }
 
 impl Cohort {
-    /// Takes part in an attempt of a multi-cohort transaction, and returns when that is durable.
-    /// See [`crate::rules::two_phase`].
+    /// Joins a multi-cohort transaction attempt, and waits until the cohort's participation is
+    /// durable. See [`crate::rules::two_phase`].
     ///
     /// Waits up to `patience` for rows that other transactions have locked.
     ///
     /// # Errors
     ///
-    /// [`RequestError::RowsLocked`] if they stayed locked, [`RequestError::IdReused`], and those of
-    /// a write. After [`RequestError::Unknown`] the cohort may have taken part.
+    /// [`RequestError::RowsLocked`] if the rows remained locked, [`RequestError::IdReused`], or any
+    /// write error. After [`RequestError::Unknown`], the cohort may have joined the attempt.
     pub async fn begin(
         &self,
         begin: Begin,
@@ -93,8 +93,7 @@ impl Cohort {
             }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {
-                // An unrecorded rejection is valid only if the rows that caused it are the newest
-                // versions.
+                // An unrecorded rejection is valid only if it was based on the latest row versions.
                 Some(standing @ TxState::Refused(_)) => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(standing);
@@ -132,7 +131,7 @@ impl Cohort {
             };
             let command = Command::Ask { asked: asked.clone(), given_up, observed };
             match self.put(&leadership, command, deadline, deadline, id).await? {
-                // A response that nothing is known is valid only while this replica is the leader.
+                // A negative response is valid only while this replica is the leader.
                 Some(standing @ (TxState::Nothing { .. } | TxState::Busy)) => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(standing);
@@ -156,7 +155,7 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::Unknown`] for a transaction that is being run over several cohorts.
+    /// [`RequestError::Unknown`] for a multi-cohort transaction that is in progress.
     pub async fn tx_status(&self, id: TxId, deadline: Instant) -> Result<Outcome, RequestError> {
         let question = TxRequest::Decide { owner: None };
         let about = id.anchor();
@@ -167,15 +166,16 @@ impl Cohort {
         }
     }
 
-    /// The transactions that have been undecided here for at least `age`, the oldest first. Empty
-    /// if this replica does not lead.
+    /// The transactions that have been undecided in this cohort for at least `age`, oldest first.
+    /// Empty if this replica is not the leader.
     pub fn undecided(&self, age: Duration) -> Vec<Undecided> {
         let shared = &self.inner.shared;
         let Ok(leadership) = shared.leader_state().leadership() else { return Vec::new() };
         let locks = shared.locks();
         let now = Instant::now();
         let aged = |(intent, since): &(Arc<PreparedTx>, Instant)| {
-            // The true age of a transaction from before this leadership is unknown.
+            // The true age is unknown for transactions that began before this replica became
+            // leader.
             let since = (*since).max(leadership.since);
             Undecided { intent: intent.clone(), age: now.saturating_duration_since(since) }
         };
@@ -233,7 +233,7 @@ impl Cohort {
             if at.is_none() {
                 let prepared = shared.locks().writer(table, key).map(|(prepared, _)| *prepared);
                 let Some(prepared) = prepared else { return Ok((time, rows)) };
-                // A scan that has begun will show this write if it commits.
+                // A running scan will see this write if it commits.
                 if shared.leader_state().clock.cut() < prepared {
                     probe::reached(Probe::ReadBefore);
                     return Ok((time.min(prepared.prev()), rows));
@@ -252,9 +252,9 @@ impl Cohort {
         }
     }
 
-    /// Waits while `hinders` returns true, up to the deadline, and regularly checks that this
-    /// replica still leads. Returns whether it waited at all, in which case the caller must check
-    /// everything else again.
+    /// Waits while `hinders` returns true, up to the deadline, and periodically checks that this
+    /// replica is still the leader. Returns whether it had to wait, in which case the caller must
+    /// repeat its other checks.
     pub(crate) async fn wait_for_locks(
         &self,
         hinders: impl Fn(&AppliedLocks) -> bool,

@@ -13,8 +13,8 @@ use skein_storage::rows::Rows;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a replica with an expired lease asks the others whether it still leads, before it
-/// redirects readers to another replica.
+/// How long a replica with an expired lease tries to confirm its leadership before redirecting
+/// readers to another replica.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 /// The delay before retrying a current read whose timestamp was overtaken by a horizon.
 const GONE_PAUSE: Duration = Duration::from_millis(5);
@@ -38,8 +38,8 @@ impl Cohort {
             self.check_opened(|owned| owned.has(row_hash(table, key)))?;
             let (read_time, rows) = self.row_time(table, key, at, deadline).await?;
             let found = rows.read(table, key, read_time).map_err(|e| self.rows_error(e));
-            // This check comes after the read. If this replica leads, another cohort owns the row
-            // only after this replica has recorded the loss of ownership.
+            // Check ownership after the read. While this replica is the leader, another cohort can
+            // own the row only after this replica has recorded the loss of ownership.
             self.check_owned(|owned| owned.has(row_hash(table, key)))?;
             return match found {
                 Ok(version) => Ok(Read::found(read_time, version)),
@@ -91,7 +91,7 @@ impl Cohort {
                 }
                 ReadAt::AfterEntry { time, sequence } if at == At::Present => {
                     if let Some(failure) = shared.failure() {
-                        // Reads continue while writes are impossible.
+                        // Keep serving reads even when writes are unavailable.
                         if std::mem::replace(&mut wait, settle()) == wait {
                             return Err(self.elsewhere(failure));
                         }
@@ -130,8 +130,8 @@ impl Cohort {
                         {
                             return Err(error);
                         }
-                        // A current read can use a slightly older timestamp instead, so reads
-                        // continue while writes are impossible.
+                        // A current read can fall back to a slightly older timestamp, so reads
+                        // still work when writes are unavailable.
                         (Err(_), At::Present) => wait = settle(),
                         (Err(error), At::Promised(_)) => return Err(error),
                     }
@@ -140,8 +140,8 @@ impl Cohort {
         }
     }
 
-    /// Confirms that no other replica had led a later term at some moment after the caller chose
-    /// its read timestamp.
+    /// Confirms that, at some point after the caller chose its read timestamp, no other replica had
+    /// yet become leader in a later term.
     pub(crate) async fn confirm(
         &self,
         leadership: &Leadership,
@@ -153,8 +153,8 @@ impl Cohort {
         self.confirm_by_asking(leadership, deadline).await
     }
 
-    /// Like [`Cohort::confirm`], without a valid lease: asks the other members, which also renews
-    /// the lease.
+    /// Like [`Cohort::confirm`], but for use without a valid lease. Contacts the other members,
+    /// which also renews the lease.
     pub(super) async fn confirm_by_asking(
         &self,
         leadership: &Leadership,

@@ -1,4 +1,4 @@
-//! Copies a replica to another drive of its peer; see [`Relocation`].
+//! Copies a replica to another drive on the same peer; see [`Relocation`].
 
 use super::Cohort;
 use crate::replica::change_log::ChangeLogs;
@@ -49,9 +49,9 @@ impl Cohort {
 }
 
 impl ReplicaCopy {
-    /// Stops the replica, and completes the copy in the group's empty log on the other drive.
-    /// Requests in progress have `grace` to finish. Afterwards the caller opens either the original
-    /// or, after a success, the copy.
+    /// Stops the replica and completes the copy, using the group's empty log on the target drive.
+    /// Requests in progress are given `grace` to finish. The caller then opens either the original
+    /// or, if this call succeeded, the copy.
     pub async fn finish(&self, log: &GroupLog, grace: Duration) -> Result<(), RelocationError> {
         self.cohort.inner.relocating.store(true, Ordering::Release);
         self.cohort.finish_requests(grace).await;

@@ -20,7 +20,7 @@ pub struct ScanOptions {
     pub table: TableId,
     /// How to choose among versions.
     pub pick: Pick,
-    /// The exclusive lower bound of the versions' timestamps.
+    /// The exclusive lower bound on version timestamps.
     pub since: TxClock,
     /// The inclusive upper bound; `None` for the current time.
     pub until: Option<TxClock>,
@@ -28,7 +28,7 @@ pub struct ScanOptions {
     pub key: Bytes,
     /// On the first key, start with its newest version at or before this timestamp.
     pub time: TxClock,
-    /// The key before which the scan stops.
+    /// The end key (exclusive).
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
@@ -63,7 +63,7 @@ impl Cohort {
             let own = rows.has_own_horizon(options.table);
             match shared.pins.pin(options.table, until, rows.horizon(options.table), own) {
                 Ok(pin) => {
-                    // This check comes after the read timestamp was chosen, as for a single row.
+                    // As with a single-row read, check ownership after choosing the read timestamp.
                     self.check_owned(|owned| owned.covers(options.slice))?;
                     break (until, rows, pin);
                 }
@@ -112,7 +112,7 @@ impl Cohort {
             // timestamp zero, but a horizon might overtake a scan there.
             return Err(RequestError::TimedOut { waited: began.elapsed() });
         }
-        // This check comes after the timestamp was chosen, as for a single row.
+        // As with a single-row read, check ownership after choosing the timestamp.
         self.check_owned(|owned| owned.covers(about))?;
         Ok(time)
     }
@@ -156,7 +156,7 @@ impl Cohort {
         self.with_chunk(spec, from, deadline, count).await
     }
 
-    /// The tables that may have rows of a slice at a promised timestamp.
+    /// The tables that may contain rows in a slice at a promised timestamp.
     pub async fn tables_at(
         &self,
         at: TxClock,

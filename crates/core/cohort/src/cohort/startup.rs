@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-/// The options of a replica.
+/// Replica options.
 #[derive(Clone)]
 pub struct CohortOptions {
     /// The ID of the group that replicates the cohort.
@@ -31,7 +31,7 @@ pub struct CohortOptions {
     pub founder: bool,
     /// The group's log.
     pub log: GroupLog,
-    /// Gives access to the store with the rows.
+    /// Provides access to the row store.
     pub drives: Arc<dyn Drives>,
     /// The connections to the other replicas.
     pub peers: Arc<dyn Peers>,
@@ -45,8 +45,8 @@ pub struct CohortOptions {
     pub suspend_clock: Option<SuspendClock>,
     /// See [`GroupOptions::confirm_reads`].
     pub confirm_reads: bool,
-    /// A number that was never used before, on any host. It identifies the entries of this process
-    /// run and is the seed of the replica's random numbers.
+    /// A number that has never been used on any host. It identifies the entries proposed by this
+    /// process and seeds the replica's random number generator.
     pub run: u64,
     /// Returns microseconds since the Unix epoch.
     pub wall: WallClock,
@@ -54,21 +54,20 @@ pub struct CohortOptions {
     pub room: Room,
     /// The maximum number of entries that are proposed but not yet applied.
     pub entries_in_flight_max: usize,
-    /// Entries are proposed while others are in flight if there are at least this many clients per
-    /// replica. A lower value keeps the CPUs busy while the disks write. A higher value makes
-    /// larger entries, which spread the cost of an entry over more clients. Every replica bears
-    /// that cost.
+    /// The minimum number of clients per replica at which proposals are pipelined. A lower value
+    /// keeps the CPUs busy during disk writes. A higher value produces larger entries, which
+    /// amortises the per-entry cost (paid by every replica) over more clients.
     pub overlap_from: usize,
     /// The maximum number of transactions waiting for the sequencer. Additional transactions are
     /// rejected.
     pub waiting_max: usize,
-    /// New transactions are rejected while the first one in the queue has waited longer than this.
-    /// Half of the clients' timeout leaves the other half for the entry.
+    /// New transactions are rejected while the head of the queue has been waiting longer than this.
+    /// Setting it to half the client timeout leaves the other half for committing the entry.
     pub queue_max: Duration,
-    /// Limits the number of scan chunks that all cohorts of the peer read at the same time. A
-    /// higher limit would only take CPU time from writers.
+    /// Limits concurrent scan chunk reads across all cohorts on the peer. A higher limit would only
+    /// take CPU time away from writers.
     pub scans_at_once: Arc<Semaphore>,
-    /// Limits the memory of expensive transactions in all cohorts of the peer.
+    /// Limits the memory used by expensive transactions across all cohorts on the peer.
     pub look_ups: Arc<LookUpPool>,
     /// The maximum size in bytes of change logs, which hold writes to rows that are moving to other
     /// cohorts. If it is too low, the importers have to read all rows again.
@@ -82,8 +81,8 @@ pub struct CohortOptions {
 }
 
 impl Cohort {
-    /// Opens the replica: its store, and Raft, which applies the entries that are known to be
-    /// committed after the store's position.
+    /// Opens the replica's store and starts Raft, which applies the entries after the store's
+    /// position that are known to be committed.
     ///
     /// Returns even if the cohort has no leader yet. A new replica waits until it is
     /// [initialised](Cohort::initialise) or a leader adds it.
@@ -169,7 +168,7 @@ impl Cohort {
     }
 }
 
-/// Informs the cohort when an entry waits for space in the store.
+/// Notifies the cohort when an entry is waiting for space in the store.
 async fn follow_room(mut room: tokio::sync::watch::Receiver<Option<String>>, shared: Arc<Shared>) {
     while room.changed().await.is_ok() {
         shared.set_store_full(room.borrow_and_update().clone());

@@ -58,8 +58,7 @@ impl Cohort {
             let submitted = self.submit(&leadership, command, deadline)?;
             let since = submitted.since;
             match self.answer(submitted, deadline, &tx.id).await? {
-                // An unrecorded rejection is valid only if the rows that caused it are the newest
-                // versions.
+                // An unrecorded rejection is valid only if it was based on the latest row versions.
                 Reply::Done(outcome @ Outcome::Refused(_)) if !recorded_always => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(outcome);
@@ -69,7 +68,7 @@ impl Cohort {
                 // completed.
                 Reply::Reread => again = true,
                 Reply::Stands(_) | Reply::OwnershipChanged => return Err(RequestError::Closing),
-                // The request waited until its deadline.
+                // The request timed out while waiting.
                 Reply::Failed(RequestError::RowsLocked) => {
                     return Err(RequestError::Waited { waited: since.elapsed(), locked: true });
                 }
@@ -145,9 +144,9 @@ impl Cohort {
     /// its predecessor until they resume, so it raises no horizon for as long as their history is
     /// kept: [`scans_kept_for`](crate::CohortOptions::scans_kept_for).
     ///
-    /// `over` is the latest target atlas (see [`Cohort::start_import`]) that the caller knows to be
-    /// complete, with all earlier ones. While this cohort takes part in a later one, no horizon
-    /// rises; see
+    /// `over` is the latest target atlas (see [`Cohort::start_import`]) up to which the caller
+    /// knows all targets to be complete. Horizons do not advance while this cohort is involved in a
+    /// later target; see
     /// [`Ownership::keeps_horizons`](crate::rules::ownership::Ownership::keeps_horizons).
     pub async fn raise_horizons(
         &self,
@@ -162,8 +161,8 @@ impl Cohort {
         {
             return Ok(false);
         }
-        // Rows are being moved, or this cohort does not know the scans that began at their former
-        // owner.
+        // Either rows are being moved, or this cohort is unaware of scans that started on the
+        // previous owner.
         let shared = &self.inner.shared;
         if shared.ownership().keeps_horizons(over)
             || shared.opened().is_some_and(|at| at.elapsed() < shared.pins.kept_for())
@@ -274,10 +273,10 @@ pub(super) fn check_not_forgotten(rows: &Rows, op: &RowOp) -> Result<(), Request
     Ok(())
 }
 
-/// The timestamp to compare with a condition. Normally this is the timestamp of the row's newest
-/// version. If the row has none, there may have been a tombstone up to the horizon that is already
-/// removed. A client that saw an older version (other than nothing, at timestamp zero) must learn
-/// that it is gone.
+/// The timestamp that a condition is checked against, normally that of the row's latest version. If
+/// the row has no versions, a tombstone at or before the horizon may have been garbage-collected. A
+/// client that read an older version (rather than a missing row, at timestamp zero) must detect the
+/// deletion.
 pub(super) fn latest_possible(
     rows: &Rows,
     found: TxClock,
@@ -285,7 +284,8 @@ pub(super) fn latest_possible(
     op: &RowOp,
     condition: Option<TxClock>,
 ) -> TxClock {
-    // Readers do not see such a deletion either, whether or not a compaction has removed it.
+    // Tombstones at or before the horizon are also invisible to readers, whether or not compaction
+    // has removed them.
     let found = if !live && found <= rows.horizon(op.table) { TxClock::ZERO } else { found };
     let not_after = |expect: &Expect| match expect {
         Expect::NotAfter(time) => Some(*time),

@@ -1,5 +1,4 @@
-//! A FIFO wait queue for row locks: requests that wait for locked rows, in the order of their
-//! arrival.
+//! A FIFO queue of requests that are waiting for row locks.
 //!
 //! No request overtakes an earlier request for any of the same rows, so small transactions cannot
 //! block a large one forever: it waits only for the current locks and for earlier requests.
@@ -68,7 +67,7 @@ impl<T> LockQueue<T> {
         self.queue.push_back(QueuedRequest { rows, until, bytes, request });
     }
 
-    /// The earliest moment at which a request times out.
+    /// The earliest deadline of any waiting request.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         self.queue.iter().map(|lock_queue| lock_queue.until).min()
     }
@@ -78,10 +77,10 @@ impl<T> LockQueue<T> {
         self.queue.iter_mut().map(|lock_queue| &mut lock_queue.request)
     }
 
-    /// Removes the requests that have timed out, and those that need not wait any more, in order. A
-    /// request still waits if an earlier one blocks its rows or if `locked` returns true. `locks`
-    /// indicates which requests will lock their rows when they are validated. After any other
-    /// request, the next one can follow immediately.
+    /// Removes, in order, the requests that have timed out or are no longer blocked. A request
+    /// remains blocked if an earlier request conflicts on its rows or if `locked` returns true.
+    /// `locks` indicates which requests will lock their rows when validated; other requests do not
+    /// delay their successors.
     pub(crate) fn admit(
         &mut self,
         now: Instant,

@@ -19,19 +19,19 @@ use std::collections::BTreeMap;
 /// The memory overhead of a row in addition to its key and value: its node, its map slot, and
 /// rounding.
 const ROW_BYTES: u64 = 256;
-/// Recorded outcomes take at most this fraction of the limit for rows.
+/// Recorded outcomes may use at most this fraction of the row memory limit.
 const RECORDED_SHARE: u64 = 8;
 
 /// A write to one row of an in-memory table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryWrite {
-    /// The row, and what to do with it.
+    /// The row and the operation to apply.
     pub op: RowOp,
     /// The row must not have changed after this timestamp.
     pub condition: Option<TxClock>,
     /// The user performing the write.
     pub author: Option<UserNumber>,
-    /// The size of the table according to the schema, in bytes.
+    /// The table's size limit from the schema, in bytes.
     pub size: u64,
     /// The client's transaction ID, and the fingerprint of its request.
     pub id: Option<(TxId, u64)>,
@@ -61,7 +61,7 @@ pub(crate) struct Epoch {
     pub(crate) emptied: TxClock,
 }
 
-/// All in-memory tables of one peer.
+/// All in-memory tables on a peer.
 pub struct MemoryTables {
     tables: BTreeMap<TableId, MemoryTable>,
     /// The size limit for all tables combined, in bytes.
@@ -72,7 +72,7 @@ pub struct MemoryTables {
 }
 
 struct MemoryTable {
-    /// Rows of earlier epochs are never used again, so they are evicted first.
+    /// Rows from earlier epochs are never accessed again, so they are evicted first.
     rows: LruCache<Box<[u8]>, (Epoch, Version)>,
     bytes: u64,
     /// For each cohort: its epoch, and the latest timestamp at which a missing row may have been
@@ -137,9 +137,9 @@ impl MemoryTables {
         }
     }
 
-    /// Writes a row at `time` if its conditions hold. Also returns the result of a patch, which
-    /// `apply` computes. A retry of a recent write returns its outcome. In a later epoch it runs
-    /// again, because its first effect is gone.
+    /// Writes a row at `time` if the write's conditions hold. For a patch, also returns the result
+    /// computed by `apply`. Retrying a recent write returns the original outcome. In a later epoch
+    /// the retry is executed again, because the original write has been lost.
     pub(crate) fn write(
         &mut self,
         epoch: Epoch,
@@ -156,7 +156,7 @@ impl MemoryTables {
             _ => {}
         }
         let written = self.write_row(epoch, write, time, apply)?;
-        // A write that was rejected or skipped has had no effect.
+        // A rejected or skipped write has no effect.
         if self.table(write.op.table).rows.peek(&write.op.key[..]).is_some_and(|(_, it)| it.time == time) {
             let record = Recorded { epoch, fingerprint, written: written.clone() };
             self.recorded_bytes += record.bytes();
@@ -199,8 +199,7 @@ impl MemoryTables {
                 Err(why) => return refused(Refusal::Change { op: 0, why }),
             },
         };
-        // The value is copied, because it would otherwise keep the memory of its whole request
-        // alive.
+        // Copy the value so that it does not keep the whole request buffer alive.
         let value = value.map(|value| Value { bytes: Bytes::copy_from_slice(&value.bytes), ..value });
         let info = VersionInfo { author: *author, ttl: ttl.filter(|_| value.is_some()), origin: None };
         let version = Version { time, value, info };

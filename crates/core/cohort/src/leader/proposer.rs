@@ -2,10 +2,10 @@
 //! sequencer validate them, and proposes the decisions as one Raft entry. Earlier entries may still
 //! be in progress.
 //!
-//! The same task begins and ends this replica's leaderships, so no entry spans two of them. A
-//! leadership ends when the replica loses its role as leader. It also ends when the log rejects one
-//! of its entries, because later entries may depend on that one. The next leadership may begin in
-//! the same term, once the results of all earlier entries are known.
+//! The same task starts and ends this replica's leadership periods, so no entry spans two periods.
+//! A period ends when the replica stops being the leader. It also ends when the log rejects an
+//! entry, because later entries may depend on the rejected entry. The next period may start in the
+//! same term, once all earlier entries are resolved.
 
 mod build;
 mod commit_delay;
@@ -34,10 +34,9 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
-/// How long clients wait after the end of a leadership to learn whether their entries are committed
-/// after all.
+/// How long clients wait after leadership is lost to learn whether their entries committed anyway.
 const GRACE: Duration = Duration::from_millis(500);
-/// The number of requests taken at a time.
+/// The maximum number of requests dequeued at a time.
 const BATCH_MAX: usize = 4096;
 
 /// Checks whether the disk has space for more data. The error gives the reason.
@@ -57,7 +56,7 @@ pub(crate) struct Proposer {
     /// Whether a disk write may block a runtime thread, because other threads can do the remaining
     /// work.
     pub(crate) may_block: bool,
-    /// Receives the duration of each entry.
+    /// Notified of each entry's latency.
     pub(crate) throttle: Option<Arc<dyn Throttle>>,
     pub(crate) state: ProposerState,
     pub(crate) entry_transactions: Histogram,
@@ -68,19 +67,20 @@ pub(crate) struct Proposer {
 pub(crate) struct ProposerState {
     /// The current leadership, if there is one.
     leadership: Option<OwnLeadership>,
-    /// The last leadership of the current term, until the results of its entries are known.
+    /// The previous leadership period in the current term, kept until its entries are resolved.
     settling: Option<OwnLeadership>,
-    /// The term of the last leadership.
+    /// The term of the most recent leadership period.
     last_term: Option<u64>,
-    /// The term in which this replica waits for its predecessor's ceiling, and the end of that
-    /// wait.
+    /// The term in which this replica is waiting out its predecessor's ceiling, and when the wait
+    /// ends.
     starts: Option<(u64, Instant)>,
     /// The last sequence number used.
     last: u64,
-    /// When to stop waiting for entries of earlier leaderships, and up to which sequence.
+    /// When to stop waiting for entries from earlier leadership periods, and the last sequence
+    /// number affected.
     give_up: Option<(Instant, u64)>,
-    /// Notified when an entry is rejected, and when the last entry of an ended leadership has its
-    /// result.
+    /// Notified when an entry is rejected, and when the last entry from a finished leadership
+    /// period is resolved.
     news: Arc<Notify>,
     commit_delay: CommitDelay,
     /// When the last entry was proposed.
@@ -90,9 +90,10 @@ pub(crate) struct ProposerState {
 struct OwnLeadership {
     term: u64,
     sequencer: Sequencer,
-    /// Requests that wait for locked rows.
+    /// Requests waiting for row locks.
     lock_queue: LockQueue<Request>,
-    /// Whether requests were admitted since the last check, so that those behind them may follow.
+    /// Whether any requests have been admitted since the last check, which may unblock those queued
+    /// behind them.
     admitted_some: bool,
     in_flight: Arc<Semaphore>,
     /// Whether an entry was rejected.
@@ -132,9 +133,9 @@ enum ProposalPermit {
     /// Granted: immediately, or after an entry in flight was completed. The duration is the time
     /// since that entry was proposed.
     Granted(OwnedSemaphorePermit, Option<Duration>),
-    /// Entries in flight wait for space in the store, which may take arbitrarily long.
+    /// In-flight entries are waiting for space in the store, which may take arbitrarily long.
     StoreFull,
-    /// The leadership may have ended.
+    /// Leadership may have been lost.
     Look,
 }
 
@@ -142,7 +143,7 @@ impl Proposer {
     pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut arrived = Vec::new();
         let mut batch: VecDeque<Request> = VecDeque::new();
-        // Whether the last entry was full and left requests behind.
+        // Whether the last entry filled up before all requests were added.
         let mut left_over = false;
         loop {
             self.follow();
@@ -182,7 +183,7 @@ impl Proposer {
             if !self.state.commit_delay.is_one() {
                 tokio::task::yield_now().await;
             }
-            // A leadership may have begun or ended while the task waited for the request.
+            // Leadership may have changed while the task was waiting for the request.
             self.follow();
             let Some(leadership) = &self.state.leadership else {
                 batch.drain(..).for_each(|request| self.refuse_as_follower(request));
@@ -232,14 +233,14 @@ impl Proposer {
         }
     }
 
-    /// Begins or ends a leadership according to the group's role, and stops waiting for entries
-    /// that take too long.
+    /// Starts or ends a leadership period to match the Raft role, and gives up on entries that take
+    /// too long.
     fn follow(&mut self) {
         let role = *self.role.borrow_and_update();
         let over = self.state.leadership.as_ref().is_some_and(|leadership| {
             let lost = !role.leading || role.term != leadership.term;
-            // The only member of a group remains the only replica with the data after it stops
-            // writing, so it continues to serve reads.
+            // In a single-member group, no other replica can take over the data, so this replica
+            // keeps serving reads after it stops writing.
             (lost && !reads_alone(&self.shared, &self.group)) || leadership.broken.load(Ordering::Acquire)
         });
         if over && let Some(mut leadership) = self.state.leadership.take() {
@@ -247,7 +248,7 @@ impl Proposer {
                 probe::reached(Probe::LeadershipResumed);
             }
             let lock_queue: Vec<Request> = leadership.lock_queue.drain().collect();
-            // From now on, the results of its entries notify this task.
+            // From now on, this task is notified as the remaining entries are resolved.
             leadership.broken.store(true, Ordering::Release);
             self.state.settling = Some(leadership);
             self.state.give_up = Some((Instant::now() + GRACE, self.state.last));
@@ -257,8 +258,8 @@ impl Proposer {
         if self.state.leadership.is_none() && role.leading {
             let max = self.in_flight_max;
             let settling = self.state.settling.take_if(|leadership| {
-                // An entry of this term is applied, so all entries of earlier terms have their
-                // results.
+                // An entry from this term has been applied, so all entries from earlier terms are
+                // resolved.
                 leadership.term != role.term || max <= leadership.in_flight.available_permits()
             });
             drop(settling);
@@ -279,7 +280,7 @@ impl Proposer {
         }
     }
 
-    /// Whether a leadership in this term may begin without issuing timestamps in the future.
+    /// Whether this replica can start leading in this term without issuing future timestamps.
     fn has_waited_for_ceiling(&mut self, term: u64) -> bool {
         if self.state.last_term == Some(term) {
             return true;
@@ -327,7 +328,7 @@ impl Proposer {
             Pipelining::Overlapping => 1,
             Pipelining::Alone => max,
         };
-        // The task waited for all permits and keeps one.
+        // The task acquired all permits, but keeps only one.
         let one = |mut permit: OwnedSemaphorePermit, took| match permit.split(1) {
             Some(one) => ProposalPermit::Granted(one, took),
             None => ProposalPermit::Look,
@@ -350,8 +351,8 @@ impl Proposer {
         }
     }
 
-    /// If it is time, admits the requests whose rows are no longer locked, and rejects those that
-    /// have timed out.
+    /// When a check is due, admits requests whose rows are no longer locked and rejects requests
+    /// that have timed out.
     fn admit(&mut self, batch: &mut VecDeque<Request>) {
         let Some(mut leadership) = self.state.leadership.take() else { return };
         let due = leadership.lock_queue.next_deadline().is_some_and(|at| at <= Instant::now());
@@ -375,9 +376,9 @@ impl Proposer {
             }
             let _ = request.reply.send(Reply::Failed(RequestError::RowsLocked));
         }
-        // They go to the front, so that no later request overtakes them.
+        // Put admitted requests at the front, so that later requests cannot overtake them.
         for mut request in ready.into_iter().rev() {
-            // The time spent waiting for rows does not reflect the length of the queue.
+            // Time spent waiting for row locks does not count as queueing delay.
             (request.admitted, request.arrived) = (true, Instant::now());
             batch.push_front(request);
         }
@@ -402,8 +403,8 @@ impl Proposer {
     }
 }
 
-/// Whether this replica has stopped writing and is the only member. Then no other replica writes
-/// either, and reads remain possible.
+/// Whether this replica is the only member and has stopped writing. No other replica can write in
+/// that case, so reads can still be served.
 pub(crate) fn reads_alone(shared: &Shared, group: &Group<RowsMachine>) -> bool {
     if shared.failure().is_none() {
         return false;

@@ -1,14 +1,14 @@
-//! Optimistic concurrency control for the writes of one cohort: orders them, checks their
-//! conditions, assigns timestamps, and adds decided transactions to entries.
+//! Optimistic concurrency control for a cohort: orders writes, checks their conditions, assigns
+//! timestamps, and adds decided transactions to log entries.
 //!
-//! This module does no I/O. Its caller passes requests with the results of their lookups, the wall
-//! clock, and reports of applied entries.
+//! This module does no I/O. The caller supplies requests and their lookup results, wall clock
+//! readings, and notifications of applied entries.
 //!
-//! A condition must be checked against the newest version of the row, committed or only proposed.
-//! The store has the applied versions, and `rows` the versions proposed since. Each request names
-//! the last entry that was applied *before* its lookup. A remembered version from a later entry
-//! overrides the lookup. The sequencer forgets versions [`MEMORY`] entries after their application,
-//! so a request with an older lookup must repeat it.
+//! A condition must be checked against the row's latest version, whether committed or only
+//! proposed. The store holds the applied versions, and `rows` caches the versions proposed since.
+//! Each request records the last entry that was applied *before* its lookup, and a cached version
+//! from a later entry overrides the lookup result. Versions are evicted [`MEMORY`] entries after
+//! they are applied, so a request with an older lookup must repeat the lookup.
 
 use crate::rules::entry::{EntryBuilder, EntryLeadership, Outcome, Write};
 use crate::rules::lock_table::LockTable;
@@ -42,24 +42,24 @@ pub use triggers::Fired;
 /// The number of applied entries whose writes the sequencer remembers.
 pub const MEMORY: u64 = 64;
 
-/// What a request found in the store.
+/// The results of a request's store lookup.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observed {
     /// The sequence number of the last entry applied before the lookup.
     pub sequence: u64,
-    /// The rows of the transaction, in its order; empty if its outcome does not depend on them.
+    /// The transaction's rows, in operation order; empty if the outcome does not depend on them.
     pub rows: Vec<Latest>,
-    /// The results of its [changes](WriteOp::Change), by the position of the operation.
+    /// The results of the transaction's [patches](WriteOp::Change), keyed by operation position.
     pub changes: BTreeMap<usize, Changed>,
-    /// The position of the operation at which the transaction exceeded its budget, if it did. Then
-    /// there are no other results.
+    /// The position of the operation at which the transaction exceeded its budget. If set, there
+    /// are no other results.
     pub over_budget: Option<u32>,
-    /// The triggers that its operations fire.
+    /// The triggers fired by the transaction's operations.
     pub fired: Vec<Fired>,
-    /// Its operations on tables with indexes.
+    /// The transaction's operations on indexed tables.
     pub indexed: Vec<Indexed>,
-    /// The positions of replicated writes that their rows have already received. These do not count
-    /// as conflicts when they lose.
+    /// The positions of replicated writes that have already been received. These duplicates do not
+    /// count as conflicts when they lose.
     pub repeated: BTreeSet<usize>,
 }
 
@@ -91,7 +91,7 @@ pub struct Changed {
     of_stored: Option<Result<Value, PatchFault>>,
     /// The result for a missing row, if the row is missing or may expire.
     of_missing: Option<Result<Value, PatchFault>>,
-    /// The bytes to reserve in the log, in addition to those of the patch.
+    /// The log space to reserve in addition to the patch itself, in bytes.
     bytes: usize,
 }
 
@@ -124,15 +124,15 @@ pub enum Verdict {
     Decided {
         /// The outcome to return.
         outcome: Outcome,
-        /// The entry with the decision.
+        /// The entry that contains the decision.
         sequence: u64,
     },
     /// The lookup is too old. Repeat it and submit the request again.
     Reread,
-    /// The value of a row is needed, and is in the store once entry `sequence` is applied. Repeat
-    /// the lookup then.
+    /// A required row value will not be in the store until entry `sequence` is applied. Repeat the
+    /// lookup after that.
     RereadAfter {
-        /// The entry with the value.
+        /// The entry that contains the value.
         sequence: u64,
     },
     /// The transaction must reserve these index keys first. Nothing was done.
@@ -151,19 +151,19 @@ pub enum Verdict {
         /// The entry that establishes the state.
         sequence: u64,
     },
-    /// The limit of undecided transactions is reached. Nothing was done.
+    /// The limit on undecided transactions has been reached. Nothing was done.
     TooMany,
     /// Another cohort owns the rows or the transaction. Nothing was done.
     Moved,
-    /// The ownership has changed. The change is valid once entry `sequence` is applied.
+    /// Ownership has changed, effective once entry `sequence` is applied.
     OwnershipChanged {
-        /// The entry with the change.
+        /// The entry that contains the ownership change.
         sequence: u64,
     },
-    /// Undecided transactions prevent the change of ownership. Until they have ended, no new ones
-    /// begin with the same rows.
+    /// Undecided transactions are blocking the ownership change. No new transactions of this kind
+    /// start on the same rows until they finish.
     TransactionsPending {
-        /// The number of these transactions.
+        /// The number of blocking transactions.
         held: usize,
     },
     /// The change is inconsistent with the current ownership. Nothing was done.
@@ -207,7 +207,7 @@ struct ProposedTx {
     sequence: u64,
 }
 
-/// The rows and transactions that one entry added to the sequencer's memory.
+/// The rows and transactions that one entry added to the sequencer's cache.
 #[derive(Debug, Default)]
 struct Proposed {
     sequence: u64,
@@ -223,7 +223,7 @@ pub struct Sequencer {
     /// The sequence number of the entry being built.
     sequence: u64,
     applied: u64,
-    /// Everything up to this entry is forgotten.
+    /// Cached state up to and including this entry has been evicted.
     forgotten: u64,
     /// The last entry with a table event. Earlier lookups are invalid.
     table_event: u64,
@@ -231,18 +231,18 @@ pub struct Sequencer {
     /// The results of recent patches, so that the next patch to the same row need not wait for the
     /// store.
     values: ProposedValues,
-    /// The index keys of the versions in `rows`, as far as they are known.
+    /// The index keys of the versions in `rows`, where known.
     index_keys: HashMap<(TableId, Bytes), IndexKeys>,
     transactions: HashMap<TxId, ProposedTx>,
     memory: VecDeque<Proposed>,
-    /// The intents according to the proposed entries.
+    /// The intents as of the latest proposed entry.
     locks: LockTable,
     /// Committed transactions whose records can be removed. The next entry records the removal.
     settled: BTreeSet<TxId>,
-    /// How many requests about each transaction are in the lock queue. Proposals about these
-    /// transactions are not forgotten.
+    /// The number of requests in the lock queue for each transaction. Proposals for these
+    /// transactions are not evicted.
     waiting: BTreeMap<TxId, usize>,
-    /// Whether rows were unlocked since the last call of `take_unlocked`.
+    /// Whether any rows have been unlocked since the last call to `take_unlocked`.
     unlocked: bool,
     /// The slices that the cohort owns, according to the proposed entries.
     ownership: Ownership,
@@ -254,11 +254,11 @@ pub struct Sequencer {
 }
 
 impl Sequencer {
-    /// A sequencer at the start of a leadership.
+    /// Creates a sequencer for a new leadership period.
     ///
-    /// `proposer` must be unique to this process run. The leadership's first sequence must be at
-    /// least two above every sequence that this run has used. Lookups from an earlier leadership of
-    /// the same run are then known to be too old.
+    /// `proposer` must be unique to this process run. The period's first sequence number must
+    /// exceed every number used in this run by at least two, so that lookups from earlier periods
+    /// are recognised as stale.
     pub fn new(leadership: EntryLeadership, proposer: u64) -> Sequencer {
         let before = leadership.first.saturating_sub(1);
         Sequencer {
@@ -369,7 +369,7 @@ impl Sequencer {
             Err(Stop::Refused { refusal, newest_entry }) => {
                 let outcome = Outcome::Refused(refusal);
                 if !recorded {
-                    // There is nothing to record. But the versions that caused the rejection must
+                    // There is nothing to record, but the versions that caused the rejection must
                     // be applied first.
                     return Verdict::Decided { outcome, sequence: newest_entry };
                 }
@@ -400,8 +400,7 @@ impl Sequencer {
                 WriteOp::Delete | WriteOp::Hold => None,
             };
             builder.write(op.table, &op.key, value, &info);
-            // The key is copied, because it would otherwise keep the memory of its whole request
-            // alive.
+            // Copy the key so that it does not keep the whole request buffer alive.
             rows.push((op.table, Bytes::copy_from_slice(&op.key)));
         }
         proposed.rows.extend_from_slice(&rows);
@@ -454,7 +453,7 @@ impl Sequencer {
         self.sequence
     }
 
-    /// Completes the entry being built, if there is one. Returns its sequence and bytes.
+    /// Completes the entry being built, if any, and returns its sequence number and encoded bytes.
     pub fn take(&mut self, ceiling: TxClock) -> Option<(u64, Bytes)> {
         self.say_settled();
         let (builder, proposed) = self.building.take()?;
@@ -492,8 +491,8 @@ impl Sequencer {
         Some(Verdict::Decided { outcome: outcome.clone(), sequence: known.sequence })
     }
 
-    /// The newest version of the row of an operation, and the entry that proposed it; 0 if the
-    /// lookup found it.
+    /// Returns the latest version of an operation's row, and the entry that proposed it (0 if the
+    /// version came from the lookup).
     fn latest(&self, position: usize, op: &RowOp, observed: &Observed) -> (Latest, u64) {
         match self.rows.get(&(op.table, op.key.clone())) {
             Some(row) if observed.sequence < row.sequence => (row.latest, row.sequence),
@@ -503,9 +502,9 @@ impl Sequencer {
 
     /// Checks the transaction's conditions, and computes the new values of rows that it changes.
     ///
-    /// `issue` returns the timestamp of the write, later than another given timestamp. It is called
-    /// only if a value expires: whether it has expired depends on that timestamp. Unless it
-    /// `commits`, the transaction is only prepared.
+    /// `issue` returns a write timestamp later than a given timestamp. It is called only if a value
+    /// has a TTL, because expiry is evaluated at the write timestamp. If `commits` is false, the
+    /// transaction is only prepared.
     fn plan(
         &self,
         issue: &mut impl FnMut(TxClock) -> TxClock,
@@ -628,9 +627,9 @@ struct Judged {
     refusal: Option<Refusal>,
     /// The latest timestamp among the rows.
     latest: TxClock,
-    /// The newest entry on which this depends.
+    /// The latest entry that this result depends on.
     newest_entry: u64,
-    /// Whether one of the rows has a value that expires.
+    /// Whether any of the rows has a TTL.
     ends: bool,
     /// The operations that are skipped.
     skipped: BTreeSet<usize>,
@@ -643,21 +642,22 @@ struct Judged {
 struct Plan {
     /// The timestamp of the write, if its conditions depend on it.
     time: Option<TxClock>,
-    /// Otherwise, the write's timestamp must be later than this.
+    /// If `time` is not set, the write timestamp must be later than this value.
     after: TxClock,
     /// The operations that are skipped.
     skipped: BTreeSet<usize>,
-    /// The new values of the rows that it changes, by the position of the operation.
+    /// The new values of patched rows, keyed by operation position.
     values: BTreeMap<usize, Value>,
     /// The rows that the cohort adds: records of replicated writes that have lost a conflict, index
     /// rows, and events.
     added: Vec<Write>,
-    /// The index keys of the new versions, by the position of the operation.
+    /// The index keys of the new versions, keyed by operation position.
     index_keys: BTreeMap<usize, IndexKeys>,
     kept_ttls: KeptTtls,
 }
 
-/// The TTLs of the operations that [keep](RowOp::keeps_ttl) theirs, by position.
+/// The TTLs for operations that [keep the existing TTL](RowOp::keeps_ttl), keyed by operation
+/// position.
 #[derive(Debug, Default)]
 struct KeptTtls(BTreeMap<usize, Option<Ttl>>);
 
@@ -669,7 +669,7 @@ impl KeptTtls {
 }
 
 impl Plan {
-    /// Adds the events of the triggers that the transaction fires.
+    /// Adds an event for each trigger that the transaction fires.
     fn add_events(&mut self, tx: &Transaction, observed: &Observed, time: TxClock) {
         let (skipped, values) = (&self.skipped, &self.values);
         let written = |position: usize| match &tx.ops[position].op {
@@ -693,7 +693,7 @@ impl Plan {
 
 /// The reason that no write plan was produced.
 enum Stop {
-    /// A condition does not hold. That is certain once entry `newest_entry` is applied.
+    /// A condition failed. The rejection is final once entry `newest_entry` is applied.
     Refused {
         refusal: Refusal,
         newest_entry: u64,

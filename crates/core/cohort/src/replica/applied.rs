@@ -7,8 +7,8 @@ use skein_model::locked;
 use tokio::time::Instant;
 
 impl Shared {
-    /// Records that the log is applied up to `position`. `names` adds the new writes to the recent
-    /// ones.
+    /// Records that the log has been applied up to `position`. `names` adds the new writes to the
+    /// recent-writes buffer.
     pub(crate) fn record_applied(&self, position: u64, names: impl FnOnce(&mut Recent)) {
         {
             let mut recent = locked(&self.recent);
@@ -19,8 +19,8 @@ impl Shared {
         locked(&self.closed).applied(position);
     }
 
-    /// Records the position of rows that were opened or came from another replica. Their recent
-    /// writes are unknown.
+    /// Resets the applied position after the store is opened or received from another replica. Its
+    /// recent writes are unknown.
     pub(crate) fn reset_applied(&self, position: u64) {
         locked(&self.recent).forget();
         locked(&self.closed).applied(position);

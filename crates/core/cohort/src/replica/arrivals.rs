@@ -16,7 +16,7 @@ pub type EventArrivals = mpsc::Receiver<(EventKey, TxClock)>;
 
 type Listener = (Slice, mpsc::Sender<(EventKey, TxClock)>);
 
-/// The listeners of one replica.
+/// The listeners registered with a replica.
 #[derive(Default)]
 pub(crate) struct Arrivals(Mutex<Vec<Listener>>);
 
@@ -29,7 +29,7 @@ impl Arrivals {
         receiver
     }
 
-    /// Announces the events among applied writes.
+    /// Notifies listeners of any events in the applied writes.
     pub(crate) fn announce<'a>(&self, commits: impl Iterator<Item = (TxClock, &'a [Write])>) {
         let mut listeners = locked(&self.0);
         if listeners.is_empty() {

@@ -1,15 +1,15 @@
 //! Measures the queueing delay of requests to the sequencer, for load shedding.
 //!
-//! The sequencer takes requests in the order in which they arrive, so a new request waits about as
-//! long as the first in the queue has waited already, or longer. When that is too long, an early
-//! rejection leaves the client time to try another way, and leaves the queued requests time for
-//! their entry.
+//! The sequencer processes requests in arrival order, so a new request waits roughly as long as the
+//! head of the queue has already waited, or longer. When that delay is too long, rejecting early
+//! gives the client time to try an alternative, and gives queued requests time to commit.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// When the first request in the queue arrived. The proposer writes it, and new requests read it.
+/// The arrival time of the request at the head of the queue. Written by the proposer and read by
+/// new requests.
 #[derive(Debug)]
 pub(crate) struct Backlog {
     epoch: Instant,

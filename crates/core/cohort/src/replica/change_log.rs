@@ -1,6 +1,6 @@
-//! The catch-up log of a live migration: the changes to a slice while its rows are copied to
-//! another cohort. The replica that the rows are read from keeps them in memory until the importer
-//! has fetched them.
+//! The catch-up log for live migration, which records changes to a slice while its rows are copied
+//! to another cohort. The source replica keeps the changes in memory until the importer has fetched
+//! them.
 //!
 //! A change log begins before the first chunk is read. From then on it records every applied change
 //! in log order, up to the freeze. Chunks and change log come from the same replica, so together
@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A change log without requests for this long is dropped.
+/// A change log is dropped after being idle for this long.
 pub const CHANGE_LOG_KEPT_FOR: Duration = Duration::from_secs(30);
 /// The maximum number of change logs on one replica.
 const CHANGE_LOGS_MAX: usize = 64;
@@ -44,9 +44,9 @@ const CHANGE_LOGS_MAX: usize = 64;
 const OVERHEAD: usize = 64;
 /// The number of items processed before the lock is released.
 const ITEMS_MAX: usize = 4096;
-/// The first byte of an item with versions.
+/// The tag byte for an item that contains versions.
 const VERSIONS: u8 = 1;
-/// The first byte of an item with the extension of a TTL.
+/// The tag byte for a TTL extension item.
 const EXTENSION: u8 = 3;
 
 /// A recorded change.
@@ -144,7 +144,8 @@ fn encode_record(id: &TxId, record: &TxRecord) -> Bytes {
 pub struct ChangeLogScope {
     /// The slice to export.
     pub slice: Slice,
-    /// All rows that the cohort has; see [`Extract::of`](skein_storage::rows::Extract::of).
+    /// The slice covering all of the cohort's rows; see
+    /// [`Extract::of`](skein_storage::rows::Extract::of).
     pub of: Slice,
     /// The importer.
     pub to: RaftGroupId,
@@ -152,15 +153,15 @@ pub struct ChangeLogScope {
     pub epoch: u64,
 }
 
-/// The positions up to which rows were read, chunk by chunk, and the number of items before each
-/// chunk was read.
+/// For each chunk, the position up to which rows were read and the number of items logged before
+/// the read.
 ///
 /// If a chunk is requested twice, the importer may have received the first result. From then on,
 /// the positions are unknown.
 #[derive(Default)]
 struct ReadProgress {
     chunks: Vec<(ExtractPosition, u64)>,
-    /// Only versions later than this were read.
+    /// Only versions after this timestamp were read.
     since: TxClock,
     is_unclear: bool,
 }
@@ -216,13 +217,13 @@ struct ChangeLog {
 /// A batch of items from a change log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeLogChunk {
-    /// For [`decode_items`]; may be empty.
+    /// The encoded items, for [`decode_items`]; may be empty.
     pub items: Bytes,
     /// The number of the next item to request.
     pub next: u64,
     /// The exporter's ceiling, if the slice is frozen and these are the last items.
     pub frozen: Option<TxClock>,
-    /// The bytes that remain to be fetched after these.
+    /// The number of bytes left to fetch after this batch.
     pub behind: u64,
 }
 
@@ -246,9 +247,9 @@ impl ChangeLogs {
         ChangeLogs { change_logs: Mutex::default(), any: AtomicBool::new(false), bytes_max }
     }
 
-    /// Begins a change log, for a slice that may already be frozen, and returns its number. Drops
-    /// an earlier one for the same slice and importer. If there are too many, also drops the one
-    /// with the oldest request.
+    /// Starts a change log for a slice, which may already be frozen, and returns its number. Drops
+    /// any earlier log for the same slice and importer. If there are too many logs, also evicts the
+    /// least recently used log.
     pub(crate) fn begin(&self, of: ChangeLogScope, frozen: Option<TxClock>, now: Instant) -> u64 {
         let mut kept = locked(&self.change_logs);
         kept.change_logs.retain(|_, change_log| (change_log.of.slice, change_log.of.to) != (of.slice, of.to));
@@ -376,7 +377,7 @@ impl ChangeLogs {
         self.each(|change_log| change_log.record(id, record));
     }
 
-    /// Records the extension of a TTL.
+    /// Records a TTL extension.
     pub(crate) fn extended(&self, extension: &TtlExtension) {
         self.each(|change_log| {
             if change_log.of.slice.contains(extension.table, &extension.key) {
@@ -396,14 +397,14 @@ impl ChangeLogs {
         });
     }
 
-    /// Drops the change logs of earlier epochs.
+    /// Drops change logs from earlier epochs.
     pub(crate) fn over(&self, slice: Slice, to: RaftGroupId, epoch: u64) {
         let mut kept = locked(&self.change_logs);
         kept.change_logs.retain(|_, it| it.of.slice != slice || it.of.to != to || epoch <= it.of.epoch);
         self.any.store(!kept.change_logs.is_empty(), Ordering::Release);
     }
 
-    /// Drops the change logs without recent requests.
+    /// Drops idle change logs.
     pub(crate) fn tidy(&self, now: Instant) {
         let mut kept = locked(&self.change_logs);
         kept.change_logs.retain(|_, change_log| now < change_log.asked + CHANGE_LOG_KEPT_FOR);
@@ -452,7 +453,7 @@ impl ChangeLog {
         self.bytes = 0;
     }
 
-    /// Uses the same rule as an extract.
+    /// Filters transaction records by the same rule as row extraction.
     fn record(&mut self, id: &TxId, record: &TxRecord) {
         let anchor = id.anchor();
         let for_rows = !self.of.of.has(anchor) || matches!(record.outcome, TxOutcome::GivenUp { .. });
@@ -517,7 +518,7 @@ mod tests {
                 wanted.push(Item::Record { id, record: record(at.into()) });
             }
         }
-        // A freeze of another epoch or of other rows does not concern this change log.
+        // A freeze for a different epoch or slice does not affect this change log.
         change_logs.frozen(half(1), TO, 3, TxClock(1));
         change_logs.frozen(half(0), TO, 4, TxClock(1));
         let (mut found, mut from) = (Vec::new(), 0);
@@ -547,8 +548,7 @@ mod tests {
             ExtractPosition::decode(&[&[step][..], &after].concat()).unwrap()
         };
         let (start, middle, end) = (ExtractPosition::default(), position(0, &[100]), position(1, &[]));
-        // Rows 0 to 199 are written, each in an item of its own, before, between and after two
-        // chunks.
+        // Write rows 0 to 199, one per item, before, between and after two chunk reads.
         let items_before = |again: bool| {
             let (change_logs, now) = (ChangeLogs::new(BYTES_MAX), Instant::now());
             let all = ChangeLogScope { slice: Slice::ALL, ..of(0, 1) };

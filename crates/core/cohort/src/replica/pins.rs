@@ -1,9 +1,10 @@
-//! Snapshot pins, which hold back MVCC garbage collection: the timestamps that running scans need,
-//! and the horizons that are about to rise. No horizon passes a pin.
+//! Snapshot pins, which hold back MVCC garbage collection. This module tracks the timestamps that
+//! running scans need and the horizons that are about to advance. A horizon never advances past a
+//! pin.
 //!
-//! A pin lasts as long as one request. Between two requests of a scan, the replica does not know
-//! whether another one will come. So it *keeps* the history at the scan's timestamp for a while, by
-//! default [`KEPT_FOR`].
+//! A pin is held for the duration of one request. Because the replica cannot know whether a scan
+//! will send another request, it then *keeps* the history at the scan's timestamp for a grace
+//! period, by default [`KEPT_FOR`].
 
 use skein_model::locked;
 use skein_model::{TableId, TxClock};
@@ -18,7 +19,7 @@ pub const KEPT_FOR: Duration = Duration::from_secs(60);
 /// The maximum number of scans whose history is kept between two requests.
 const KEPT_MAX: usize = 64 << 10;
 
-/// The pins of a replica. Clones share them.
+/// A replica's pins. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(crate) struct Pins {
     state: Arc<Mutex<State>>,
@@ -27,7 +28,7 @@ pub(crate) struct Pins {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The read timestamps of running requests, each with the number of requests.
+    /// The read timestamps of running requests, with reference counts.
     times: BTreeMap<TxClock, usize>,
     /// The timestamps that are kept readable, with their expiry times.
     kept: BTreeMap<TxClock, Instant>,
@@ -35,7 +36,7 @@ struct State {
     intended: BTreeMap<Option<TableId>, TxClock>,
 }
 
-/// Keeps the history at one timestamp readable until it is dropped.
+/// A guard that keeps the history at one timestamp readable.
 #[derive(Debug)]
 pub(crate) struct Pin {
     pins: Pins,
@@ -43,13 +44,13 @@ pub(crate) struct Pin {
 }
 
 impl Pins {
-    /// Creates an empty set of pins. `kept_for` is how long history is kept between two requests of
-    /// a scan.
+    /// Creates an empty set of pins. `kept_for` is how long history is retained between a scan's
+    /// requests.
     pub(crate) fn new(kept_for: Duration) -> Pins {
         Pins { state: Arc::default(), kept_for }
     }
 
-    /// How long history is kept between two requests of a scan.
+    /// How long history is retained between a scan's requests.
     pub(crate) fn kept_for(&self) -> Duration {
         self.kept_for
     }
@@ -83,14 +84,13 @@ impl Pins {
         Ok(Pin { pins: self.clone(), time })
     }
 
-    /// Forgets the proposed horizons, because none of them will rise any more.
+    /// Discards the proposed horizons, once none of them can take effect.
     pub(crate) fn forget_intentions(&self) {
         self.lock().intended.clear();
     }
 
-    /// Decides which horizons are to rise. `plan` receives the oldest timestamp that is pinned or
-    /// kept, which no horizon may pass. From then on, no scan can pin a timestamp below the new
-    /// horizons.
+    /// Decides which horizons to advance. `plan` receives the oldest pinned or retained timestamp,
+    /// which no horizon may pass. Afterwards, scans cannot pin timestamps below the new horizons.
     pub(crate) fn intend(
         &self,
         now: Instant,

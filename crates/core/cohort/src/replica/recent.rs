@@ -18,7 +18,7 @@ use tokio::time::Instant;
 const BYTES_MAX: usize = 4 << 20;
 /// The memory overhead of a buffered row name in addition to its key, in bytes.
 const OVERHEAD_BYTES: usize = 96;
-/// After this time without a watcher, recording stops.
+/// Recording stops after this long without a watcher.
 const FORGET_AFTER: Duration = Duration::from_secs(30);
 /// The number of names checked before the lock is released.
 const LOOKED_AT_MAX: usize = 16 << 10;
@@ -52,7 +52,7 @@ pub struct Watched {
     pub table: TableId,
     /// The first key.
     pub key: Bytes,
-    /// The key before which the range ends.
+    /// The end key (exclusive).
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
@@ -74,12 +74,12 @@ pub enum Changes {
     Written {
         /// The versions.
         rows: Vec<ScanRow>,
-        /// Where to continue. Everything before is complete.
+        /// The position to resume from. All earlier changes have been returned.
         upto: ChangesAt,
     },
     /// The last request was too long ago. Read the history, at least up to `floor`.
     Forgotten {
-        /// Later writes are still recorded.
+        /// Writes after this timestamp are still buffered.
         floor: TxClock,
     },
 }
@@ -146,7 +146,7 @@ impl Recent {
         }
     }
 
-    /// The rows were replaced, so all names are invalid.
+    /// Clears the buffer, which becomes invalid when the rows are replaced.
     pub(crate) fn forget(&mut self) {
         let wanted = self.wanted;
         *self = Recent { wanted, bytes_max: self.bytes_max, ..Recent::default() };

@@ -1,5 +1,4 @@
-//! The replica ID of a cohort's replica, which is valid from the creation of its store to its
-//! deletion.
+//! Replica IDs. An ID is valid for the lifetime of the replica's store.
 //!
 //! The ID is durable before the replica sends any message under it. A deleted replica leaves a
 //! marker, so the next replica in the same directory gets a new ID. The marker is written first,

@@ -1,4 +1,4 @@
-//! The cohort's rows as the state machine of its Raft group.
+//! The Raft state machine for a cohort's rows.
 
 use crate::replica::recent::Recent;
 use crate::replica::shared::Shared;
@@ -43,7 +43,7 @@ const JOINED_BYTES_MAX: usize = 32 << 10;
 /// Integers are little-endian; see `docs/format/records.md`. Applied states without the header come
 /// from an older format and can still be read. The group's own encoding never begins with 128.
 pub(crate) struct RowsMachine {
-    /// Identifies the entries of this process run.
+    /// Identifies the entries proposed by this process run.
     run: u64,
     group: RaftGroupId,
     drives: Arc<dyn Drives>,
@@ -56,7 +56,7 @@ pub(crate) struct RowsMachine {
 struct Progress {
     /// The last entry that took effect.
     counted: Predecessor,
-    /// The latest term of an entry applied since the start.
+    /// The highest term of any entry applied since startup.
     term: u64,
 }
 
@@ -133,17 +133,17 @@ impl RowsMachine {
                 decide(&mut changes, decision, entry.ceiling);
             }
         }
-        // The order is the same as if the entries were applied one by one. A version that follows a
-        // later one looks like a replay over a store that is ahead, and costs a search through the
-        // row's history.
+        // Use the same order as if the entries were applied individually. An out-of-order version
+        // is treated as a replay onto a store that is ahead, which requires searching the row's
+        // history.
         changes.commits.sort_by_key(|commit| commit.time);
         if let Some(latest) = changes.commits.iter().map(|commit| commit.time).chain(steps.prepared()).max() {
             self.shared.raise_exposed(latest);
         }
         if change.as_ref().is_some_and(OwnershipChange::opens) {
-            // For rows that another cohort owned before, this replica does not know the recent
-            // writes. The entry's ceiling is not ahead of the clock, and is at least the
-            // exporter's.
+            // This replica has no record of recent writes to rows that another cohort used to own.
+            // The entry's ceiling is not ahead of the clock, and is at least the exporter's
+            // ceiling.
             self.shared.raise_exposed(changes.ceiling.unwrap_or_default());
             locked(&self.shared.recent).forget();
         }
@@ -163,10 +163,10 @@ impl RowsMachine {
                 });
             steps.committed.iter().map(|(held, time)| (*time, &held.writes[..])).chain(decided)
         };
-        // No scan finds an event before it is announced.
+        // Events are announced before any scan can find them.
         self.shared.arrivals.announce(commits());
-        // This comes before the clock counts the entry as applied. A timestamp that is closed
-        // afterwards then refers to this position.
+        // Do this before the clock counts the entry as applied, so that any timestamp closed
+        // afterwards refers to this position.
         let names = |recent: &mut Recent| {
             for (time, writes) in commits() {
                 writes.iter().for_each(|write| recent.add(time, write.table, &write.key));
@@ -193,7 +193,7 @@ impl RowsMachine {
         if let Some(opened) = opened {
             opened.publish(&self.shared);
         }
-        // Written rows stop blocking readers once new reads take place after the write.
+        // Unblock readers of the written rows now that new reads are ordered after the write.
         self.shared.intents_changed(ended);
         self.shared.notify_closed();
         Ok(joined.count)
@@ -252,7 +252,7 @@ impl Joined {
     }
 }
 
-/// The position in the log up to which these rows are applied.
+/// The log position up to which entries have been applied to these rows.
 fn position_of(rows: &Rows) -> Result<u64, MachineError> {
     let Some(stored) = rows.meta().applied else { return Ok(0) };
     position_at(split_head(stored)?.1)
@@ -289,7 +289,7 @@ fn machine_error_of(error: RequestError) -> MachineError {
     }
 }
 
-/// Adds the changes of applied entries to the change logs, with versions in timestamp order.
+/// Records applied entries in the change logs, with versions in timestamp order.
 fn record_changes(shared: &Shared, joined: &Joined, steps: &EndedSteps, change: Option<&OwnershipChange>) {
     let change_logs = &shared.change_logs;
     let of_steps = steps.committed.iter().map(|(held, time)| {
@@ -329,18 +329,18 @@ fn intents_in(rows: &Rows) -> Result<Vec<PreparedTx>, MachineError> {
     Ok(locks)
 }
 
-/// Converts the writes of a committed transaction for the store.
+/// Converts a committed transaction's writes to the store's representation.
 fn commit_of<'a>(id: &'a TxId, fingerprint: u64, time: TxClock, writes: &'a [entry::Write]) -> Commit<'a> {
     Commit { id, time, fingerprint, writes: writes.iter().map(written).collect() }
 }
 
-/// Converts a write for the store.
+/// Converts a write to the store's representation.
 fn written(write: &entry::Write) -> Write<'_> {
     Write { table: write.table, key: &write.key, value: write.value.as_ref(), info: write.info }
 }
 
-/// Adds the writes and the record of a decision. `ceiling` is that of its entry, which is not
-/// earlier than the decision.
+/// Adds a decision's writes and transaction record. `ceiling` is the ceiling of the containing
+/// entry, and is not earlier than the decision.
 fn decide<'a>(changes: &mut Changes<'a>, decision: &'a Decision, ceiling: TxClock) {
     let record = record_of(decision, ceiling);
     match record.outcome {
@@ -351,7 +351,7 @@ fn decide<'a>(changes: &mut Changes<'a>, decision: &'a Decision, ceiling: TxCloc
     }
 }
 
-/// The record of a decision. `ceiling` is that of its entry.
+/// Builds the transaction record for a decision. `ceiling` is the ceiling of the containing entry.
 fn record_of(decision: &Decision, ceiling: TxClock) -> TxRecord {
     let (outcome, decided_at) = match decision.outcome {
         Outcome::Committed(time) => (TxOutcome::Committed(time), time),
@@ -421,7 +421,7 @@ impl Machine for RowsMachine {
         off_thread("stage a store", move || {
             let free = || drives.free_bytes().unwrap_or(u64::MAX);
             shortage.begin(free(), false)?;
-            // Staging discards the remains of the last attempt.
+            // Staging discards anything left over from the previous attempt.
             let engine = drives.stage(group).map_err(|e| machine_error_of(e.into()))?;
             let begun = shortage.begin(free(), true)?;
             let import = Import::begin(engine.clone()).map_err(import_error)?;
@@ -503,7 +503,7 @@ pub(crate) struct RowsView {
     place: Option<Bytes>,
 }
 
-/// The position after the last chunk. It is too short to be a position of an export.
+/// A sentinel position after the last chunk. It is too short to be a valid export position.
 const END: &[u8] = &[0];
 
 impl skein_raft::View for RowsView {

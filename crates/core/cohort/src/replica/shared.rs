@@ -6,7 +6,7 @@
 //! numbers of entries increase across all leaderships of a process run, so a lookup from one
 //! leadership is never mistaken for one from another.
 //!
-//! Invariants, tested in `tests/cohort/replicas` and beside the code of each file:
+//! Invariants, checked by `tests/cohort/replicas` and by each file's unit tests:
 //! * A leadership begins when all entries of earlier terms are applied here. Its clock starts above
 //!   the ceiling found then. Every timestamp that was ever promised, or issued in a valid entry,
 //!   lies at or below that ceiling.
@@ -50,7 +50,8 @@ use tokio::time::Instant;
 /// How long entries carry a ceiling that is not ahead of the clock, once a leadership transfer may
 /// begin. By the end of this period the group accepts no more entries.
 const RELEASED_FOR: Duration = Duration::from_millis(250);
-/// The minimum time that a leadership transfer waits for such an entry to be proposed.
+/// The minimum time that a leadership transfer waits for the proposal of an entry whose ceiling is
+/// not ahead of the clock.
 const RELEASE_WITHIN_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that returns microseconds since the Unix epoch.
@@ -63,7 +64,7 @@ pub(crate) enum Reply {
     Done(Outcome),
     /// The durable state of a multi-cohort transaction.
     Stands(TxState),
-    /// The ownership has durably changed.
+    /// The ownership change is durable.
     OwnershipChanged,
     /// The lookup was too old. Repeat it and submit the request again.
     Reread,
@@ -71,16 +72,16 @@ pub(crate) enum Reply {
     Failed(RequestError),
 }
 
-/// A request that waits for its entry.
+/// A request waiting for its entry to be applied.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pub(crate) id: TxId,
-    /// The reply once the entry is applied.
+    /// The reply to send once the entry is applied.
     pub(crate) answer: Reply,
     pub(crate) reply: oneshot::Sender<Reply>,
 }
 
-/// A leadership of this replica.
+/// One uninterrupted period of leadership by this replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) term: u64,
@@ -95,15 +96,15 @@ pub(crate) struct Leadership {
 
 /// The current leader and the clock.
 pub(crate) struct LeaderState {
-    /// The leadership, while this replica leads.
+    /// The current leadership period, if this replica is the leader.
     pub(crate) leadership: Option<Leadership>,
     /// The leader, as far as this replica knows.
     pub(crate) leader: Option<ReplicaAddr>,
-    /// The clock of the current leadership, or of the last one.
+    /// The clock for the current or most recent leadership period.
     pub(crate) clock: CohortClock,
     /// The current rows. A snapshot from another replica replaces them.
     pub(crate) rows: Rows,
-    /// The number of reads since the proposer last reset it.
+    /// The number of reads since the proposer last reset this counter.
     pub(crate) reads: u32,
     /// Until this instant, ceilings are not set ahead of the clock, because a leadership transfer
     /// is imminent.
@@ -111,13 +112,13 @@ pub(crate) struct LeaderState {
 }
 
 impl LeaderState {
-    /// The current leadership. The error names the leader to ask instead.
+    /// Returns the current leadership period, or an error that redirects to the leader.
     pub(crate) fn leadership(&self) -> Result<Leadership, RequestError> {
         self.leadership.ok_or(RequestError::NotLeader { leader: self.leader })
     }
 }
 
-/// The waiters for entries of past and current leaderships.
+/// Requests waiting for entries from the current or earlier leadership periods.
 #[derive(Default)]
 struct Waiting {
     entries: VecDeque<Pending>,
@@ -138,10 +139,10 @@ struct Pending {
 pub(crate) struct Shared {
     pub(crate) wall: WallClock,
     leader_state: Mutex<LeaderState>,
-    /// The sequence number of the last applied entry of this replica. Readers of rows load it
-    /// before their lookup.
+    /// The sequence number of this replica's last applied entry. Readers load it before looking up
+    /// rows.
     applied: AtomicU64,
-    /// Changes with `applied`, when the leadership ends, and when the replica fails.
+    /// Notified when `applied` changes, when leadership ends, and when the replica fails.
     applied_watch: watch::Sender<u64>,
     waiting: Mutex<Waiting>,
     /// The prepared transactions according to the applied entries.
@@ -157,7 +158,7 @@ pub(crate) struct Shared {
     max_applied_time: AtomicU64,
     /// Asks the proposer for an entry whose ceiling is not ahead of the clock.
     pub(crate) release_wanted: Notify,
-    /// Notified when such an entry is proposed.
+    /// Notified when the entry requested through `release_wanted` is proposed.
     pub(crate) released: Notify,
     write_pause: Mutex<WritePause>,
     /// How long requests wait for the sequencer.
@@ -167,7 +168,7 @@ pub(crate) struct Shared {
     /// Recently written rows, for watchers. Locked after `closed` where both are needed.
     pub(crate) recent: Mutex<Recent>,
     pub(crate) arrivals: Arrivals,
-    /// Changes when the closed timestamp may have risen.
+    /// Notified when the closed timestamp may have advanced.
     pub(crate) closed_watch: watch::Sender<()>,
     /// The cohort's ownership according to the applied entries.
     ownership: Mutex<Arc<Ownership>>,
@@ -184,7 +185,7 @@ pub(crate) struct Shared {
     failure: OnceLock<RequestError>,
     /// Whether new transactions are rejected.
     shutting_down: AtomicBool,
-    /// Why a durable entry cannot be applied yet: the store has no space.
+    /// Holds the reason while a durable entry cannot be applied because the store is full.
     store_full: watch::Sender<Option<String>>,
 }
 
@@ -243,7 +244,7 @@ impl Shared {
         (self.wall)()
     }
 
-    /// The leader and the clock. The lock is held for nanoseconds.
+    /// Locks the leader state and clock. The lock is held for only nanoseconds.
     pub(crate) fn leader_state(&self) -> MutexGuard<'_, LeaderState> {
         locked(&self.leader_state)
     }
@@ -253,9 +254,9 @@ impl Shared {
         self.leader_state().rows.clone()
     }
 
-    /// Begins a leadership whose entries start at sequence `first`, at least two above all
-    /// sequences used before. Every entry of earlier terms and leaderships is applied or never will
-    /// be. `resumes` indicates that the last leadership was of the same term.
+    /// Starts a leadership period whose first entry has sequence number `first`, at least two above
+    /// any number used before. Every entry from earlier terms and periods has either been applied
+    /// or never will be. `resumes` indicates that the previous period was in the same term.
     pub(crate) fn begin_leadership(&self, term: u64, first: u64, leader: Option<ReplicaAddr>, resumes: bool) {
         {
             let mut leader_state = self.leader_state();
@@ -290,12 +291,12 @@ impl Shared {
         }
     }
 
-    /// Whether this leadership is still current.
+    /// Whether the given leadership period is still current.
     pub(crate) fn leaderships(&self, leadership: &Leadership) -> bool {
         self.leader_state().leadership.is_some_and(|now| now.first == leadership.first)
     }
 
-    /// The sequence of this replica's last entry that is visible to readers.
+    /// The sequence number of this replica's latest entry that is visible to readers.
     pub(crate) fn applied(&self) -> u64 {
         self.applied.load(Ordering::Acquire)
     }
@@ -312,8 +313,7 @@ impl Shared {
         self.max_applied_time.fetch_max(time.0, Ordering::Relaxed);
     }
 
-    /// The latest timestamp of an applied write, as far as this replica has seen it since it
-    /// started.
+    /// The latest write timestamp that this replica has applied since startup.
     pub(crate) fn max_applied_time(&self) -> TxClock {
         TxClock(self.max_applied_time.load(Ordering::Relaxed))
     }
@@ -321,8 +321,8 @@ impl Shared {
     /// Requests that the ceiling be lowered to the current time, so that a successor need not wait
     /// for it.
     pub(crate) async fn release_ceiling(&self) {
-        // The entry may have to wait for earlier ones. Without it the successor would wait for the
-        // ceiling, and serve nothing meanwhile.
+        // The entry may have to queue behind earlier entries. Without it, the successor would be
+        // unable to serve requests until the ceiling had passed.
         let ceiling = self.leader_state().clock.ceiling();
         let within = CohortClock::wait_for(ceiling, self.wall()).max(RELEASE_WITHIN_MIN);
         self.leader_state().released_until = Some(Instant::now() + within + RELEASED_FOR);
@@ -339,7 +339,7 @@ impl Shared {
         self.shutting_down.load(Ordering::Acquire)
     }
 
-    /// Pauses the issuing of timestamps for this long, unless there was a pause a short while ago.
+    /// Stops issuing timestamps for the given duration, unless there was a recent pause.
     pub(crate) fn begin_write_pause(&self, length: Duration) {
         locked(&self.write_pause).begin(Instant::now(), length);
     }
@@ -349,8 +349,8 @@ impl Shared {
         locked(&self.write_pause).until(Instant::now())
     }
 
-    /// Records that an entry of this replica is applied and visible. Notifies current reads first,
-    /// then the entry's waiters.
+    /// Records that an entry proposed by this replica is applied and visible. Notifies current
+    /// reads first, then the entry's waiters.
     pub(crate) fn entry_applied(&self, sequence: u64, ceiling: TxClock) {
         self.leader_state().clock.applied(sequence, ceiling);
         self.applied.fetch_max(sequence, Ordering::AcqRel);
@@ -360,13 +360,13 @@ impl Shared {
         }
     }
 
-    /// Records that an entry of another replica, or of an earlier run, is applied.
+    /// Records that an entry proposed by another replica, or before a restart, has been applied.
     pub(crate) fn foreign_entry_applied(&self, ceiling: TxClock) {
         self.leader_state().clock.saw_ceiling(ceiling);
     }
 
-    /// The log continues with an entry of `term`, so pending entries of earlier terms will never be
-    /// written.
+    /// Records that an entry from `term` was applied, so pending entries from earlier terms will
+    /// never be written.
     pub(crate) fn term_applied(&self, term: u64) {
         let never = {
             let mut waiting = locked(&self.waiting);
@@ -376,8 +376,8 @@ impl Shared {
         self.refuse(never);
     }
 
-    /// A snapshot from another replica has replaced the rows. It is unknown whether it includes the
-    /// pending entries.
+    /// Replaces the rows with a snapshot from another replica. The snapshot may or may not include
+    /// the pending entries.
     ///
     /// Returns the old rows. Dropping them may delete their store, which takes time.
     #[must_use]
@@ -394,7 +394,7 @@ impl Shared {
         old
     }
 
-    /// Records the intents that an entry has changed; `None` for those that are gone.
+    /// Records the intents changed by an entry; `None` marks a removed intent.
     pub(crate) fn intents_changed(&self, changed: Vec<(TxId, Option<Arc<PreparedTx>>)>) {
         if changed.is_empty() {
             return;
@@ -409,7 +409,7 @@ impl Shared {
         }
         self.count_intents(&locks);
         drop(locks);
-        // Wakes readers that wait for these intents.
+        // Wake any readers waiting for these intents.
         self.applied_watch.send_modify(|_| ());
     }
 
@@ -428,7 +428,7 @@ impl Shared {
         self.locks_held.send_if_modified(|count| std::mem::replace(count, held) != held);
     }
 
-    /// The prepared transactions according to the applied entries.
+    /// The prepared transactions as of the last applied entry.
     pub(crate) fn locks(&self) -> MutexGuard<'_, AppliedLocks> {
         locked(&self.locks)
     }
@@ -460,12 +460,12 @@ impl Shared {
         *locked(&self.opened)
     }
 
-    /// The ownership according to the applied entries.
+    /// The ownership as of the last applied entry.
     pub(crate) fn ownership(&self) -> Arc<Ownership> {
         locked(&self.ownership).clone()
     }
 
-    /// The owned slices according to the applied entries.
+    /// The owned slices as of the last applied entry.
     pub(crate) fn owned(&self) -> Arc<OwnedSlices> {
         locked(&self.owned).clone()
     }
@@ -484,7 +484,7 @@ impl Shared {
         locked(&self.waiting).entries.push_back(Pending { term, sequence, waiters });
     }
 
-    /// Whether clients wait for any entry.
+    /// Whether any client is waiting for an entry.
     pub(crate) fn awaits_entries(&self) -> bool {
         !locked(&self.waiting).entries.is_empty()
     }
@@ -523,8 +523,8 @@ impl Shared {
         self.refuse(self.take_waiters(sequence));
     }
 
-    /// Raft reports nothing more about the entry. This replica may still learn whether it is
-    /// written, unless it has stopped.
+    /// Records that Raft will not report a result for the entry. Unless this replica has stopped,
+    /// it may still learn whether the entry was written.
     pub(crate) fn not_reported(&self, term: u64, sequence: u64, why: &str) {
         let (never, lost) = {
             let waiting = locked(&self.waiting);
@@ -567,12 +567,13 @@ impl Shared {
         }
     }
 
-    /// Why an outcome is unknown: this replica's failure, or else the given reason.
+    /// The reason to report for an unknown outcome: this replica's failure, if any, or else
+    /// `otherwise`.
     fn why_unknown(&self, otherwise: &str) -> String {
         self.failure().map_or_else(|| otherwise.to_owned(), |failure| failure.to_string())
     }
 
-    /// Why this replica has stopped writing, if it has.
+    /// The error that stopped this replica from writing, if any.
     pub(crate) fn failure(&self) -> Option<RequestError> {
         self.failure.get().cloned()
     }
@@ -586,47 +587,48 @@ impl Shared {
         error
     }
 
-    /// Stops this replica from writing, and after corruption also from reading. The first reason is
-    /// kept.
+    /// Stops writes on this replica, and also reads if the error is corruption. Only the first
+    /// error is kept.
     pub(crate) fn fail(&self, error: RequestError) {
         if self.fail_quietly(error.clone()) {
             tracing::error!(%error, "this replica has stopped accepting writes");
         }
     }
 
-    /// Like [`Shared::fail`], but without an error message, for expected reasons. Returns whether
-    /// this was the first reason.
+    /// Like [`Shared::fail`], but does not log an error, for expected failures. Returns whether
+    /// this was the first failure.
     pub(crate) fn fail_quietly(&self, reason: RequestError) -> bool {
         let first = self.failure.set(reason).is_ok();
         if first {
-            // Clients that wait for an entry learn that it may never be applied.
+            // Notify waiting clients that their entries may never be applied.
             self.give_up(u64::MAX, "the replica stopped");
             self.applied_watch.send_modify(|_| ());
         }
         first
     }
 
-    /// Rejects new transactions. Those that are in progress continue.
+    /// Starts rejecting new transactions. Transactions in progress continue.
     pub(crate) fn begin_shutdown(&self) {
         self.shutting_down.store(true, Ordering::Release);
     }
 
-    /// Why new transactions are rejected, if they are.
+    /// The error with which new transactions are currently rejected, if any.
     pub(crate) fn refusal(&self) -> Option<RequestError> {
         self.failure().or_else(|| self.is_shutting_down().then_some(RequestError::Closing))
     }
 
-    /// Records why a durable entry waits for space in the store; `None` if no entry does.
+    /// Records why a durable entry is waiting for space in the store; `None` if no entry is
+    /// waiting.
     pub(crate) fn set_store_full(&self, detail: Option<String>) {
         self.store_full.send_replace(detail);
     }
 
-    /// Why the store has no space, if an entry waits for it.
+    /// The reason that the store is full, if an entry is waiting for space.
     pub(crate) fn store_full(&self) -> Option<String> {
         self.store_full.borrow().clone()
     }
 
-    /// Returns once an entry waits for space in the store.
+    /// Waits until an entry is blocked by a full store.
     pub(crate) async fn store_fills_up(&self) {
         // This struct owns the sender, so the channel is open.
         let _ = self.store_full.subscribe().wait_for(Option::is_some).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest write pause, and so the longest delay that a starting scan causes for writers.
+/// The maximum write pause, which bounds how long starting a scan can delay writers.
 pub const WRITE_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// The minimum time between two pauses, as a multiple of the last pause.
@@ -17,7 +17,7 @@ pub(crate) struct WritePause {
 }
 
 impl WritePause {
-    /// Begins a pause, unless the last one was a short while ago.
+    /// Starts a pause, unless the previous pause was too recent.
     pub(crate) fn begin(&mut self, now: Instant, length: Duration) {
         if length.is_zero() || self.next.is_some_and(|next| now < next) {
             return;

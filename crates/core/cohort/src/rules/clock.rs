@@ -1,55 +1,57 @@
-//! The cohort's hybrid logical clock: which timestamps it may issue and promise, and for which
-//! writes a read has to wait.
+//! The cohort's hybrid logical clock. It determines which timestamps may be issued and promised,
+//! and which writes a read must wait for.
 //!
 //! The clock has four components:
 //! * `hybrid`: the latest timestamp issued or promised. It never decreases.
-//! * `ceiling`: replicated. Each entry sets it, and a new leader issues only timestamps above that
-//!   of the last entry. Any entry in flight may be the last one, so no promise lies above any of
-//!   their ceilings. An issued timestamp may lie above it, because the timestamp's own entry
-//!   carries a higher ceiling.
+//! * `ceiling`: a replicated upper bound. Each entry sets it, and a new leader issues only
+//!   timestamps above the last entry's ceiling. Any in-flight entry may turn out to be the last, so
+//!   a promise never exceeds the ceiling of any of them. An issued timestamp may exceed the current
+//!   ceiling, because its own entry carries a higher ceiling.
 //! * `outstanding`: the entries that are proposed and not yet applied, each with its first
 //!   timestamp. A read at or after that timestamp must wait for the entry's result. A current read
 //!   uses a timestamp just before it and does not wait.
-//! * `cut`: the latest timestamp of a multi-cohort scan. Such a scan shows all writes issued up to
-//!   that timestamp, applied or not, and nothing later. A current read after the scan must show at
-//!   least the same, so it waits for those writes.
+//! * `cut`: the latest multi-cohort scan timestamp. The scan sees all writes issued up to that
+//!   timestamp, applied or not, and nothing later. A subsequent current read must see at least the
+//!   same writes, so it waits for them.
 //!
-//! **Time does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it has
-//! passed when a successor is elected. A successor that is elected earlier waits for it. To spare
-//! it that wait, the last entry before a leadership transfer, a shutdown or a slice handoff has no
-//! lead.
+//! **The clock does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it is
+//! in the past by the time that a successor is elected. A successor that is elected sooner waits
+//! for the ceiling to pass. To avoid that wait, the last entry before a leadership transfer,
+//! shutdown or slice handoff carries a ceiling with no lead.
 //!
-//! **Time never stands still.** If the wall clock was ahead and is corrected, `hybrid` remains
-//! ahead of it. Until the wall clock has caught up, time advances at half its speed. Timestamps
-//! therefore continue to be closed, which watchers and retention need. The clocks agree again after
-//! twice the time by which the wall clock was ahead.
+//! **The clock never stalls.** If the wall clock was ahead and is corrected, `hybrid` remains ahead
+//! of it and advances at half speed until the wall clock catches up. Closed timestamps therefore
+//! keep advancing, which watchers and retention depend on. The clocks converge after twice the
+//! original offset.
 
 use skein_model::planted::{self, Bug};
 use skein_model::{HybridClock, TxClock};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How far a renewed ceiling lies ahead of the wall clock, in microseconds: the default Raft lease.
+/// How far a renewed ceiling is ahead of the wall clock, in microseconds. Equal to the default Raft
+/// lease.
 pub const CEILING_LEAD_MICROS: u64 = 900_000;
 
 /// The ceiling's lead, in microseconds, for a cohort whose clock is ahead of the wall clock.
 const CEILING_LEAD_MICROS_MIN: u64 = 300_000;
 
-/// The range of one clock step, in microseconds. The minimum avoids rounding losses. The maximum
-/// protects against a jump of the wall clock.
+/// The bounds on one clock step, in microseconds. The minimum avoids rounding errors, and the
+/// maximum guards against wall clock jumps.
 const STEP_MICROS: std::ops::RangeInclusive<u64> = 1_000..=1_000_000;
 
-/// Pure state. The caller passes the wall clock in microseconds since the Unix epoch.
+/// The clock as a pure state machine. The caller supplies the wall clock time in microseconds since
+/// the Unix epoch.
 #[derive(Debug)]
 pub struct CohortClock {
     hybrid: HybridClock,
-    /// The lowest ceiling of the last applied entry and of those in `proposed`.
+    /// The minimum ceiling across the last applied entry and the entries in `proposed`.
     ceiling: TxClock,
-    /// The ceilings of the entries that are proposed and not yet applied, by sequence.
+    /// The ceilings of proposed but unapplied entries, in sequence order.
     proposed: VecDeque<(u64, TxClock)>,
     outstanding: VecDeque<(u64, TxClock)>,
     cut: TxClock,
-    /// The wall clock at the last step.
+    /// The wall clock reading at the last step.
     wall: u64,
     /// The latest timestamp issued or promised at the last step.
     stepped: TxClock,
@@ -61,11 +63,11 @@ pub enum Wait {
     /// Wait for a higher ceiling and for writes visible to a multi-cohort scan, so that the read
     /// gets the current timestamp.
     ForAll,
-    /// The ceiling has just risen, or cannot rise, so the read gets a timestamp at or below it. It
-    /// still waits for writes that a multi-cohort scan shows.
+    /// The ceiling has just been raised, or cannot be, so the read uses a timestamp at or below it.
+    /// The read still waits for writes that are visible to a multi-cohort scan.
     ForScans,
-    /// Like `ForScans`, but unapplied entries will never be applied on any replica, so no scan
-    /// shows them.
+    /// Like `ForScans`, but unapplied entries will never be applied on any replica, so no scan can
+    /// see them.
     ForNothing,
 }
 
@@ -78,7 +80,8 @@ pub enum ReadAt {
     AfterEntry {
         /// The timestamp to read at.
         time: TxClock,
-        /// The sequence of the last entry that may contain a write at or before that timestamp.
+        /// The sequence number of the last entry that may contain a write at or before the read
+        /// timestamp.
         sequence: u64,
     },
     /// The ceiling is too low to promise the timestamp. Raise it above `time`, then retry.
@@ -89,13 +92,13 @@ pub enum ReadAt {
 }
 
 impl CohortClock {
-    /// The clock of a leader that found this ceiling in the replicated state.
+    /// Creates a clock for a new leader, starting at the replicated ceiling.
     pub fn starting_at(ceiling: TxClock) -> CohortClock {
         CohortClock::resuming(ceiling, ceiling)
     }
 
-    /// The clock of a leader that knows the `last` timestamp that any leader has issued or
-    /// promised.
+    /// Creates a clock for a leader that knows the `last` timestamp issued or promised by any
+    /// leader.
     pub fn resuming(last: TxClock, ceiling: TxClock) -> CohortClock {
         // Everything issued before an earlier leader's cuts is applied by now.
         CohortClock {
@@ -118,7 +121,7 @@ impl CohortClock {
         }
     }
 
-    /// Advances the time, even if the wall clock is behind it.
+    /// Advances the clock, even if the wall clock is behind it.
     fn go_on(&mut self, wall: u64) {
         let passed = wall.saturating_sub(self.wall);
         if wall < self.wall || *STEP_MICROS.start() <= passed {
@@ -138,8 +141,9 @@ impl CohortClock {
         self.hybrid.now(wall)
     }
 
-    /// Chooses the ceiling of entry `sequence`, which is proposed now. Once the entry is applied,
-    /// `floor` can be promised. Without `has_lead`, the ceiling is the current timestamp.
+    /// Chooses the ceiling for entry `sequence`, which is being proposed. Once the entry is
+    /// applied, `floor` can be promised. If `has_lead` is false, the ceiling is the current
+    /// timestamp.
     pub fn propose(&mut self, sequence: u64, wall: u64, floor: TxClock, has_lead: bool) -> TxClock {
         // Later entries must not lower the ceiling below this floor.
         self.hybrid.promise(floor);
@@ -172,14 +176,14 @@ impl CohortClock {
         time
     }
 
-    /// Whether a timestamp was issued for this entry, which is not applied yet.
+    /// Whether a timestamp has been issued for this unapplied entry.
     pub fn has_issued_for(&self, sequence: u64) -> bool {
         self.outstanding.back().is_some_and(|(last, _)| *last == sequence)
     }
 
-    /// Issues the timestamp of a write that no entry records. Such a timestamp must stay below the
-    /// ceiling, so that no later leader issues it again. The error is the timestamp that the
-    /// ceiling must pass.
+    /// Issues a timestamp for an unlogged write. The timestamp must stay below the ceiling, so that
+    /// a later leader cannot reissue it. On failure, returns the timestamp that the ceiling must
+    /// exceed.
     pub fn issue_unlogged(&mut self, wall: u64, after: TxClock) -> Result<TxClock, TxClock> {
         self.go_on(wall);
         let time = self.hybrid.issue(wall, after);
@@ -195,15 +199,15 @@ impl CohortClock {
         self.ceiling = self.proposed.iter().fold(ceiling, |least, (_, it)| least.min(*it));
     }
 
-    /// Records a ceiling that another leader has set. That leader's clock had come within one lead
-    /// of it. This replica cannot promise the timestamps in between, because the other leader may
-    /// issue them.
+    /// Records a ceiling set by another leader, whose clock was at most one lead interval below it.
+    /// This replica cannot promise timestamps in that interval, because the other leader may issue
+    /// them.
     pub fn saw_ceiling(&mut self, ceiling: TxClock) {
         self.hybrid.promise(TxClock(ceiling.0.saturating_sub(CEILING_LEAD_MICROS)));
     }
 
-    /// Chooses the timestamp for a current read, which shows every acknowledged write. The read
-    /// waits for an unacknowledged write only if a multi-cohort scan shows it.
+    /// Chooses the timestamp for a current read, which must see every acknowledged write. The read
+    /// waits for an unacknowledged write only if that write is visible to a multi-cohort scan.
     pub fn read_present(&mut self, wall: u64, wait: Wait) -> ReadAt {
         self.go_on(wall);
         if let Some(sequence) = self.outstanding_at(self.cut).filter(|_| wait != Wait::ForNothing) {
@@ -216,8 +220,8 @@ impl CohortClock {
                 return ReadAt::RaiseCeiling { time: first.prev() };
             }
             // Everything before `first` is applied, and every timestamp issued later is greater
-            // than `first`. But the entry may never become durable, and the next leader does not
-            // know its timestamps. It only stays above the ceiling.
+            // than `first`. However, the entry may never become durable, so the next leader may not
+            // know its timestamps and is only guaranteed to stay above the ceiling.
             return ReadAt::Now(first.prev().min(self.ceiling));
         }
         let mut time = self.hybrid.now(wall);
@@ -225,7 +229,7 @@ impl CohortClock {
             if wait == Wait::ForAll {
                 return ReadAt::RaiseCeiling { time };
             }
-            // Every acknowledged write lies at or below the ceiling in its own entry.
+            // Every acknowledged write has a timestamp at or below its own entry's ceiling.
             time = self.ceiling;
         }
         self.promise(time);
@@ -251,8 +255,8 @@ impl CohortClock {
         self.outstanding.front().map_or(self.hybrid.now(wall), |(_, first)| first.prev())
     }
 
-    /// A read at a given timestamp. It advances the clock to that timestamp, so the caller must
-    /// have checked that the wall clock or the clock of some leader has reached it.
+    /// Prepares a read at the given timestamp. This advances the clock, so the caller must have
+    /// checked that the wall clock or some leader's clock has reached the timestamp.
     pub fn read_at(&mut self, time: TxClock) -> ReadAt {
         // This also applies to a timestamp that was issued already: its write may never become
         // durable.
@@ -291,15 +295,14 @@ impl CohortClock {
         self.outstanding.iter().rev().find(|(_, first)| *first <= time).map(|(sequence, _)| *sequence)
     }
 
-    /// A table's horizon is about to rise to `time`. Every later write must lie after it, even if
-    /// the wall clock is set back.
+    /// Called before a table's horizon advances to `time`. Ensures that subsequent writes get later
+    /// timestamps, even if the wall clock is set back.
     pub fn pass_horizon(&mut self, time: TxClock) {
         self.hybrid.promise(time);
     }
 
-    /// A multi-cohort transaction is about to be written at this timestamp, which another cohort
-    /// assigned. Every later write lies after it, and so does every read that begins once it is
-    /// applied.
+    /// Called before a multi-cohort transaction is written at a timestamp assigned by another
+    /// cohort. Subsequent writes are ordered after it, as are reads that start once it is applied.
     pub fn pass_commit(&mut self, time: TxClock) {
         self.hybrid.promise(time);
     }
@@ -488,7 +491,7 @@ mod tests {
             last = closed;
             assert_eq!(closed == TxClock(wall), 120_000 <= tick, "{tick}");
         }
-        // Neither a jump of the wall clock nor frequent calls move the time ahead.
+        // Neither a wall clock jump nor frequent calls make the clock run ahead.
         let mut clock = CohortClock::starting_at(TxClock(2 * WALL));
         clock.applied(0, TxClock(3 * WALL));
         clock.close(WALL);

@@ -1,13 +1,12 @@
 //! Closed timestamps for follower reads, as in CockroachDB: the timestamp up to which any replica
 //! may serve reads without contacting the leader.
 //!
-//! A timestamp is *closed* for a cohort when no later write gets a timestamp at or before it, under
-//! any leader. A replica that has applied all writes up to a closed timestamp reads there what the
-//! leader would read. A leader closes a timestamp ([`Closed`]) that it has promised. Such a
-//! timestamp lies at or below the ceiling, before all entries that are proposed and not applied,
-//! and before the prepare timestamps of all undecided transactions. The leader sends it with its
-//! position in the log. A replica must have applied the log up to that position before it uses the
-//! promise.
+//! A timestamp is *closed* for a cohort when no future write, under any leader, can get a timestamp
+//! at or before it. A replica that has applied all writes up to a closed timestamp returns the same
+//! results at that timestamp as the leader. A leader closes a timestamp ([`Closed`]) that it has
+//! promised. The timestamp is at or below the ceiling, and precedes all proposed but unapplied
+//! entries and the prepare timestamps of all undecided transactions. The leader sends it together
+//! with a log position, which a replica must have applied before using the promise.
 //!
 //! The ceiling binds all later leaders, so the promise holds even if its sender had been deposed
 //! without knowing it. Only one property needs the lease: that reads at the timestamp show
@@ -22,19 +21,19 @@ use skein_model::TxClock;
 use std::collections::VecDeque;
 use tokio::time::Instant;
 
-/// The maximum number of promises whose position is not applied yet.
+/// The maximum number of promises waiting for their log position to be applied.
 const WAITING_MAX: usize = 16;
-/// The maximum number of remembered fresh promises.
+/// The maximum number of fresh promises to retain.
 const WHOLE_MAX: usize = 32;
 
 /// A leader's promise that a timestamp is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Closed {
-    /// No later write gets a timestamp at or before this.
+    /// No future write will get a timestamp at or before this value.
     pub time: TxClock,
     /// A replica that has applied the log up to this position has all writes up to `time`.
     pub position: u64,
-    /// Whether reads at `time` show everything that was acknowledged before the leader was asked.
+    /// Whether reads at `time` see every write acknowledged before the request to the leader.
     pub fresh: bool,
 }
 
@@ -43,12 +42,13 @@ pub struct Closed {
 pub struct ClosedTime {
     /// The log is applied up to this position.
     applied: u64,
-    /// The latest promise whose position is applied.
+    /// The latest promise whose log position has been applied.
     promised: TxClock,
-    /// The promises whose position is not applied yet, with the times of their requests.
+    /// Promises waiting for their log position to be applied, each with the time at which it was
+    /// requested.
     waiting: VecDeque<(Closed, Instant)>,
-    /// The timestamps of applied fresh promises. Reads at such a timestamp show everything that was
-    /// acknowledged before the moment stored with it.
+    /// Applied fresh promises. A read at each timestamp sees every write acknowledged before the
+    /// paired instant.
     fresh: VecDeque<(TxClock, Instant)>,
 }
 
@@ -99,8 +99,8 @@ impl ClosedTime {
         self.promised
     }
 
-    /// A moment such that reads at the closed timestamp `at` show everything acknowledged before
-    /// it.
+    /// Returns an instant such that reads at the closed timestamp `at` see every write acknowledged
+    /// before that instant.
     pub fn shows(&self, at: TxClock) -> Option<Instant> {
         self.fresh.iter().filter(|(time, _)| *time <= at).map(|(_, asked)| *asked).max()
     }

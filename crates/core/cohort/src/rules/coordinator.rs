@@ -1,26 +1,26 @@
-//! The coordinator of two-phase commit: decides the steps of a multi-cohort transaction, from the
-//! first request to the client's response.
+//! The two-phase commit coordinator, which drives a multi-cohort transaction from the first request
+//! to the client response.
 //!
-//! [`Coordinator`] is pure: it receives replies and returns what to send next.
-//! `tasks/transactions.rs` sends it.
+//! [`Coordinator`] is a pure state machine: it consumes replies and returns the next requests,
+//! which `tasks/transactions.rs` sends.
 //!
 //! The first attempt asks all participants and the anchor in parallel, and waits only briefly for
 //! locked rows. If it fails, the anchor stages the next attempt, and the locks of the first one are
 //! released. The participants are then asked one after the other, in an order that is the same for
 //! all transactions, and each may wait until the deadline.
 //!
-//! **No lasting deadlock.** In a later attempt, a transaction that waits in one cohort holds locks
-//! only in the cohorts before it in the order. A first attempt waits only briefly. A write within
-//! one cohort holds no locks while it waits. Each cohort grants all rows of a request at once, in
-//! the order of arrival. So consider the last cohort in the order in which any later attempt waits:
-//! the transaction that waits there waits only for others that end soon.
+//! **No permanent deadlock.** In attempts after the first, a transaction that is waiting in one
+//! cohort holds locks only in earlier cohorts in the order. A first attempt waits only briefly, and
+//! a single-cohort write holds no locks while it waits. Each cohort grants all of a request's row
+//! locks at once, in arrival order. In the last cohort in which any later attempt is waiting, that
+//! attempt is therefore blocked only by transactions that will finish soon.
 //!
-//! **No starvation.** Within a cohort, no request overtakes an earlier one that needs one of the
-//! same rows. So a later attempt waits only for the requests that came before it. Each of these
-//! ends, or `tasks/transaction_recovery.rs` ends it.
+//! **No starvation.** Within a cohort, a request never overtakes an earlier request for any of the
+//! same rows, so a later attempt waits only for requests that arrived before it. Each of those
+//! either finishes or is resolved by `tasks/transaction_recovery.rs`.
 //!
-//! [`crate::two_phase`] explains what follows from which replies, and why two clients never
-//! receive different outcomes.
+//! [`crate::two_phase`] explains how replies are interpreted, and why two clients never receive
+//! different outcomes.
 
 use crate::Outcome;
 use crate::two_phase::TxState;
@@ -32,9 +32,9 @@ const ATTEMPTS_MAX: u32 = 64;
 /// A cohort that takes part in the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Site {
-    /// Whether the cohort has rows of the transaction.
+    /// Whether the cohort owns any of the transaction's rows.
     pub rows: bool,
-    /// Whether it is the anchor, which keeps the outcome.
+    /// Whether the cohort is the anchor, which stores the outcome.
     pub anchor: bool,
 }
 
@@ -43,9 +43,9 @@ pub struct Site {
 pub enum Send {
     /// Asks a cohort to take part in an attempt.
     Begin {
-        /// The cohort's position among the sites.
+        /// The cohort's index in the site list.
         to: usize,
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
         /// Whether the cohort stages the attempt.
         stage: bool,
@@ -56,14 +56,14 @@ pub enum Send {
     },
     /// Notifies a participant that an attempt was abandoned.
     GiveUp {
-        /// The participant's position among the sites.
+        /// The participant's index in the site list.
         to: usize,
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
     },
     /// Asks the anchor to record the outcome that [`Coordinator::ending`] returns.
     Decide {
-        /// The anchor's position among the sites.
+        /// The anchor's index in the site list.
         to: usize,
     },
 }
@@ -71,10 +71,10 @@ pub enum Send {
 /// The reply to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum SiteReply<E> {
-    /// The state of the transaction at that cohort. A rejection numbers the operations as in the
-    /// whole transaction.
+    /// The transaction's state in the replying cohort. Operation numbers in a rejection are
+    /// relative to the whole transaction.
     TxState(TxState),
-    /// Rows stayed locked. Nothing was done.
+    /// The rows remained locked. The request had no effect.
     RowsLocked,
     /// The rows belong to another cohort, or are moving there. This request had no effect.
     Moved,
@@ -89,26 +89,26 @@ pub enum NextStep<E> {
     Send(Vec<Send>),
     /// Wait for the remaining replies.
     Wait,
-    /// Another coordinator runs this transaction. Wait for its outcome, or [take
-    /// over](Coordinator::take_over) when its attempt is abandoned.
+    /// Another coordinator is running this transaction. Wait for the outcome, or [take
+    /// over](Coordinator::take_over) if its attempt is abandoned.
     Follow,
     /// Rows moved to other cohorts. Plan the transaction again, and continue with
     /// [`Coordinator::replanned`].
     Replan {
-        /// Whether the attempt is known to be staged, so that it must be abandoned.
+        /// Whether the attempt is known to be staged, in which case it must be abandoned.
         staged: bool,
     },
     /// The transaction has ended.
     End(End<E>),
 }
 
-/// The end of a run.
+/// The final result of a coordinator run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End<E> {
-    /// The attempt is staged, and all participants have prepared it. So the transaction is
-    /// committed, though the anchor has not recorded that yet.
+    /// The attempt is staged and all participants have prepared it, so the transaction is committed
+    /// even though the anchor has not yet recorded the commit.
     Committed {
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
         /// The commit timestamp.
         time: TxClock,
@@ -117,7 +117,7 @@ pub enum End<E> {
     Decided(Outcome),
     /// The anchor has recorded that the transaction is aborted, because of this error.
     Failed(E),
-    /// The transaction may or may not be written, because of this error.
+    /// This error left the transaction's outcome unknown.
     Unknown(E),
 }
 
@@ -127,7 +127,7 @@ enum Phase<E> {
     Parallel,
     /// The anchor stages the next attempt.
     Staging,
-    /// Participants release the locks of the last attempt.
+    /// Participants release the previous attempt's locks.
     Releasing,
     /// Participants prepare sequentially. Holds the position of the current participant.
     Ordered(usize),
@@ -139,20 +139,20 @@ enum Phase<E> {
     Over,
 }
 
-/// The state of one run.
+/// The coordinator's state for one run of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Coordinator<E> {
     sites: Vec<Site>,
     anchor: usize,
     attempt: u32,
     phase: Phase<E>,
-    /// The replies in this phase; in an ordered attempt, those of the whole attempt.
+    /// The replies received in this phase or, for an ordered attempt, in the whole attempt.
     replies: Vec<Option<SiteReply<E>>>,
 }
 
 impl<E: Clone + PartialEq> Coordinator<E> {
-    /// Starts a transaction with these sites, one of which is the anchor. They are in the order in
-    /// which all transactions go through cohorts. Also returns the first requests.
+    /// Creates a coordinator and returns it with the first requests. `sites` must include the
+    /// anchor and be in the global cohort order that all transactions use.
     pub fn new(sites: Vec<Site>) -> (Coordinator<E>, Vec<Send>) {
         let anchor = sites.iter().position(|site| site.anchor).unwrap_or(0);
         let send = sites.iter().enumerate().map(|(to, site)| Send::Begin {
@@ -167,7 +167,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         (Coordinator { sites, anchor, attempt: 1, phase: Phase::Parallel, replies }, send)
     }
 
-    /// The number of the current attempt.
+    /// The current attempt number.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
@@ -201,8 +201,8 @@ impl<E: Clone + PartialEq> Coordinator<E> {
                 SiteReply::TxState(TxState::Busy) => NextStep::Follow,
                 SiteReply::Failed(error) => self.end(End::Unknown(error)),
                 SiteReply::Moved => NextStep::Replan { staged: false },
-                // An anchor sends none of these. If no coordinator continues the transaction,
-                // transaction recovery ends it.
+                // An anchor never sends these replies. If no coordinator continues the transaction,
+                // transaction recovery resolves it.
                 SiteReply::RowsLocked | SiteReply::TxState(_) => NextStep::Follow,
             },
             Phase::Releasing => {
@@ -256,7 +256,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         self.go_on(given_up)
     }
 
-    /// Continues with the next attempt at these sites, which have the rows now.
+    /// Starts the next attempt on the sites that now own the rows.
     pub fn replanned(&mut self, sites: Vec<Site>) -> NextStep<E> {
         self.anchor = sites.iter().position(|site| site.anchor).unwrap_or(0);
         self.replies = vec![None; sites.len()];
@@ -264,7 +264,7 @@ impl<E: Clone + PartialEq> Coordinator<E> {
         self.go_on(self.attempt)
     }
 
-    /// Determines the next step from the replies of this attempt.
+    /// Determines the next step from the replies to this attempt.
     fn conclude(&mut self) -> NextStep<E> {
         let states = || {
             self.replies.iter().flatten().filter_map(|reply| match reply {
@@ -358,8 +358,8 @@ impl<E: Clone + PartialEq> Coordinator<E> {
     }
 }
 
-/// Merges the rejections of several cohorts. A collision takes precedence, then the first
-/// operation. `latest` is the latest version of all rows.
+/// Merges rejections from several cohorts. Collisions take precedence, followed by the earliest
+/// operation. `latest` is the latest version across all rows.
 fn merged<'a>(states: impl Iterator<Item = &'a TxState> + Clone) -> Option<Refusal> {
     let refusals = states.clone().filter_map(|state| match state {
         TxState::Refused(refusal) => Some(refusal),

@@ -11,13 +11,12 @@
 //! a client. T1 was exposed before T2 began. If that was before the moment, it contradicts t1 > r.
 //! If it was after the moment, T2 began later still, which contradicts t2 <= r.
 //!
-//! The scan has all leaders raised to r. Then it asks them whether they have exposed anything
-//! later. Suppose a leader reports that it has not, still leads and is still in the same term. Then
-//! it had exposed nothing later at the moment between the two rounds. If a leader has exposed
-//! something, the scan tries another r. A write is exposed a sync and a round trip after its
-//! timestamp was issued, so usually nothing later has been exposed. If that fails repeatedly, the
-//! leaders are asked to pause writes for a short while, which ensures success. The proof does not
-//! depend on that pause.
+//! The scan raises all leaders to r, and then asks each whether it has exposed anything later. A
+//! leader that has not, and that is still the leader in the same term, had also exposed nothing
+//! later at the moment between the two rounds. If any leader has exposed something, the scan
+//! retries with a new r. This is unusual, because a write is exposed only after a sync and a round
+//! trip following the issue of its timestamp. After repeated failures, the leaders are asked to
+//! pause writes briefly, which guarantees success. Correctness does not depend on the pause.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{Slice, TxClock};
@@ -44,11 +43,11 @@ pub enum CutRequest {
     /// Asks whether the leader has exposed nothing later than `at`. See
     /// [`Cohort::has_shown_nothing_after`](crate::Cohort::has_shown_nothing_after).
     Unshown {
-        /// The timestamp to which the leader was raised.
+        /// The timestamp to which the leader's clock was advanced.
         at: TxClock,
-        /// The term in which that happened.
+        /// The term in which the clock was advanced.
         term: u64,
-        /// Whether there are cohorts that are not asked.
+        /// Whether some cohorts are not being queried.
         beyond: bool,
         /// The rows to scan.
         about: Slice,

@@ -1,8 +1,8 @@
 //! The content of a cohort's Raft entry: decided transactions, in timestamp order.
 //!
-//! The sequencer checks conditions before it proposes, so an entry holds outcomes, and the state of
-//! the rows cannot make its application fail. Layout (all integers little-endian), also drawn in
-//! `docs/format/records.md`:
+//! The sequencer checks conditions before proposing, so an entry contains outcomes and can be
+//! applied regardless of the state of the rows. The layout, with little-endian integers, is also
+//! documented in `docs/format/records.md`:
 //!
 //! ```text
 //! | version u8 = 7 | term u64 | first u64 | proposer u64 | sequence u64 | ceiling u64 |
@@ -19,8 +19,8 @@
 //!           4 a change refused at op, with the reason in place of the time
 //! ```
 //!
-//! Replicas apply the ownership steps first, then the other steps, then the decisions, and last the
-//! extensions of TTLs.
+//! Replicas apply ownership steps first, then other steps, then decisions, and finally TTL
+//! extensions.
 //!
 //! An entry depends on the earlier entries of its proposer, because its conditions were checked
 //! against their writes. It is therefore valid only at its intended position. It must be appended
@@ -42,7 +42,7 @@ mod step;
 pub use step::{Intent, Step};
 use step::{decode_step, encode_step};
 
-/// The layout that this build reads and writes.
+/// The format version that this build reads and writes.
 pub const ENTRY_VERSION: u8 = 7;
 
 const _: () = assert!(STORED_KEY_BYTES_MAX <= u16::MAX as usize, "a key's length has to fit in 16 bits");
@@ -75,9 +75,9 @@ pub struct Write {
 /// A decided transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// The transaction.
+    /// The transaction ID.
     pub id: TxId,
-    /// A hash of the operations if the client chose the ID, else zero.
+    /// A hash of the operations if the client chose the ID; otherwise zero.
     pub fingerprint: u64,
     /// The outcome.
     pub outcome: Outcome,
@@ -85,10 +85,10 @@ pub struct Decision {
     pub writes: Vec<Write>,
 }
 
-/// The uninterrupted leadership in which an entry was proposed.
+/// The leadership period in which an entry was proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryLeadership {
-    /// The term in which the proposer led.
+    /// The term in which the proposer was the leader.
     pub term: u64,
     /// The sequence number of the leadership's first entry.
     pub first: u64,
@@ -106,32 +106,32 @@ pub struct Predecessor {
 /// One Raft entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteEntry {
-    /// The leadership in which the entry was proposed.
+    /// The leadership period in which the entry was proposed.
     pub leadership: EntryLeadership,
     /// Identifies the proposer's process run: a random number chosen when the replica was opened.
     pub proposer: u64,
-    /// The proposer's own entry number since it started. It identifies the entry when it is
-    /// applied.
+    /// The entry's sequence number within the proposer's process run, used to identify the entry
+    /// when it is applied.
     pub sequence: u64,
-    /// Every issued or promised timestamp stays at or below this until a later entry changes it.
+    /// An upper bound on all issued and promised timestamps, until a later entry changes it.
     pub ceiling: TxClock,
-    /// The oldest readable timestamps that this entry raises: of one table, or (`None`) of all
-    /// tables without a horizon of their own.
+    /// The horizons (oldest readable timestamps) that this entry advances, by table. `None` stands
+    /// for all tables without their own horizon.
     pub horizons: Vec<(Option<TableId>, TxClock)>,
-    /// The transactions, the committed ones in the order of their timestamps.
+    /// The decided transactions. Committed transactions are in timestamp order.
     pub decisions: Vec<Decision>,
     /// Steps of multi-cohort transactions.
     pub steps: Vec<Step>,
-    /// Changes of the slices that this cohort owns.
+    /// Changes to the set of slices that this cohort owns.
     pub ownership_steps: Vec<OwnershipStep>,
-    /// Extensions of sliding TTLs.
+    /// Sliding TTL extensions.
     pub extensions: Vec<TtlExtension>,
 }
 
-/// The bytes are not an entry of a known version.
+/// The bytes could not be decoded as an entry in a known format version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// Another release wrote the entry.
+    /// The entry was written by a different release.
     #[error(
         "the entry has format version {found}, and this release reads version {ENTRY_VERSION} only; \
          start the release that wrote it"
@@ -148,7 +148,7 @@ pub enum EntryError {
     },
 }
 
-/// Builds the bytes of an entry, one decision at a time.
+/// Encodes an entry, one decision at a time.
 #[derive(Debug)]
 pub struct EntryBuilder {
     bytes: BytesMut,
@@ -192,7 +192,7 @@ impl EntryBuilder {
         }
     }
 
-    /// Starts a decision. Exactly `writes` calls of [`EntryBuilder::write`] must follow.
+    /// Starts a decision. Must be followed by exactly `writes` calls to [`EntryBuilder::write`].
     pub fn decision(&mut self, id: &TxId, fingerprint: u64, outcome: &Outcome, writes: usize) {
         let id = id.as_be_bytes();
         self.count += 1;
@@ -230,7 +230,7 @@ impl EntryBuilder {
         ownership_step::encode(&mut self.ownership_steps, step);
     }
 
-    /// Adds the extension of a TTL.
+    /// Adds a TTL extension.
     pub fn extension(&mut self, extension: &TtlExtension) {
         self.extension_count += 1;
         encode_extension(&mut self.extensions, extension);
@@ -241,7 +241,7 @@ impl EntryBuilder {
         self.horizons.extend_from_slice(horizons);
     }
 
-    /// The number of bytes so far.
+    /// The encoded size so far, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.len() + self.steps.len() + self.ownership_steps.len() + self.extensions.len()
     }
@@ -272,12 +272,12 @@ const DECISION_BYTES_MIN: usize = 27;
 /// The size of a tombstone with an empty key, in bytes.
 const WRITE_BYTES_MIN: usize = 11;
 
-/// Reads fields from the front of an entry. An error names the field at which the bytes end.
+/// Reads an entry's fields sequentially. Errors name the field at which the input ran out.
 pub(crate) struct Reader(pub(crate) Bytes);
 
 impl Reader {
-    /// Limits a capacity: `count` items of at least `bytes_min` bytes may not fit into the
-    /// remaining bytes.
+    /// Caps an allocation of `count` items, each at least `bytes_min` bytes, at the number that
+    /// could fit in the remaining input.
     fn at_most(&self, count: u32, bytes_min: usize) -> usize {
         (count as usize).min(self.0.len() / bytes_min)
     }

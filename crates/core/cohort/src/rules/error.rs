@@ -1,4 +1,4 @@
-//! The error type shared by all requests about rows.
+//! The error type for all row requests.
 
 use serde::{Deserialize, Serialize};
 use skein_model::{FutureTime, TableId, TxClock, TxId};
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// The reason that a row request failed. Each variant describes what state the request left behind.
 ///
-/// The same value travels from the cohort through other peers to the client. Unless stated
-/// otherwise, the request has written nothing.
+/// The error is propagated unchanged from the cohort, through other peers, to the client. Unless
+/// stated otherwise, the request wrote nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
     /// The request timed out before it could change anything.
@@ -23,13 +23,13 @@ pub enum RequestError {
         /// How long the request waited.
         waited: Duration,
     },
-    /// The transaction was proposed and its outcome is unknown; it may still be written. Ask for
-    /// its status.
+    /// The transaction was proposed, but its outcome is unknown and it may still commit. Query its
+    /// status to find out.
     #[error("the outcome of transaction {id} is unknown: {why}")]
     Unknown {
         /// The transaction's ID.
         id: TxId,
-        /// What ended the wait.
+        /// The reason that the request stopped waiting.
         why: String,
     },
     /// The requested timestamp is before the table's retained history.
@@ -55,7 +55,7 @@ pub enum RequestError {
         /// How long to wait before retrying.
         retry_after: Duration,
     },
-    /// The request waited until its deadline, for its turn or for locked rows.
+    /// The request timed out while queued or while waiting for row locks.
     #[error("the request waited {waited:.1?} for {}", if *locked { "rows that other transactions have locked" } else { "its turn" })]
     Waited {
         /// The time spent waiting.
@@ -63,7 +63,7 @@ pub enum RequestError {
         /// Whether the request waited for locked rows.
         locked: bool,
     },
-    /// The rows stayed locked by undecided transactions for as long as the request may wait.
+    /// Undecided transactions kept the rows locked until the lock wait timed out.
     #[error("other transactions, which are still undecided, have locked rows of this one")]
     RowsLocked,
     /// The ID belongs to a transaction with different operations. This request wrote nothing.
@@ -85,7 +85,8 @@ pub enum RequestError {
         /// The failed operation.
         detail: String,
     },
-    /// This replica does not lead the cohort, or is gone. Retry the request at the leader.
+    /// This replica is not the cohort's leader, or no longer exists. Retry the request on the
+    /// leader.
     #[error("this replica does not lead the cohort{}", leader.map(|l| format!("; {} does", l.host)).unwrap_or_default())]
     NotLeader {
         /// The leader, as far as this replica knows.
@@ -94,10 +95,10 @@ pub enum RequestError {
     /// Another cohort owns the rows or the transaction, or they are moving there now.
     #[error("the rows are moving to another cohort")]
     Moved {
-        /// Why an earlier attempt of the same request may have been carried out, if so.
+        /// Set, with the reason, if an earlier attempt at the same request may have taken effect.
         ambiguous: Option<String>,
     },
-    /// The members cannot be changed as requested, or not now.
+    /// The requested membership change is invalid or not currently possible.
     #[error("{detail}")]
     Members {
         /// The reason.
@@ -106,7 +107,7 @@ pub enum RequestError {
     /// Undecided multi-cohort transactions prevent the request. Nothing was done.
     #[error("{held} transactions over several cohorts are still undecided")]
     TransactionsPending {
-        /// The number of these transactions.
+        /// The number of blocking transactions.
         held: usize,
     },
     /// The request is inconsistent with the cohort's current imports and exports. Nothing was done.
@@ -124,13 +125,13 @@ pub enum RequestError {
     /// The cell has no atlas, so no cohort serves any row.
     #[error("this cell has no atlas: no cohort serves any row")]
     NoAtlas,
-    /// The cell does not admit this peer, so it knows neither atlas nor tables.
+    /// This peer has not been admitted to the cell, so it has no atlas or table definitions.
     #[error("this peer is not part of the cell: {why}")]
     NotAdmitted {
         /// The reason that the other peers gave.
         why: String,
     },
-    /// The catalog was not read or changed, or the outcome is unknown. The message states which.
+    /// A catalog read or update failed, or its outcome is unknown. The message states which.
     #[error("{detail}")]
     Catalog {
         /// The reason.
@@ -139,19 +140,20 @@ pub enum RequestError {
     /// The peer that checked the user's permissions has an older access list than the leader.
     #[error("users or rights have changed, and this peer is learning of it")]
     StaleAccess,
-    /// The table is dropped, and neither restored nor purged yet.
+    /// The table has been dropped, and has not yet been restored or purged.
     #[error("table {table} is dropped")]
     TableDropped {
         /// The table.
         table: TableId,
     },
-    /// The table is kept in memory, and the request needs more than the current value of one row.
+    /// The table is an in-memory table, and the request needs more than the current value of a
+    /// single row.
     #[error("table {table} is kept in memory only, so it has no scans, history, watches or batches")]
     MemoryTable {
         /// The table.
         table: TableId,
     },
-    /// A row is larger than all the memory that its table may use.
+    /// A row exceeds its table's entire memory limit.
     #[error("the row takes {bytes} bytes, and its table may keep only {max} in memory")]
     LargerThanTable {
         /// The size of the row in memory, in bytes.
@@ -159,16 +161,16 @@ pub enum RequestError {
         /// The limit, in bytes.
         max: u64,
     },
-    /// A newer version of the cell's replication group configuration must decide whether the write
-    /// is allowed.
+    /// The write must be rechecked against a newer version of the cell's replication group
+    /// configuration.
     #[error("the group of a table is changing")]
     Fenced,
-    /// Writes to the row are accepted by another cell of the table's replication group.
+    /// The row must be written through another cell in the table's replication group.
     #[error("cell {writer} of group {group} accepts the writes of this row")]
     WrittenElsewhere {
-        /// The group's name.
+        /// The replication group name.
         group: String,
-        /// The name of that cell in the group.
+        /// The name of the cell that accepts the write.
         writer: String,
     },
     /// The request is not supported for a table in a replication group.
@@ -208,7 +210,7 @@ impl RequestError {
         RequestError::Overloaded { detail, retry_after: RETRY_AFTER }
     }
 
-    /// The same error for a client that knows the transaction by this ID.
+    /// Rewrites the error to use the transaction ID that the client knows.
     pub fn about(self, tx: &TxId) -> RequestError {
         match self {
             RequestError::Unknown { why, .. } => RequestError::Unknown { id: tx.clone(), why },
@@ -217,7 +219,7 @@ impl RequestError {
         }
     }
 
-    /// The error for a full queue of transactions.
+    /// Creates the error for a full transaction queue.
     pub(crate) fn too_many(waiting: usize) -> RequestError {
         RequestError::overloaded(format!("{waiting} transactions are already waiting"))
     }
@@ -308,7 +310,7 @@ impl From<RowsError> for RequestError {
     }
 }
 
-/// The text of the error and of its causes.
+/// Formats an error together with its chain of causes.
 fn with_cause(mut text: String, error: &dyn std::error::Error) -> String {
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -1,4 +1,5 @@
-//! The lock table: a cohort's intents in memory, with the rows that they lock, and since when.
+//! The lock table: an in-memory view of a cohort's intents, the rows that they lock, and the age of
+//! each lock.
 //!
 //! The values to write stay in the store. There are two tables. The sequencer's [`LockTable`]
 //! reflects the proposed entries and decides which transactions must wait. `AppliedLocks` in
@@ -36,7 +37,7 @@ pub enum Lock {
 /// A transaction with an intent in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PreparedTx {
-    /// The transaction.
+    /// The transaction ID.
     pub id: TxId,
     /// See [`Intent::fingerprint`].
     pub fingerprint: u64,
@@ -46,14 +47,14 @@ pub struct PreparedTx {
     pub committed: Option<TxClock>,
     /// See [`Intent::participants`].
     pub participants: Vec<u32>,
-    /// Its rows in this cohort.
+    /// The transaction's rows in this cohort.
     pub rows: Vec<(Row, Lock)>,
-    /// Its approximate size in the store, in bytes.
+    /// The intent's approximate size in the store, in bytes.
     pub bytes: usize,
 }
 
 impl PreparedTx {
-    /// Extracts what must stay in memory from an intent.
+    /// Extracts the parts of an intent that must stay in memory.
     pub fn of(held: &Intent, bytes: usize) -> PreparedTx {
         let holds = held.holds.iter().map(|row| (row.clone(), Lock::Hold));
         let writes = held.writes.iter().map(|write| {
@@ -71,8 +72,7 @@ impl PreparedTx {
             },
             committed: held.committed,
             participants: held.participants.clone(),
-            // The keys are copied, because a key would otherwise keep the memory of its whole entry
-            // alive.
+            // Copy the keys so that they do not keep the whole entry buffer alive.
             rows: holds
                 .chain(writes)
                 .map(|((table, key), lock)| ((table, Bytes::copy_from_slice(&key)), lock))
@@ -81,7 +81,7 @@ impl PreparedTx {
         }
     }
 
-    /// The tables that the transaction locks as a whole.
+    /// The tables on which the transaction holds a table-level lock.
     fn marked_tables(&self) -> impl Iterator<Item = TableId> {
         self.rows.iter().filter_map(|((table, key), _)| Some(Marker::of(*table, key)?.table))
     }
@@ -92,7 +92,7 @@ impl PreparedTx {
         PreparedTx { attempt, committed: Some(time), rows: Vec::new(), bytes: 64, ..self.clone() }
     }
 
-    /// The knowledge about the transaction that follows from this record alone.
+    /// What can be inferred about the transaction from this record alone.
     pub fn known(&self) -> TxKnowledge {
         match self.committed {
             Some(time) => TxKnowledge { decided: Some(Outcome::Committed(time)), ..TxKnowledge::default() },
@@ -112,7 +112,7 @@ struct RowLocks {
 pub struct LockTable {
     locks: BTreeMap<TxId, Arc<PreparedTx>>,
     rows: HashMap<Row, RowLocks>,
-    /// The tables that a [`Marker`] has locked as a whole.
+    /// The table-level locks taken by a [`Marker`].
     tables: BTreeMap<TableId, TxId>,
     bytes: usize,
 }
@@ -138,12 +138,12 @@ impl LockTable {
         self.locks.get(id)
     }
 
-    /// All transactions in the order of their IDs.
+    /// All transactions, in ID order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<PreparedTx>> {
         self.locks.values()
     }
 
-    /// Adds a transaction and replaces its earlier record.
+    /// Adds a transaction, replacing any earlier record for it.
     pub fn insert(&mut self, intent: Arc<PreparedTx>) {
         self.remove(&intent.id);
         for (row, lock) in &intent.rows {
@@ -214,19 +214,19 @@ fn earliest<'a>(locks: impl Iterator<Item = &'a Arc<PreparedTx>>) -> Option<TxCl
     locks.filter_map(|intent| intent.attempt.prepared).min()
 }
 
-/// The prepared transactions according to the applied entries, for readers and for the cell.
+/// The prepared transactions as of the last applied entry, used by readers and by the cell.
 #[derive(Debug, Default)]
 pub(crate) struct AppliedLocks {
-    /// By transaction ID, with the moment at which the attempt was first seen.
+    /// The transactions by ID, each with the time at which its attempt was first seen.
     locks: BTreeMap<TxId, (Arc<PreparedTx>, Instant)>,
     /// The rows to be written, in key order, with the prepare timestamp and the writer.
     writes: BTreeMap<TableId, BTreeMap<Bytes, (TxClock, TxId)>>,
-    /// The same for tables that a [`Marker`] has locked as a whole.
+    /// The prepare timestamp and writer for each table-level lock taken by a [`Marker`].
     tables: BTreeMap<TableId, (TxClock, TxId)>,
 }
 
 impl AppliedLocks {
-    /// All transactions in the order of their IDs.
+    /// All transactions, in ID order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<PreparedTx>> {
         self.locks.values().map(|(intent, _)| intent)
     }
@@ -290,7 +290,7 @@ impl AppliedLocks {
         of_row.into_iter().chain(self.tables.get(&table)).max_by_key(|(time, _)| *time)
     }
 
-    /// The tables in which prepared transactions are going to write rows.
+    /// The tables with pending writes from prepared transactions.
     pub(crate) fn written_tables(&self) -> impl Iterator<Item = TableId> {
         self.writes.keys().copied()
     }

@@ -1,18 +1,18 @@
 //! Online resharding with epochs as fencing tokens: which rows a cohort owns, and how rows move
 //! between cohorts when the number of cohorts changes.
 //!
-//! By default a cohort owns all rows that it is asked for. During a resharding, new cohorts
-//! **import** slices of the rows from the old ones, one slice at a time. The rows are divided into
-//! as many slices as the larger of the two numbers of cohorts.
+//! By default a cohort owns every row that is routed to it. During resharding, new cohorts
+//! **import** rows from the old cohorts, one slice at a time. The number of slices is the old or
+//! the new cohort count, whichever is larger.
 //!
 //! 1. The importer records the slice and its exporter, under an *epoch* that increases with each
 //!    attempt ([`OwnershipStep::StartImport`]). The exporter records the export
 //!    ([`OwnershipStep::StartExport`]) and from then on raises no horizon.
 //! 2. The importer copies the stored rows ([`OwnershipStep::ImportRows`]). Then it applies the
 //!    writes made meanwhile, in the exporter's order ([`OwnershipStep::ImportChanges`]).
-//! 3. The exporter **freezes** the slice ([`OwnershipStep::Freeze`]): no later entry of its log
-//!    concerns the slice. The record keeps the exporter's ceiling. Every timestamp that the
-//!    exporter has promised lies at or below it.
+//! 3. The exporter **freezes** the slice ([`OwnershipStep::Freeze`]), after which no entry in its
+//!    log affects the slice. The freeze records the exporter's ceiling, an upper bound on every
+//!    timestamp that the exporter has promised.
 //! 4. The importer applies all changes up to the freeze and **opens** the slice
 //!    ([`OwnershipStep::Open`]), with a clock that continues above that ceiling.
 //!
@@ -32,20 +32,19 @@
 //! response from the owner of the frozen slice before they can end. An importer that cannot open
 //! soon therefore continues under a later epoch, which undoes the freeze.
 //!
-//! All rules here are pure, and the same on every replica.
+//! All logic in this module is pure and gives the same result on every replica.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use skein_model::{RaftGroupId, Slice, TxClock};
 
-/// The number of epochs for each target atlas. An epoch divided by this gives the number of its
-/// target.
+/// The number of epochs per target atlas. Dividing an epoch by this value gives its target number.
 pub(crate) const EPOCHS_PER_TARGET: u64 = 1 << 20;
 
-/// The layout of an [`Ownership`] in the store.
+/// The format version of a stored [`Ownership`].
 const OWNERSHIP_VERSION: u8 = 1;
 
-/// The slices that a cohort owns, as sent to the callers of the cohort.
+/// The slices that a cohort owns, as reported to its callers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OwnedSlices {
     /// Increases with each change.
@@ -82,7 +81,7 @@ fn is_covered(slice: Slice, by: &[Slice]) -> bool {
     if by.iter().any(|it| it.covers(slice)) {
         return true;
     }
-    // The check divides `slice` as finely as the finest of `by` within it.
+    // Subdivide `slice` to the granularity of the finest slice in `by` that it contains.
     let finest = by.iter().filter(|it| slice.covers(**it)).map(|it| it.nslices()).max();
     let Some(nslices) = finest else { return false };
     (slice.slice()..nslices)
@@ -103,7 +102,7 @@ pub struct SliceImport {
     pub since: TxClock,
     /// The value of `since` after the current pass over the exporter's rows.
     pub floor: TxClock,
-    /// Where that pass continues; empty at its start.
+    /// The position at which the current pass resumes; empty at the start of a pass.
     pub at: Bytes,
     /// The number of rows copied so far, for progress reports.
     pub rows: u64,
@@ -135,7 +134,7 @@ pub struct SliceExport {
     pub state: ExportState,
 }
 
-/// The rows that a cohort owns, and how that changes. By default a cohort owns all rows.
+/// The rows that a cohort owns, and its imports and exports. By default a cohort owns all rows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ownership {
     /// The owned slices.
@@ -148,7 +147,7 @@ pub struct Ownership {
     pub exports: Vec<SliceExport>,
 }
 
-/// A change of ownership in an entry.
+/// An ownership change in a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnershipStep {
     /// Starts to import a slice, or continues the import under another epoch. From now on the
@@ -168,14 +167,15 @@ pub enum OwnershipStep {
         /// All writes at or before this timestamp were in the exporter's store before the chunk was
         /// read.
         settled: TxClock,
-        /// Where the pass continues; `None` at its end.
+        /// The position at which the pass resumes; `None` at the end.
         next: Option<Bytes>,
         /// The number of rows in the chunk.
         rows: u64,
         /// The chunk, for [`raw_entries`](skein_storage::rows::raw_entries).
         chunk: Bytes,
     },
-    /// Replays changes that the exporter has made since; see [`crate::replica::change_log`].
+    /// Replays changes made on the exporter since the copy began; see
+    /// [`crate::replica::change_log`].
     ImportChanges {
         /// The current epoch.
         epoch: u64,
@@ -192,7 +192,7 @@ pub enum OwnershipStep {
         /// Greater than all earlier epochs.
         epoch: u64,
     },
-    /// Starts to export a slice, or continues under a later epoch. That undoes a freeze of an
+    /// Starts exporting a slice, or resumes under a later epoch, which undoes any freeze from an
     /// earlier epoch.
     StartExport {
         /// The slice.
@@ -223,8 +223,8 @@ pub enum OwnershipStep {
 }
 
 impl Ownership {
-    /// Carries out a step if it is valid in the current state, and returns whether it was.
-    /// `ceiling` is that of the step's entry.
+    /// Applies a step if it is valid in the current state, and returns whether it was applied.
+    /// `ceiling` is the ceiling of the entry that contains the step.
     pub fn apply(&mut self, step: &OwnershipStep, ceiling: TxClock) -> bool {
         let done = self.execute(step, ceiling);
         if done {
@@ -339,7 +339,7 @@ impl Ownership {
         true
     }
 
-    /// The export of this slice to this cohort.
+    /// Looks up the export of `slice` to the cohort `to`.
     pub fn exports(&self, slice: Slice, to: RaftGroupId) -> Option<&SliceExport> {
         self.exports.iter().find(|it| it.slice == slice && it.to == to)
     }
@@ -353,8 +353,8 @@ impl Ownership {
         self.import.is_some() || self.exports.iter().any(SliceExport::is_on)
     }
 
-    /// Whether horizons must not rise: during a move of rows, and until its target atlas is
-    /// complete. `over` is the latest target that is complete.
+    /// Whether horizons must be held back, which is the case from the start of a row migration
+    /// until its target atlas is complete. `over` is the latest completed target.
     pub fn keeps_horizons(&self, over: u64) -> bool {
         self.is_changing() || self.has_moved_after(over)
     }
@@ -417,7 +417,7 @@ impl Ownership {
         out.freeze()
     }
 
-    /// Decodes [`Ownership::encode`]; `None` for invalid bytes.
+    /// Decodes the output of [`Ownership::encode`]. Returns `None` for invalid input.
     pub fn decode(mut bytes: &[u8]) -> Option<Ownership> {
         let r = &mut bytes;
         if r.try_get_u8().ok()? != OWNERSHIP_VERSION {

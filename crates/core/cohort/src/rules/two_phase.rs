@@ -1,22 +1,23 @@
-//! Two-phase commit with parallel commits: the rules of one cohort for a multi-cohort transaction.
+//! Two-phase commit with parallel commits: the rules that each cohort follows in a multi-cohort
+//! transaction.
 //!
-//! Such a transaction has *participants*, which are the cohorts of its rows, and an *anchor*, which
-//! is the cohort that its ID hashes to. Its coordinator runs numbered *attempts*. Each participant
-//! **prepares** an attempt: it locks the rows and assigns a timestamp. The anchor **stages** the
-//! attempt: it records the participants. Once the anchor has staged an attempt and all participants
-//! have prepared it, all durably, the transaction *is* committed at the latest of the timestamps,
-//! whether or not any component has noticed. So the coordinator responds to its client after the
-//! latency of one entry. The remaining steps only record the result.
+//! A multi-cohort transaction has *participants*, the cohorts that own its rows, and an *anchor*,
+//! the cohort that its ID hashes to. Its coordinator runs numbered *attempts*. Each participant
+//! **prepares** an attempt by locking the rows and assigning a timestamp. The anchor **stages** the
+//! attempt by recording the participants. Once an attempt is durably staged and durably prepared by
+//! all participants, the transaction is implicitly committed at the latest of their timestamps,
+//! whether or not any component has noticed. The coordinator can therefore respond to its client
+//! after the latency of a single log entry. The remaining steps only record the result.
 //!
-//! The anchor's record is the authority. It changes from one attempt to the next, or to an outcome,
+//! The anchor's record is authoritative. It moves from one attempt to the next, or to an outcome,
 //! only in these cases:
 //! * The attempt's *owner* requests it. The owner is the one coordinator whose number is in the
 //!   staged record. Only the owner may respond to a client before the outcome is recorded, so it
 //!   knows whether it has done so.
-//! * Any component has learned that all participants prepared the attempt. Then the record changes
-//!   to committed.
-//! * Any component has learned that a participant durably rejects the attempt forever. Then the
-//!   record changes to abandoned.
+//! * Some component has learned that all participants prepared the attempt. The record is then
+//!   marked as committed.
+//! * Some component has learned that a participant has durably and permanently rejected the
+//!   attempt. The record is then marked as abandoned.
 //!
 //! Two clients never receive different outcomes, because the anchor's record changes only once from
 //! an attempt to an outcome. Suppose the owner responded "committed" because all participants had
@@ -29,9 +30,9 @@
 //! transaction that has to wait for them, or after a while the cohort itself, then asks the anchor.
 //! The anchor knows of a later attempt or an outcome, or else ends the attempt.
 //!
-//! The idea follows the parallel commits of CockroachDB (Taft et al., "CockroachDB: The Resilient
-//! Geo-Distributed SQL Database", SIGMOD 2020). Owners, attempts without client timestamps, and the
-//! participants' records are different here.
+//! The design follows CockroachDB's parallel commits (Taft et al., "CockroachDB: The Resilient
+//! Geo-Distributed SQL Database", SIGMOD 2020). It differs in its use of owners, attempts without
+//! client timestamps, and participant records.
 //!
 //! **A coordinator plans for one division of the rows into cohorts**, and a resharding creates
 //! another division. Two coordinators of one transaction may know different divisions and use the
@@ -50,22 +51,22 @@ use skein_model::{Refusal, Transaction, TxClock, TxId};
 /// An undecided attempt in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TxAttempt {
-    /// The attempt's number.
+    /// The attempt number.
     pub number: u32,
-    /// The coordinator's number, if the attempt is staged here.
+    /// The coordinator's ID, if the attempt is staged in this cohort.
     pub staged: Option<u64>,
     /// The timestamp that this cohort assigned, if it has prepared its rows.
     pub prepared: Option<TxClock>,
-    /// The division of the rows for which the attempt was planned.
+    /// The row-to-cohort assignment that the attempt was planned for.
     pub division: u64,
 }
 
-/// Everything that a cohort knows of a transaction.
+/// Everything that a cohort knows about a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct TxKnowledge {
     /// The outcome, if the transaction is decided.
     pub decided: Option<Outcome>,
-    /// The attempts up to this number are abandoned here.
+    /// This cohort has abandoned all attempts up to this number.
     pub given_up: u32,
     /// The current attempt.
     pub attempt: Option<TxAttempt>,
@@ -76,18 +77,18 @@ pub struct TxKnowledge {
 pub enum TxRequest {
     /// The coordinator asks the cohort to take part in an attempt.
     Begin {
-        /// The attempt's number, from 1.
+        /// The attempt number, starting at 1.
         attempt: u32,
-        /// The coordinator's number, if this cohort is to stage the attempt.
+        /// The coordinator's ID, if this cohort should stage the attempt.
         stage: Option<u64>,
-        /// Whether the cohort is to prepare rows.
+        /// Whether the cohort should prepare rows.
         prepare: bool,
-        /// The division of the rows for which the attempt was planned.
+        /// The row-to-cohort assignment that the attempt was planned for.
         division: u64,
     },
     /// Reports the result of an attempt. Any component that knows the result may send this.
     Settle {
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
         /// The commit timestamp; `None` if the attempt was abandoned.
         commit: Option<TxClock>,
@@ -95,74 +96,74 @@ pub enum TxRequest {
     /// Asks a participant whether it has prepared an undecided attempt. If it has not and `prevent`
     /// is set, it rejects the attempt from now on.
     Prepared {
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
         /// Whether to reject the attempt from now on.
         prevent: bool,
-        /// The division of the rows for which the attempt was planned, according to the anchor.
+        /// The row-to-cohort assignment that the attempt was planned for, according to the anchor.
         division: u64,
     },
     /// Asks the anchor whether it has staged an undecided attempt. If it has not and `prevent` is
     /// set, it rejects the attempt from now on.
     Staged {
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
         /// Whether to reject the attempt from now on.
         prevent: bool,
     },
     /// Asks the anchor to record an outcome without writes.
     Decide {
-        /// The coordinator's number; `None` for other components, which cannot decide while an
-        /// attempt is staged.
+        /// The coordinator's ID; `None` for other components, which cannot decide while an attempt
+        /// is staged.
         owner: Option<u64>,
     },
 }
 
-/// An attempt in which a cohort is asked to take part.
+/// A request for a cohort to take part in an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Begin {
-    /// The transaction with only those operations that concern this cohort's rows. It has none if
+    /// The transaction, restricted to operations on this cohort's rows. There are no operations if
     /// the cohort only stages the attempt.
     pub tx: Transaction,
     /// A hash of all operations if the client chose the ID, else zero; see
     /// [`fingerprint`](crate::fingerprint).
     pub fingerprint: u64,
-    /// The attempt's number, from 1.
+    /// The attempt number, starting at 1.
     pub attempt: u32,
-    /// The number of the division of the rows for which the attempt was planned; zero before the
-    /// first resharding.
+    /// Identifies the row-to-cohort assignment (division) that the attempt was planned for; zero
+    /// before the first resharding.
     pub division: u64,
     /// What to stage, if this cohort is the transaction's anchor.
     pub stage: Option<Stage>,
 }
 
-/// A request about a transaction, with the details that it needs.
+/// A transaction request and its parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxQuery {
-    /// The transaction.
+    /// The transaction ID.
     pub id: TxId,
     /// See [`Begin::fingerprint`].
     pub fingerprint: u64,
     /// The request; never [`TxRequest::Begin`].
     pub question: TxRequest,
-    /// The outcome that a [`TxRequest::Decide`] has recorded; never one with writes.
+    /// The outcome for a [`TxRequest::Decide`] to record; never an outcome with writes.
     pub outcome: Outcome,
-    /// Why this cohort is asked: the hash of one of the rows that it prepared, or the hash of the
-    /// transaction's ID if it is the anchor.
+    /// The hash that routes the request to this cohort: the hash of a row that it prepared or, for
+    /// the anchor, of the transaction ID.
     pub about: u32,
 }
 
-/// What an anchor stages.
+/// The data that an anchor records when it stages an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stage {
-    /// The coordinator's number, chosen at random for each transaction.
+    /// The coordinator's ID, chosen at random for each transaction.
     pub owner: u64,
     /// All participants, each identified by the hash of one of its rows.
     pub participants: Vec<u32>,
 }
 
 impl Begin {
-    /// The request that this corresponds to.
+    /// Returns the corresponding transaction request.
     pub fn question(&self) -> TxRequest {
         let stage = self.stage.as_ref().map(|stage| stage.owner);
         let (attempt, division) = (self.attempt, self.division);
@@ -181,24 +182,24 @@ pub enum TxState {
     Prepared {
         /// The assigned timestamp; zero if no rows were to be prepared.
         time: TxClock,
-        /// The latest version among its rows in this cohort, if they were just looked up; else
-        /// zero.
+        /// The latest version among the transaction's rows in this cohort, if they were just looked
+        /// up; otherwise zero.
         latest: TxClock,
     },
     /// The rows do not satisfy the conditions. Nothing was written.
     Refused(Refusal),
     /// The attempt is staged.
     Staged {
-        /// The attempt's number.
+        /// The attempt number.
         attempt: u32,
         /// See [`Begin::fingerprint`].
         fingerprint: u64,
         /// The participants, each identified by the hash of one of its rows.
         participants: Vec<u32>,
-        /// The division of the rows for which the attempt was planned.
+        /// The row-to-cohort assignment that the attempt was planned for.
         division: u64,
     },
-    /// The cohort knows nothing of that attempt.
+    /// The cohort has no record of the attempt.
     Nothing {
         /// The attempts up to this number are abandoned.
         given_up: u32,
@@ -207,7 +208,7 @@ pub enum TxState {
     Busy,
 }
 
-/// What the cohort does about a request.
+/// The action that a cohort takes in response to a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum TxDecision {
     /// Respond without changing any state.

@@ -1,4 +1,5 @@
-//! A cohort whose disk and engine crash, fail and fill up, and whose clocks jump.
+//! Fault injection tests for a cohort: crashes, failures and full disks in the log and storage
+//! engine, and clock jumps.
 //!
 //! Reading order: `machine` (the environment of a cohort), `journal` (what its clients observed),
 //! `workload` (what they do), `survive` (the checks after a crash), then the scenarios.

@@ -1,4 +1,4 @@
-//! Tests of a cohort: alone under faults, and replicated.
+//! Cohort tests: single-replica fault injection, and replication.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod faults;

@@ -1,6 +1,6 @@
-//! Replicas of one cohort that crash, are partitioned, transfer leadership and change members while
-//! clients write and read. The tests run on one thread with tokio's paused clock, so a seed always
-//! gives the same run.
+//! Tests a replicated cohort under crashes, partitions, leadership transfers and membership changes
+//! while clients read and write. The tests run on one thread with tokio's clock paused, so each
+//! seed is deterministic.
 //!
 //! Reading order: `network` (the messages between replicas), `world` (replicas on machines that
 //! crash), `clients` (their calls and results), then the scenarios. `SKEIN_SEEDS` sets the number

@@ -1,7 +1,7 @@
 //! Payloads retained for neighbours that request them, limited by size, count and age.
 //!
-//! All neighbours share the budget. When it is used up, the neighbour that accounts for most of it
-//! loses its oldest payload. A flooding neighbour therefore evicts only its own payloads.
+//! All neighbours share one budget. When it is exhausted, the oldest payload from the neighbour
+//! with the highest usage is evicted. A flooding neighbour therefore evicts only its own payloads.
 
 use super::message::{Body, Gossip, Short, Span};
 use super::{Channel, Mark, MessageId};
@@ -12,21 +12,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A retained broadcast. It is small, because there may be a thousand of them.
+/// A retained broadcast. The struct is kept small because the cache may hold a thousand entries.
 #[derive(Clone, Debug)]
 pub struct Kept {
     /// The encoded message for forwarding, with this peer in the path. These are the fields of a
     /// [`Body`], stored directly to save padding.
     bytes: Arc<Bytes>,
-    /// The tag and number of its [`Short`] ID; the mark is in the bytes.
+    /// The tag and sequence number of the [`Short`] ID. The content hash is stored in `bytes`.
     tag: u32,
     seq: u32,
-    /// The arrival time: the lower half of the time in microseconds, which wraps around after 71
-    /// minutes.
+    /// The low 32 bits of the arrival time in microseconds, which wrap around after 71 minutes.
     came: u32,
-    /// The neighbours it was forwarded to on arrival.
+    /// The neighbours to which the broadcast was forwarded on arrival.
     pub pushed: LinkSet,
-    /// The neighbours it was sent to on request, once and twice.
+    /// The neighbours that have been sent the broadcast on request, for the first and second time
+    /// respectively.
     pub given: [LinkSet; 2],
     channel: Channel,
     path: u8,
@@ -34,19 +34,19 @@ pub struct Kept {
     hops: u8,
     /// The link on which the broadcast arrived, or [`OWN`], or [`LOST`].
     from: u8,
-    /// Whether its origin had no tree here when it arrived.
+    /// Whether this peer had no tree for the origin when the broadcast arrived.
     pub fresh: bool,
     path_at: u8,
 }
 
-/// The broadcast is this peer's own.
+/// The broadcast originated on this peer.
 const OWN: u8 = LINKS_MAX as u8;
 
 /// The link on which the broadcast arrived is down.
 const LOST: u8 = OWN + 1;
 
 impl Kept {
-    /// `onward`: the message as it is forwarded, except that `hops` are still those of its arrival.
+    /// `onward` is the message to forward, except that `hops` is still the hop count on arrival.
     pub fn new(onward: Gossip, fresh: bool, from: Option<Link>, pushed: LinkSet) -> Self {
         Self {
             came: 0,
@@ -72,7 +72,7 @@ impl Kept {
         Short { tag: self.tag, seq: self.seq, mark: self.mark() }
     }
 
-    /// The hash of the content; it precedes the path in the bytes.
+    /// The content hash, which precedes the path in the encoded message.
     fn mark(&self) -> Mark {
         let before = self.bytes.get(..usize::from(self.path_at)).and_then(<[u8]>::last_chunk);
         before.copied().map(Mark).unwrap_or_default()
@@ -98,7 +98,8 @@ impl Kept {
         Gossip { id: self.id(), channel, hops, path, body: self.body() }
     }
 
-    /// Counts a request of the neighbour at `link`; `false` if it has asked too often.
+    /// Counts a request from the neighbour on `link`. Returns `false` if the neighbour has made too
+    /// many requests.
     pub fn give(&mut self, link: Link) -> bool {
         match self.given.iter_mut().find(|given| !given.has(link)) {
             Some(given) => given.insert(link),
@@ -116,11 +117,11 @@ const AGE_MAX: Duration = Duration::from_secs(3_000);
 
 type Block = Box<[Option<Kept>; BLOCK]>;
 
-/// The retained broadcasts in the order of their arrival.
+/// The retained broadcasts, in arrival order.
 #[derive(Debug, Default)]
 pub struct Cache {
-    /// All blocks except the first and the last are full. A single growing list would move on each
-    /// growth and fragment the heap, for each of many peers in a process.
+    /// All blocks except the first and last are full. A single vector would be reallocated as it
+    /// grew, fragmenting the heap when a process runs many peers.
     blocks: Vec<Block>,
     /// The number of free slots at the start of the first block.
     gone: u32,
@@ -128,14 +129,14 @@ pub struct Cache {
     bytes: usize,
     /// The arrival time of the oldest broadcast.
     oldest: Time,
-    /// The keys of the trees by which broadcasts travel, if they differ from the origins' tags.
+    /// The tree key for each broadcast whose key differs from its origin's tag.
     #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
     keys: Option<Box<BTreeMap<Short, u32>>>,
 }
 
 impl Cache {
-    /// Adds a broadcast that arrived now and travels by the tree with this key; evicts others if
-    /// necessary.
+    /// Adds a newly arrived broadcast that uses the tree with this key, evicting other broadcasts
+    /// if necessary.
     pub fn keep(&mut self, mut kept: Kept, now: Time, key: u32, bytes_max: usize, count_max: usize) {
         kept.came = now.0 as u32;
         if self.len == 0 {
@@ -178,7 +179,7 @@ impl Cache {
         (self.len > 0).then(|| self.oldest + age + age / 8)
     }
 
-    /// The broadcast, if it is still retained. The search starts with the newest.
+    /// Finds a retained broadcast, searching from newest to oldest.
     pub fn find(&mut self, short: Short) -> Option<&mut Kept> {
         let at = self.place(short)?;
         self.blocks[at / BLOCK][at % BLOCK].as_mut()
@@ -189,13 +190,13 @@ impl Cache {
         self.place(short).is_none() && self.iter().any(|kept| kept.has_number_of(short))
     }
 
-    /// When and by which link the broadcast arrived, if it is still retained and that link is up.
+    /// The broadcast's arrival time and incoming link, if it is still retained and the link is up.
     pub fn came(&self, short: Short) -> Option<(Time, Link)> {
         let kept = self.get(self.place(short)?)?;
         Some((self.time(kept), kept.from()?))
     }
 
-    /// The key of the tree by which the broadcast travels.
+    /// The key of the tree that the broadcast uses.
     pub fn key(&self, short: Short) -> u32 {
         self.keys.as_ref().and_then(|keys| keys.get(&short).copied()).unwrap_or(short.tag)
     }
@@ -244,7 +245,7 @@ impl Cache {
         newest.map_or(0, |kept| u64::from(kept.came))
     }
 
-    /// Memory on the heap in bytes, payloads included.
+    /// Heap usage in bytes, including payloads.
     pub fn heap_bytes(&self) -> usize {
         let keys = self.keys.as_ref().map_or(0, |keys| keys.len() * size_of::<(Short, u32)>());
         self.blocks.capacity() * size_of::<Block>()
@@ -280,8 +281,8 @@ impl Cache {
         let from = |at: usize| self.get(at).map(|kept| (usize::from(kept.from), kept.bytes.len()));
         let mut costs = [0_u128; LOST as usize + 1];
         for (from, bytes) in (first..=last).filter_map(from) {
-            // Bytes and count weigh equally: a payload with a tenth of the allowed bytes costs as
-            // much as a tenth of the allowed count.
+            // Size and count are weighted equally: a tenth of the byte limit costs the same as a
+            // tenth of the count limit.
             costs[from] += bytes as u128 * count_max as u128 + bytes_max as u128;
         }
         let most = costs.iter().max();
@@ -333,7 +334,7 @@ mod tests {
         Kept::new(gossip, false, None, LinkSet::default())
     }
 
-    /// Keeps a broadcast of origin 1.
+    /// Caches a broadcast from origin 1.
     fn keep(cache: &mut Cache, seq: u32, at: Time, bytes: usize, bytes_max: usize, count_max: usize) {
         let kept = kept(1, seq, bytes);
         let tag = kept.tag;

@@ -6,8 +6,9 @@ use std::time::Duration;
 /// first broadcast, and to the first after the tree was evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Push to every neighbour; one that receives a duplicate prunes the link. This is Plumtree's
-    /// original start: quick, but it costs a payload per link and direction.
+    /// Push to every neighbour, and let any neighbour that receives a duplicate prune the link.
+    /// This is the original Plumtree behaviour. It is fast, but sends the payload over every link
+    /// in both directions.
     Flood,
     /// Push along one tree that all unknown origins share and repair, as Plumtree does for
     /// everything.
@@ -17,16 +18,16 @@ pub enum Start {
     /// first neighbour that announces the broadcast. As a result, the tree of fastest paths exists
     /// before the payload, which follows one round trip behind.
     Scout {
-        /// The number of links along which the payload is pushed at first, 0 to 4. With five links
-        /// per peer, four hops reach some 400 peers.
+        /// The number of initial hops over which the payload is pushed, 0 to 4. With five links per
+        /// peer, four hops reach about 400 peers.
         eager_hops: u8,
     },
 }
 
-/// What identifies a tree.
+/// How trees are keyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keying {
-    /// One tree per run of an origin.
+    /// One tree per origin incarnation.
     Origin,
     /// One tree per sequence of the last 1 to 4 peers that a message passed ("the path is the
     /// key"). This is an experimental alternative for comparison with [`Keying::Origin`]; all peers
@@ -34,29 +35,29 @@ pub enum Keying {
     LastPeers(u8),
 }
 
-/// Configuration of the broadcasts.
+/// Broadcast configuration.
 #[derive(Clone, Debug)]
 pub struct BroadcastConfig {
-    /// How a broadcast of an unknown origin spreads.
+    /// How a broadcast from an unknown origin is propagated.
     pub start: Start,
-    /// What identifies a tree.
+    /// How trees are keyed.
     pub keying: Keying,
-    /// The maximum number of trees, 16 to 1024; 16 bytes each. With [`Keying::LastPeers`] of k and
-    /// d links: (d - 1)ᵏ or more.
+    /// The maximum number of trees, 16 to 1024, at 16 bytes each. When [`Keying::LastPeers`] is set
+    /// to k and peers have d links, use at least (d - 1)ᵏ.
     pub trees_max: usize,
     /// The maximum number of origin incarnations whose past broadcasts are remembered, 256 to 65
     /// 536; 44 bytes each. With more origins than this within [`BroadcastConfig::keep_for`], a late
     /// copy may be delivered again.
     pub origins_max: usize,
-    /// How long an announcement waits to share a message with others, 0 to 100 ms.
+    /// How long an announcement waits to be batched with others, 0 to 100 ms.
     pub announce_after: Duration,
     /// How long to wait for the parent to deliver an announced message before grafting to an
     /// announcer, 50 ms to 1 s. It must exceed the normal difference between paths. At 200 ms, some
     /// peers behind a peer with 500 ms of delay do not find a faster path with the first message
     /// and wait again with the second.
     pub graft_after: Duration,
-    /// How long to wait for the response to a graft before asking the next announcer, 100 ms to 3
-    /// s; more than a round trip. Doubles each time all announcers were asked.
+    /// How long to wait for a graft response before trying the next announcer, 100 ms to 3 s. It
+    /// should exceed the round-trip time, and doubles after each pass through all announcers.
     pub graft_again: Duration,
     /// How long to keep asking for a message, 5 s to 5 min.
     pub give_up_after: Duration,
@@ -64,8 +65,8 @@ pub struct BroadcastConfig {
     pub quicker_by: Duration,
     /// How many consecutive times a link must be faster before it becomes the parent, 1 to 10.
     pub quicker_times: u8,
-    /// How much sooner than the parent another link must deliver to become the parent at once, 10
-    /// to 500 ms; more than the jitter of a link.
+    /// How much sooner than the parent another link must deliver to replace it immediately, 10 to
+    /// 500 ms. It should exceed the link jitter.
     pub much_quicker_by: Duration,
     /// The maximum total size of the payloads retained for grafts, in bytes. It should hold at
     /// least a few maximum-size payloads (256 KiB or more).

@@ -1,7 +1,7 @@
-//! A fingerprint index over a list of rows: it holds one byte of each row's key. As a result, a
-//! search reads one piece of memory and then, nearly always, only the row that it wants.
+//! A fingerprint index that stores one byte of each row's key. A search scans one contiguous block
+//! of memory and then almost always reads only the matching row.
 
-/// Bytes stored in the index itself: enough for the number of active origins in most overlays.
+/// The number of fingerprints stored inline, which covers the active origins in most overlays.
 const INLINE: usize = 24;
 
 /// One byte of the key of each row.
@@ -14,8 +14,8 @@ pub struct Index {
 }
 
 impl Index {
-    /// The rows, among the first `len`, that may have this key, in ascending order. All others have
-    /// a different key.
+    /// Returns the candidate rows for this key among the first `len`, in ascending order. There are
+    /// no false negatives.
     #[inline]
     pub fn places(&self, key: u32, len: usize) -> impl Iterator<Item = usize> {
         let byte = key as u8;
@@ -53,7 +53,7 @@ impl Index {
         }
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.rest.as_ref().map_or(0, |rest| size_of::<Vec<u8>>() + rest.capacity())
     }
@@ -70,7 +70,7 @@ mod tests {
             let (mut index, mut rows) = (Index::default(), Vec::new());
             for key in keys {
                 let key = u32::from(key);
-                // Sometimes a row gets a different key.
+                // Occasionally change an existing row's key.
                 let at = if rows.len() > again { again } else { rows.len() };
                 index.set(at, key);
                 if at == rows.len() { rows.push(key) } else { rows[at] = key }

@@ -4,12 +4,12 @@ use super::{Channel, MessageId};
 use crate::wire::{DecodeError, Reader, Writer};
 use ring::digest::{Context, SHA256};
 
-/// The first bytes of the SHA-256 of a broadcast: its origin, run and number, its channel, and its
+/// A truncated SHA-256 hash of a broadcast's origin, incarnation, sequence number, channel and
 /// payload.
 ///
-/// A broadcast that another peer forges under the same number has a different ID, so it does not
-/// displace the genuine one. A collision takes 2⁴⁷ attempts on average, and a broadcast travels for
-/// seconds. The hash is not a signature: any peer can forge new broadcasts.
+/// A forged broadcast with the same sequence number has a different ID, so it cannot displace the
+/// genuine broadcast. Finding a collision takes 2⁴⁷ attempts on average, while a broadcast is in
+/// flight for only seconds. The hash is not a signature: any peer can forge new broadcasts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mark(pub [u8; Mark::BYTES]);
 
@@ -17,7 +17,7 @@ impl Mark {
     /// The length of a mark, in bytes.
     pub const BYTES: usize = 6;
 
-    /// The mark of a broadcast; the mark in `id` is ignored.
+    /// Computes a broadcast's mark. The mark in `id` is ignored.
     pub(super) fn of(id: MessageId, channel: Channel, payload: &[u8]) -> Self {
         let mut context = Context::new(&SHA256);
         let mut head = [0; 21];

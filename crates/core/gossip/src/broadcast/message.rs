@@ -1,4 +1,4 @@
-//! The messages of the broadcast protocol, and their wire format.
+//! Broadcast protocol messages and their wire format.
 
 use super::{Channel, Mark, MessageId, PAYLOAD_BYTES_MAX};
 use crate::wire::{DecodeError, Frame, Reader, Writer};
@@ -13,13 +13,13 @@ pub const PATH_MAX: usize = 4;
 /// The short ID of a broadcast in announcements: about eleven bytes instead of the 26 of a
 /// [`MessageId`].
 ///
-/// The tag is a hash of origin and incarnation. Two origins with the same tag (one chance in 2³²
-/// per pair) lose some of each other's announcements, but no payload that is pushed.
+/// The tag is a hash of the origin and incarnation. If two origins' tags collide (one chance in 2³²
+/// per pair), some of their announcements are lost, but pushed payloads are unaffected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Short {
     /// Hash of origin and incarnation; see [`MessageId::tag`].
     pub tag: u32,
-    /// The sequence number within that run of the origin, from 1.
+    /// The sequence number within the origin's incarnation, starting at 1.
     pub seq: u32,
     /// The hash of the content.
     pub mark: Mark,
@@ -44,10 +44,10 @@ impl Short {
 /// An announcement: the sender has this broadcast and delivers it on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Have {
-    /// The broadcast.
+    /// The broadcast's short ID.
     pub short: Short,
-    /// How long the announcement waited to be batched, in milliseconds; 255 for longer. From this
-    /// the receiver computes when the payload would have arrived if it had been pushed.
+    /// How long the announcement waited to be batched, in milliseconds, saturating at 255. The
+    /// receiver uses this to compute when the payload would have arrived had it been pushed.
     pub held: u8,
 }
 
@@ -66,7 +66,7 @@ impl Have {
     }
 }
 
-/// A run of consecutive broadcasts of one origin.
+/// A run of consecutive broadcasts from one origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The first broadcast of the span.
@@ -84,14 +84,14 @@ impl Span {
     }
 }
 
-/// The encoded fields of a broadcast that stay the same from hop to hop. All peers of a process
-/// share one copy.
+/// The encoded fields of a broadcast that do not change between hops. All peers in a process share
+/// one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Body {
     /// `| origin: u64 | incarnation | seq | mark: 6 bytes | hash of a peer: u32, oldest first | ×
     /// path | payload |`
     pub bytes: Arc<Bytes>,
-    /// The position of the path's hashes.
+    /// The byte offset of the path hashes.
     pub path_at: u8,
 }
 
@@ -107,7 +107,7 @@ impl Body {
         Self { bytes: Arc::new(writer.finish()), path_at }
     }
 
-    /// Reads all remaining bytes of `reader` as a body, and the ID in it.
+    /// Reads the rest of `reader` as a body, and returns it with its ID.
     fn read(mut reader: Reader) -> Result<(Self, MessageId), DecodeError> {
         let (bytes, before) = (reader.tail(), reader.remaining());
         let id = read_id(&mut reader)?;
@@ -116,7 +116,7 @@ impl Body {
 
     /// The broadcast's ID.
     pub fn id(&self) -> MessageId {
-        // Cannot fail: every body was encoded or decoded before.
+        // This cannot fail, because every body has already been encoded or decoded successfully.
         read_id(&mut Reader::over(Bytes::clone(&self.bytes))).unwrap_or_default()
     }
 
@@ -128,9 +128,9 @@ impl Body {
 /// A broadcast in transit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gossip {
-    /// Its ID.
+    /// The broadcast ID.
     pub id: MessageId,
-    /// The component it is for.
+    /// The destination component.
     pub channel: Channel,
     /// The hop count, including the last link. Saturates at 255.
     pub hops: u8,
@@ -151,8 +151,8 @@ impl Gossip {
         Mark::of(self.id, self.channel, &self.payload()) == self.id.mark
     }
 
-    /// The same broadcast with another path: hashes of the last peers, four bytes each, at most
-    /// [`PATH_MAX`].
+    /// Returns a copy with a different path, given as the four-byte hashes of up to [`PATH_MAX`]
+    /// most recent peers.
     pub fn by_path(&self, path: &[u8]) -> Self {
         let body = Body::new(self.id, [path, &self.payload()]);
         Self { path: (path.len() / 4) as u8, body, ..*self }
@@ -163,12 +163,12 @@ impl Gossip {
         self.body.bytes.slice(self.body.after_id() + 4 * usize::from(self.path)..)
     }
 
-    /// The hashes of the last peers that it passed, four bytes each, oldest first.
+    /// The hashes of the most recent peers on the broadcast's path, four bytes each, oldest first.
     pub fn passed(&self) -> &[u8] {
         &self.body.bytes[self.body.after_id()..][..4 * usize::from(self.path)]
     }
 
-    /// Encodes it as a [`BroadcastMessage::Gossip`] or a [`BroadcastMessage::Supply`].
+    /// Encodes the broadcast as a [`BroadcastMessage::Gossip`] or a [`BroadcastMessage::Supply`].
     pub fn encode(&self, supply: bool) -> Frame {
         let mut writer = Writer::new(FIRST_TAG + u8::from(supply), 3);
         writer.u8(self.channel as u8 | self.path << 4);
@@ -200,11 +200,11 @@ pub enum BroadcastMessage {
     /// `0x26 | tag: u32 | seq | mark |`: the sender had this broadcast already and wants no more
     /// broadcasts from its origin over this link.
     Prune(Short),
-    /// `0x27 | tag: u32 |`: the sender wants the following broadcasts of this origin over this
-    /// link, because it is faster than the previous parent.
+    /// `0x27 | tag: u32 |`: requests future broadcasts from this origin on this link, because it is
+    /// faster than the previous parent.
     Adopt(u32),
-    /// `0x28 | tag: u32 |`: the sender wants no more broadcasts of this origin over this link,
-    /// because it found a faster one.
+    /// `0x28 | tag: u32 |`: stops broadcasts from this origin on this link, because the sender has
+    /// found a faster link.
     Release(u32),
     /// `0x29 (| tag: u32 | first | mark | more | mark × more |)+`: the broadcasts that the sender
     /// still retains; sent once to a new neighbour.
@@ -217,7 +217,7 @@ pub const KINDS: usize = 10;
 const FIRST_TAG: u8 = 0x20;
 
 impl BroadcastMessage {
-    /// The index of the kind below [`KINDS`], in the order of the variants.
+    /// The variant's index in declaration order; always less than [`KINDS`].
     pub fn kind(&self) -> usize {
         match self {
             Self::Gossip(_) => 0,
@@ -294,8 +294,8 @@ fn read_seq(reader: &mut Reader) -> Result<u32, DecodeError> {
     }
 }
 
-/// Reads one or more elements until the message ends. Each takes at least eleven bytes, so the
-/// allocation is bounded by the message.
+/// Reads one or more elements up to the end of the message. Each takes at least eleven bytes, so
+/// the allocation is bounded by the message size.
 fn list<T>(
     reader: &mut Reader,
     mut one: impl FnMut(&mut Reader) -> Result<T, DecodeError>,
@@ -446,7 +446,7 @@ mod tests {
         let gossip = Gossip { hops: 1, ..Gossip::new(id, Channel::App, b"words") };
         assert!(gossip.is_true_to_its_name() && gossip.by_path(&[1; 8]).is_true_to_its_name());
         let bytes = gossip.encode(false).to_bytes();
-        // All bytes except the hops, which change on the way.
+        // Test every byte except the hop count, which changes in transit.
         for at in (1..bytes.len()).filter(|at| *at != 2) {
             let mut changed = bytes.to_vec();
             changed[at] ^= 1;

@@ -6,11 +6,11 @@ use super::*;
 /// How a broadcast was announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// By a peer that has it, some milliseconds after its arrival.
+    /// Announced by a peer that received the broadcast a few milliseconds earlier.
     Have,
-    /// By a scout ahead of the payload.
+    /// Announced by a scout ahead of the payload.
     Scout,
-    /// By a new neighbour, as one that it retains.
+    /// Announced in a new neighbour's list of retained broadcasts.
     Recent,
 }
 
@@ -75,8 +75,7 @@ impl Broadcast {
             }
         }
         if gossip.hops == u8::MAX {
-            // Such a broadcast is looping among peers that receive from more origins than they
-            // remember.
+            // The broadcast is looping between peers that see more origins than they can track.
             return Err(Refused::Implausible("a broadcast that passed too many links"));
         }
         let path = match self.config.keying {
@@ -116,7 +115,7 @@ impl Broadcast {
         Ok(())
     }
 
-    /// Tells the neighbour to stop pushing, because the broadcast was here already.
+    /// Asks the neighbour to stop pushing, because this peer already had the broadcast.
     fn prune(&mut self, from: Link, short: Short, cx: &mut Cx<'_>) {
         // If both sides pushed to each other at once, the neighbour's own prune ends the other
         // direction.
@@ -218,8 +217,8 @@ impl Broadcast {
         }
     }
 
-    /// The key of the tree by which the broadcast is forwarded, and the broadcast with this peer
-    /// added to its path.
+    /// Returns the key of the tree to forward on, and the broadcast with this peer appended to its
+    /// path.
     fn onward_path(&self, gossip: &Gossip, own: bool) -> (u32, Gossip) {
         let Keying::LastPeers(count) = self.config.keying else {
             return (gossip.id.tag(), gossip.clone());
@@ -247,7 +246,8 @@ impl Broadcast {
             let would = cx.now - std::time::Duration::from_millis(held);
             match self.sight(short) {
                 Sight::New if short.tag == MessageId::tag_of(self.me, self.incarnation) => {
-                    // This peer has all its own broadcasts, so an unknown number is forged.
+                    // This peer knows all of its own broadcasts, so an unknown sequence number must
+                    // be forged.
                     self.is_forged |= self.seq < short.seq;
                 }
                 Sight::New => self.want(from, short, would, kind, &mut asks, cx),
@@ -273,8 +273,8 @@ impl Broadcast {
         if asks.flood { Err(Refused::Flood) } else { Ok(()) }
     }
 
-    /// Handles the announcement of a broadcast that is missing here. `would`: when `from` would
-    /// have delivered it if it had pushed it.
+    /// Handles an announcement for a missing broadcast. `would` is when the broadcast would have
+    /// arrived had `from` pushed it.
     fn want(&mut self, from: Link, short: Short, would: Time, kind: Kind, asks: &mut Asks, cx: &mut Cx<'_>) {
         let config = &self.config;
         let tree = match config.keying {
@@ -333,8 +333,8 @@ impl Broadcast {
         }
     }
 
-    /// Compares a link with the parent, which delivered the broadcast at `came`; by `link` it would
-    /// have arrived at `would`. A link that is faster often enough becomes the parent.
+    /// Compares a link with the parent. The parent delivered the broadcast at `came`, and `link`
+    /// would have delivered it at `would`. A link that is faster often enough becomes the parent.
     fn compare(&mut self, link: Link, short: Short, would: Time, came: Time, cx: &mut Cx<'_>) {
         if self.config.keying != Keying::Origin || would + self.config.quicker_by > came {
             return;
@@ -414,7 +414,7 @@ impl Broadcast {
             (kept.id(), kept.fresh)
         });
         let Some(tree) = self.trees.get_mut(key).filter(|tree| tree.children.has(from)) else {
-            // The neighbour may have left the tree while this push was on its way.
+            // The neighbour may have left the tree while this push was in flight.
             return match kept.filter(|_| pushed) {
                 Some((id, _)) => {
                     cx.out.broadcast.push_back(BroadcastEvent::Declined { id, link: from });

@@ -6,36 +6,36 @@ use super::index::Index;
 use crate::time::Time;
 use skein_model::HostId;
 
-/// The number of latest broadcasts of an origin for which duplicates are detected; older ones are
+/// The size of the per-origin duplicate detection window, in broadcasts. Older broadcasts are
 /// rejected.
 pub const WINDOW: u32 = 128;
 
-/// How far ahead of an origin's known numbers a broadcast may be. A greater jump is a forgery that
-/// would make the origin's genuine broadcasts too old.
+/// The maximum forward jump in an origin's sequence numbers. A larger jump is treated as a forgery,
+/// which would push the origin's genuine broadcasts out of the window.
 pub const LEAP_MAX: u32 = 1 << 20;
 
 /// The result of the duplicate check for a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sight {
-    /// It has not been received.
+    /// The broadcast has not been received before.
     New,
-    /// It has been received.
+    /// The broadcast has already been received.
     Seen,
     /// The broadcast is too far behind its origin's newest broadcast to be checked.
     TooOld,
-    /// It is implausibly far ahead.
+    /// The sequence number is implausibly far ahead.
     TooFar,
 }
 
-/// The window of one run of an origin, in words of four bytes, so that rows need no padding.
+/// The window for one origin incarnation, stored in 32-bit words to avoid padding.
 #[derive(Clone, Copy, Debug)]
 struct Row {
     tag: u32,
     highest: u32,
-    /// When a broadcast of this incarnation last arrived, as a [`stamp`].
+    /// When a broadcast from this incarnation last arrived, as a [`stamp`].
     used: u32,
     run: Run,
-    /// Bit i: `highest - i` has been received.
+    /// Bit i is set if `highest - i` has been received.
     window: [u32; 4],
 }
 
@@ -59,12 +59,12 @@ impl Run {
     }
 }
 
-/// Time in units of 65.5 ms, so that four bytes last for nine years.
+/// Converts a time to units of 65.5 ms, so that 32 bits cover nine years.
 fn stamp(now: Time) -> u32 {
     (now.0 >> 16) as u32
 }
 
-/// The windows of all known origin incarnations; the least recently used one is evicted.
+/// The windows for all known origin incarnations, with LRU eviction.
 #[derive(Debug, Default)]
 pub struct Seen {
     /// Indexes the rows by tag.
@@ -107,12 +107,12 @@ impl Seen {
         row.window = [0, 32, 64, 96].map(|from| (window >> from) as u32);
     }
 
-    /// The origin and incarnation of this tag, if a broadcast of it was received.
+    /// The origin and incarnation for this tag, if a broadcast with the tag has been received.
     pub fn origin(&self, tag: u32) -> Option<(HostId, u64)> {
         self.by_tag(tag).map(|row| (row.run.origin(), row.run.incarnation()))
     }
 
-    /// The latest run of the origin from which a broadcast was received.
+    /// The origin's latest incarnation from which a broadcast has been received.
     pub fn latest(&self, origin: HostId) -> Option<u64> {
         let runs = self.rows.iter().map(|row| row.run).filter(|run| run.origin() == origin);
         runs.map(Run::incarnation).max()
@@ -123,15 +123,15 @@ impl Seen {
         self.rows.len()
     }
 
-    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads the row of the origin with this
-    /// tag, if it is among the first.
+    /// Prefetches the row for this tag, if it is among the first rows; see
+    /// [`GossipNode::touch`](crate::GossipNode::touch).
     #[inline]
     pub fn touch(&self, tag: u32) -> u64 {
         let row = self.index.places(tag, self.rows.len().min(24)).next().and_then(|at| self.rows.get(at));
         row.map_or(0, |row| u64::from(row.tag ^ row.window[3]))
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.index.heap_bytes() + self.rows.capacity() * size_of::<Row>()
     }

@@ -1,17 +1,17 @@
-//! This peer's parent and children in each Plumtree broadcast tree, one small row per tree. When
-//! there is no room for another, the neighbour that is the parent of most trees loses the least
-//! recently used of them. As a result, a neighbour that forges origins displaces no trees of other
-//! neighbours.
+//! This peer's parent and children in each Plumtree broadcast tree, stored as one small row per
+//! tree. When the table is full, it evicts the least recently used tree of whichever neighbour is
+//! the parent in the most trees. A neighbour that forges origins therefore cannot displace other
+//! neighbours' trees.
 
 use super::index::Index;
 use crate::links::{LINKS_MAX, Link, LinkSet};
 
-/// This peer's place in one tree.
+/// This peer's position in one tree.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tree {
     /// The links along which broadcasts are forwarded.
     pub children: LinkSet,
-    /// The link by which broadcasts arrive; `None` at the origin, and when the link is down.
+    /// The link on which broadcasts arrive; `None` at the origin or if the link is down.
     pub parent: Option<Link>,
     /// The link that would recently have been faster than the parent.
     rival: Option<Link>,
@@ -49,7 +49,7 @@ impl Tree {
     }
 }
 
-/// The trees in which this peer has a place, by key.
+/// The trees that this peer belongs to, by key.
 #[derive(Debug, Default)]
 pub struct Trees {
     index: Index,
@@ -75,7 +75,7 @@ impl Trees {
         self.index.places(key, self.rows.len()).find(|at| self.rows[*at].0 == key)
     }
 
-    /// The tree, created if necessary; with `max` trees, another one is evicted.
+    /// Returns the tree, creating it if necessary. Evicts another tree if there are already `max`.
     pub fn plant(&mut self, key: u32, max: usize) -> &mut Tree {
         self.clock = self.clock.wrapping_add(1);
         let at = match self.place(key) {
@@ -124,15 +124,15 @@ impl Trees {
         self.rows.len()
     }
 
-    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads the tree with this key, if it is
-    /// among the first.
+    /// Prefetches the tree with this key, if it is among the first rows; see
+    /// [`GossipNode::touch`](crate::GossipNode::touch).
     #[inline]
     pub fn touch(&self, key: u32) -> u64 {
         let row = self.index.places(key, self.rows.len().min(24)).next().and_then(|at| self.rows.get(at));
         row.map_or(0, |row| u64::from(row.0))
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.index.heap_bytes() + self.rows.capacity() * size_of::<(u32, Tree)>()
     }

@@ -6,35 +6,35 @@ use crate::links::{Link, LinkSet};
 use crate::time::Time;
 use std::time::Duration;
 
-/// One broadcast that was announced.
+/// A broadcast that has been announced but not received.
 #[derive(Clone, Copy, Debug)]
 pub struct Want {
     pub short: Short,
-    /// When the first announcer would have delivered it if it had pushed it.
+    /// When the broadcast would have arrived had the first announcer pushed it.
     pub since: Time,
     /// When to ask the first or next announcer.
     pub due: Time,
-    /// Neighbours that have it or will soon have it.
+    /// Neighbours that have the broadcast or will have it soon.
     pub announcers: LinkSet,
-    /// Those of the announcers that certainly have it.
+    /// The announcers that are known to have the payload.
     pub holders: LinkSet,
     /// Neighbours asked in this round.
     pub asked: LinkSet,
-    /// Neighbours that requested it from this peer.
+    /// Neighbours that have requested the broadcast from this peer.
     pub wanted_by: LinkSet,
     /// Neighbours to which this peer relayed the scout.
     pub informed: LinkSet,
-    /// The first announcer; the entry counts against its share.
+    /// The first announcer, whose quota this entry counts against.
     pub first: Link,
     /// The number of rounds in which all announcers were asked without success.
     pub rounds: u8,
-    /// Whether to pull it, outside any tree.
+    /// Whether to pull the payload without joining a tree.
     pub pull: bool,
 }
 
 impl Want {
-    /// The next neighbour to ask: the first announcer, then those that certainly have it, then the
-    /// others.
+    /// The next neighbour to ask: the first announcer, then those known to have the payload, then
+    /// the rest.
     pub fn next(&mut self) -> Option<Link> {
         if self.announcers.without(self.asked).is_empty() {
             self.asked = LinkSet::default();
@@ -60,7 +60,7 @@ impl Want {
 #[derive(Debug, Default)]
 pub struct Wanted {
     wants: Vec<Want>,
-    /// At or before the earliest `due`.
+    /// A lower bound on the earliest `due`.
     due: Option<Time>,
 }
 
@@ -71,8 +71,8 @@ impl Wanted {
         self.place(short).ok().map(|at| &mut self.wants[at])
     }
 
-    /// Adds an entry unless it exists. Returns `false` if there are `max` entries, or `share`
-    /// entries of the same first announcer.
+    /// Adds an entry if it does not exist. Returns `false` if there are already `max` entries, or
+    /// `share` entries with the same first announcer.
     pub fn add(&mut self, want: Want, max: usize, share: usize) -> bool {
         let full = self.wants.len() >= max;
         if full || (self.wants.len() >= share && self.brought_up_by(want.first) >= share) {
@@ -136,7 +136,7 @@ impl Wanted {
         self.wants.len()
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.wants.capacity() * size_of::<Want>()
     }

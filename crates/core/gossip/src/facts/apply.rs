@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 struct Back {
     /// Items that the neighbour lacks.
     items: Vec<Item>,
-    /// Versions from which this peer needs the changes, because it lacks the base.
+    /// The local versions from which to request changes, for deltas whose base is missing.
     have: Vec<(u64, Version)>,
 }
 
@@ -32,8 +32,8 @@ struct ReceivedRecord<'a> {
 }
 
 impl Facts {
-    /// Applies the items that are new here, from a broadcast by `origin` or (`None`) from an
-    /// exchange. Returns how many were new.
+    /// Applies new items from a broadcast by `origin`, or from an exchange if `origin` is `None`.
+    /// Returns the number of new items.
     ///
     /// # Errors
     ///
@@ -249,7 +249,7 @@ impl Facts {
         body: &[u8],
         cx: &mut Cx<'_>,
     ) -> Result<(), Refused> {
-        // Anything that this run publishes supersedes the facts of an older run.
+        // Anything published in this incarnation supersedes facts from an older incarnation.
         let unsaid = self.own.counter == 0;
         if version < self.own && !unsaid || version == self.own && !differs {
             return Err(Refused::Stale);

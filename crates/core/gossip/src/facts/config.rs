@@ -2,81 +2,82 @@
 
 use std::time::Duration;
 
-/// Configuration of [`Facts`](super::Facts). The defaults suit cells of up to about ten thousand
+/// Configuration for [`Facts`](super::Facts). The defaults suit cells of up to about ten thousand
 /// peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FactsConfig {
-    /// The maximum size of one peer's facts in bytes, including keys and about five bytes per fact.
-    /// It must be the same at all peers. Sensible values: 512 to 16 Ki, and at least 100 less than
-    /// `chunk_bytes`.
+    /// The maximum size of one peer's facts in bytes, including keys and about five bytes of
+    /// overhead per fact. Must be the same on all peers. Sensible values: 512 bytes to 16 KiB, and
+    /// at least 100 bytes less than `chunk_bytes`.
     pub record_bytes_max: usize,
-    /// The maximum number of keys per peer; must be the same at all peers. Sensible values: 16 to
+    /// The maximum number of keys per peer. Must be the same on all peers. Sensible values: 16 to
     /// 256.
     pub keys_max: usize,
     /// The maximum number of peers whose facts are stored; more are rejected. Sensible value: twice
     /// the largest number of peers ever expected.
     pub hosts_max: usize,
-    /// The maximum size of all peers' facts together, in bytes. Sensible value: `hosts_max` times a
-    /// typical record.
+    /// The maximum total size of all peers' facts, in bytes. Sensible value: `hosts_max` times the
+    /// typical record size.
     pub total_bytes_max: usize,
-    /// The maximum size of all settings together in bytes, names included; must be the same at all
-    /// peers. Sensible values: up to 1 Mi.
+    /// The maximum total size of all settings in bytes, including names. Must be the same on all
+    /// peers. Sensible values: up to 1 MiB.
     pub settings_bytes_max: usize,
-    /// The maximum number of settings, including deleted ones; must be the same at all peers.
-    /// Sensible values: up to 16 Ki.
+    /// The maximum number of settings, including deleted settings. Must be the same on all peers.
+    /// Sensible values: up to 16,384.
     pub settings_max: usize,
     /// How long a change waits to be batched with others. Sensible values: 0 to 1 s.
     pub coalesce: Duration,
-    /// The minimum time between two broadcasts of this peer. Sensible values: 100 ms to 10 s. A
-    /// thousand peers that change constantly send a thousand broadcasts per interval.
+    /// The minimum interval between this peer's broadcasts. Sensible values: 100 ms to 10 s. A
+    /// thousand constantly changing peers send a thousand broadcasts per interval.
     pub broadcast_interval: Duration,
-    /// The maximum size of one broadcast in bytes; the rest goes with the next. Sensible values:
-    /// from `record_bytes_max` + 100 up to the limit of a broadcast.
+    /// The maximum broadcast size, in bytes. Any remainder is sent in the next broadcast. Sensible
+    /// values: from `record_bytes_max` + 100 up to the broadcast payload limit.
     pub broadcast_bytes_max: usize,
-    /// How often a peer compares its state with a random neighbour when nothing changes. Sensible
-    /// values: 10 s to 5 min; each costs 18 bytes.
+    /// How often an idle peer compares its state with a random neighbour. Each comparison costs 18
+    /// bytes. Sensible values: 10 s to 5 min.
     pub exchange_every: Duration,
-    /// The wait before repeating a comparison that found differences; doubles up to
+    /// The delay before repeating a comparison that found differences. It doubles each time, up to
     /// `exchange_every`. Sensible values: 1 to 10 s.
     pub retry: Duration,
-    /// The wait before fetching the next chunk while there is more. With `chunk_bytes` it limits
-    /// the load that a peer causes while it catches up. Sensible values: 10 ms to 1 s.
+    /// The delay between chunk fetches. Together with `chunk_bytes`, it limits the load caused by a
+    /// peer that is catching up. Sensible values: 10 ms to 1 s.
     pub next_chunk: Duration,
-    /// The maximum size of items in one response, in bytes. Sensible values: 8 Ki to 128 Ki.
+    /// The maximum total size of the items in one response, in bytes. Sensible values: 8 to 128
+    /// KiB.
     pub chunk_bytes: usize,
     /// Ranges with at most this many elements are listed, larger ones are split. Sensible values: 2
     /// to 16.
     pub list_max: usize,
-    /// The bytes per second that exchanges with one neighbour may take, in both directions; bursts
-    /// of four times as many are allowed. Sensible values: 256 Ki to 16 Mi.
+    /// The bandwidth limit for exchanges with one neighbour, in bytes per second, counting both
+    /// directions. Bursts of four times this amount are allowed. Sensible values: 256 KiB to 16
+    /// MiB.
     pub link_bytes_per_second: u32,
-    /// How often a peer probes another one, in turn. On average each peer is probed once per
-    /// interval, whatever the size of the cell. Sensible values: 1 to 30 min.
+    /// The interval between round-robin probes of other peers. On average each peer is probed once
+    /// per interval, regardless of cell size. Sensible values: 1 to 30 min.
     pub probe_every: Duration,
     /// How long to wait for the response to a probe. Sensible values: 1 to 30 s.
     pub probe_timeout: Duration,
     /// How long a peer that was reported as gone has to refute the report. Sensible values: 10 s to
     /// 10 min.
     pub grace: Duration,
-    /// How long a departed peer is remembered as such. A peer that was isolated for longer discards
-    /// its facts about others, because it could revive departed peers. Sensible values: an hour to
-    /// a week.
+    /// How long a departed peer's tombstone is kept. A peer that has been isolated for longer
+    /// discards its facts about other peers, to avoid resurrecting departed peers. Sensible values:
+    /// an hour to a week.
     pub horizon: Duration,
-    /// The maximum number of departed peers remembered; the oldest are evicted first. Sensible
-    /// values: `hosts_max` / 8 and more.
+    /// The maximum number of tombstones for departed peers. The oldest are evicted first. Sensible
+    /// values: at least `hosts_max` / 8.
     pub tombstones_max: usize,
-    /// The maximum number of peers that can be suspected of having left at the same time. Sensible
-    /// value: as many as may fail together; with fewer, the remaining reports spread by exchanges,
-    /// which takes longer.
+    /// The maximum number of peers that can be suspected of having left at any one time. Sensible
+    /// value: the number of peers that may fail together. With a lower limit, the remaining reports
+    /// spread more slowly, through anti-entropy.
     pub doubts_max: usize,
-    /// The maximum plausible growth of a peer's incarnation from the last known one. Sensible
-    /// values: 2^50 (35 years in microseconds) if incarnations are timestamps; less if they count
-    /// starts.
+    /// The largest plausible increase over a peer's last known incarnation. Sensible values: 2^50
+    /// (35 years in microseconds) if incarnations are timestamps, or less if they count restarts.
     pub incarnation_leap_max: u64,
-    /// The maximum plausible growth of a peer's counter from the last known one. Sensible values:
-    /// 2^24 and more.
+    /// The largest plausible increase over a peer's last known counter. Sensible values: at least
+    /// 2^24.
     pub counter_leap_max: u64,
-    /// Whether the owner of the node gets an event for every change of a fact or setting.
+    /// Whether the application receives an event for every change to a fact or setting.
     pub report_changes: bool,
 }
 
@@ -120,32 +121,33 @@ pub struct FactsCounters {
     pub same: u64,
     /// Messages sent.
     pub messages_out: u64,
-    /// Bytes of those messages.
+    /// The total size of the messages sent, in bytes.
     pub bytes_out: u64,
     /// Messages accepted.
     pub messages_in: u64,
-    /// Bytes of items sent in exchanges.
+    /// The total size of the items sent in exchanges, in bytes.
     pub item_bytes_out: u64,
     /// Items that were new to this peer.
     pub applied: u64,
-    /// Items that were known, or older than known ones.
+    /// Items that were duplicates or out of date.
     pub stale: u64,
-    /// Changes whose base was missing; it was requested.
+    /// Deltas whose base version was missing and had to be requested.
     pub gaps: u64,
-    /// Payloads handed to the broadcast.
+    /// Payloads passed to the broadcast layer.
     pub broadcasts: u64,
     /// Peers dropped because they left or cannot be reached.
     pub gone: u64,
-    /// Times this peer published its facts again because others had a forged or older version.
+    /// The number of times that this peer republished its facts because other peers held a forged
+    /// or older version.
     pub outbid: u64,
     /// Probes sent.
     pub probes: u64,
-    /// Rejected: the message does not decode.
+    /// Messages rejected because they could not be decoded.
     pub malformed: u64,
-    /// Rejected: the sender is not a neighbour.
+    /// Messages rejected because the sender was not a neighbour.
     pub strangers: u64,
-    /// Rejected: the message contradicts what is known, or exceeds a limit.
+    /// Messages rejected because they contradicted known state or exceeded a limit.
     pub implausible: u64,
-    /// Rejected: the sender exceeds its rate limit.
+    /// Messages rejected because the sender exceeded its rate limit.
     pub floods: u64,
 }

@@ -1,11 +1,11 @@
 //! Detection of departed peers by round-robin probing, as in SWIM.
 //!
-//! If every peer announced periodically that it is alive, each would pay for all others: for ten
-//! thousand peers with one announcement per hour, that is more than all other idle traffic. As a
-//! result, peers probe instead. Each peer probes the others in turn from a random start, one per
-//! `probe_every`, which costs the same in a cell of any size. A peer that loses a link also probes
-//! the former neighbour. (Random probes are from Das, Gupta and Motivala, "SWIM", DSN 2002; probing
-//! in turn is from its section 4.3.)
+//! With periodic heartbeat broadcasts, every peer would bear the cost of all the others. For ten
+//! thousand peers, even one heartbeat per hour would exceed all other idle traffic. Instead, each
+//! peer probes the others round-robin from a random starting point, one per `probe_every`, so the
+//! cost is independent of cell size. A peer that loses a link also probes the former neighbour.
+//! (Random probing is from Das, Gupta and Motivala, "SWIM", DSN 2002; round-robin probing is from
+//! section 4.3.)
 //!
 //! A peer that fails to respond twice is reported as gone, with its last known version. It has
 //! `grace` to publish a newer one. After that all peers drop its facts and remember it as gone at
@@ -47,8 +47,8 @@ struct Probe {
     version: Version,
     due: Time,
     tries: u8,
-    /// Whether the probe was sent and `due` is the timeout of the response; else the probe is sent
-    /// at `due`.
+    /// Whether the probe has been sent. If so, `due` is the response deadline; otherwise it is the
+    /// time to send the probe.
     asked: bool,
 }
 
@@ -61,7 +61,7 @@ pub enum Due {
     Gone(HostId, Version),
 }
 
-/// The state of the detection; see the module.
+/// The failure detector's state; see the module documentation.
 #[derive(Debug, Default)]
 pub struct Departed {
     doubts: BTreeMap<u64, Doubt>,
@@ -138,7 +138,7 @@ impl Departed {
         self.forget(now, config);
     }
 
-    /// Removes tombstones older than the horizon, and the oldest beyond the limit.
+    /// Removes tombstones older than the horizon, and evicts the oldest if the limit is exceeded.
     pub fn forget(&mut self, now: Time, config: &FactsConfig) {
         while let Some(&(since, place)) = self.buried.front() {
             if now.since(since) <= config.horizon && self.buried.len() <= config.tombstones_max {
@@ -151,7 +151,7 @@ impl Departed {
         }
     }
 
-    /// The version at which the peer is remembered as gone.
+    /// The version in the peer's tombstone, if any.
     pub fn gone_at(&self, place: u64) -> Option<Version> {
         self.tombstones.get(&place).map(|tombstone| tombstone.version)
     }
@@ -175,7 +175,7 @@ impl Departed {
         self.probes.len() < before
     }
 
-    /// Ends the wait for a response from an address that cannot be reached.
+    /// Stops waiting for a response from an unreachable address.
     pub fn unreachable(&mut self, addr: Addr, now: Time) {
         self.probes
             .iter_mut()
@@ -233,7 +233,7 @@ impl Departed {
         self.probes.iter().map(|probe| probe.due).chain(self.first_end).chain(self.turn).min()
     }
 
-    /// Approximate memory on the heap, in bytes.
+    /// Approximate heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         let doubts = self.doubts.len() * (size_of::<Doubt>() + 16);
         let tombstones = self.tombstones.len() * (size_of::<Tombstone>() + 16);

@@ -1,6 +1,6 @@
-//! The responses within an anti-entropy exchange (range-based set reconciliation). They are
-//! stateless: each response follows from the message and the local data. As a result, no state is
-//! kept per neighbour, and a lost message only delays the repair until the next exchange.
+//! Builds responses in an anti-entropy exchange (range-based set reconciliation). Each response
+//! depends only on the incoming message and local data, so no per-neighbour state is kept, and a
+//! lost message only delays repair until the next exchange.
 
 use super::forest::{DEPTH_MAX, Element, Forest, Prefix, short};
 use super::item::Item;
@@ -10,7 +10,7 @@ use super::version::Version;
 /// The maximum size of the ranges, lists and versions in one response, in bytes.
 const TALK_BYTES_MAX: usize = 48 << 10;
 
-/// A response under construction. What does not fit is left out, and `more` is set.
+/// A response under construction. Anything that does not fit is omitted, and `more` is set.
 #[derive(Debug)]
 pub struct FactsAnswer<'a, E> {
     forest: &'a Forest<E>,
@@ -93,8 +93,8 @@ impl<'a, E: Element> FactsAnswer<'a, E> {
         }
     }
 
-    /// Responds to the sums of a range's sixteen parts. They are shortened with the salt that came
-    /// with them.
+    /// Responds to a range's sixteen subrange sums, which are shortened using the accompanying
+    /// salt.
     pub fn compare(&mut self, range: &Range, salt: u16) {
         let ours = self.forest.subranges(range.prefix).map(|sum| (sum != 0).then(|| short(sum, salt)));
         for (at, (ours, theirs)) in ours.into_iter().zip(range.subranges).enumerate() {
@@ -145,7 +145,7 @@ impl<'a, E: Element> FactsAnswer<'a, E> {
         }
     }
 
-    /// The messages of the response, four at most.
+    /// Converts the response into at most four messages.
     pub fn messages(self) -> impl Iterator<Item = FactsMessage> {
         let FactsAnswer { set, salt, ranges, lists, have, items, more, .. } = self;
         let ranges = (!ranges.is_empty()).then_some(FactsMessage::Ranges { set, salt, ranges });

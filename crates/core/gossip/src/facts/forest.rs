@@ -34,8 +34,8 @@ pub fn mix(mut x: u64) -> u64 {
     x ^ (x >> 33)
 }
 
-/// Three bytes of a sum or fingerprint, which depend on the salt. If two different sums collide in
-/// one exchange (one chance in 16 million), they do not in the next.
+/// A salted three-byte digest of a sum or fingerprint. If two different sums collide in one
+/// exchange (one chance in 16 million), the next exchange tells them apart.
 pub fn short(sum: u64, salt: u16) -> u32 {
     (mix(sum ^ u64::from(salt).wrapping_mul(0x9E37_79B9_7F4A_7C15)) >> 40) as u32
 }
@@ -57,7 +57,7 @@ impl Prefix {
     /// The whole hash space.
     pub const ALL: Prefix = Prefix { bits: 0, depth: 0 };
 
-    /// Returns subrange `at` of the sixteen; `None` at the maximum depth.
+    /// Returns the subrange with index `at` (out of sixteen), or `None` at the maximum depth.
     pub fn child(self, at: usize) -> Option<Prefix> {
         (self.depth < DEPTH_MAX).then(|| Prefix {
             bits: self.bits | ((at as u64 & 15) << (60 - 4 * u32::from(self.depth))),
@@ -81,14 +81,14 @@ impl Prefix {
 
 /// An element of a [`Forest`].
 pub trait Element {
-    /// A hash of everything that must be equal at all peers; never 0.
+    /// A hash of all state that must match across peers; never 0.
     fn fingerprint(&self) -> u64;
     /// The version; the newer of two elements wins.
     fn version(&self) -> Version;
-    /// What a peer that has the element at version `since` lacks; the whole element for
+    /// The delta needed by a peer that has version `since`, or the whole element for
     /// [`Version::NONE`].
     fn item(&self, since: Version) -> Item;
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     fn heap_bytes(&self) -> usize;
 }
 
@@ -156,7 +156,7 @@ impl<V: Element> Forest<V> {
         }
     }
 
-    /// The sums of the sixteen parts of a range.
+    /// The sums of a range's sixteen subranges.
     pub fn subranges(&self, prefix: Prefix) -> [u64; 16] {
         let mut subranges = [0_u64; 16];
         if prefix.depth < 2 && !self.buckets.is_empty() {
@@ -199,7 +199,7 @@ impl<V: Element> Forest<V> {
         self.elements.iter().map(|(place, element)| (*place, element))
     }
 
-    /// Memory on the heap in bytes, with about a third added for tree nodes that are not full.
+    /// Heap usage in bytes, including about a third extra for partially filled tree nodes.
     pub fn heap_bytes(&self) -> usize {
         let each = size_of::<V>() + size_of::<u64>();
         let nodes = (self.elements.len() * each).div_ceil(3) * 4;

@@ -1,5 +1,5 @@
-//! The encoding of records, changes and settings. The payload of a broadcast consists of items
-//! only, and so does the result of an exchange.
+//! The encoding of records, changes and settings. Broadcast payloads and exchange results both
+//! consist solely of these items.
 //!
 //! ```text
 //! | 0 | host: u64 | addr | incarnation, counter, floor: varints | body: slice |        a whole record
@@ -29,7 +29,7 @@ pub enum Item {
         host: HostId,
         /// The address on which the owner accepts gossip.
         addr: Addr,
-        /// Its version.
+        /// The record version.
         version: Version,
         /// Retractions up to this counter have been discarded.
         floor: u64,
@@ -42,7 +42,7 @@ pub enum Item {
         host: HostId,
         /// The version after the changes.
         version: Version,
-        /// The counter that the changes build on.
+        /// The counter value that the changes are based on.
         base: u64,
         /// Retractions up to this counter have been discarded; at most `base`.
         floor: u64,
@@ -53,16 +53,16 @@ pub enum Item {
     Gone {
         /// The peer.
         host: HostId,
-        /// Its last known version.
+        /// The peer's last known version.
         version: Version,
     },
     /// A setting.
     Setting {
-        /// Its name.
+        /// The setting name.
         key: Bytes,
-        /// The higher version wins.
+        /// The setting version. The higher version wins.
         version: u64,
-        /// Its value; `None` when deleted.
+        /// The value; `None` if the setting was deleted.
         value: Option<Bytes>,
     },
 }
@@ -79,8 +79,8 @@ pub fn decode_items(payload: &Bytes) -> Result<Vec<Item>, DecodeError> {
     read_all(&mut Reader::over(payload.clone()), Item::read)
 }
 
-/// Reads elements until the bytes end. Each takes at least two bytes, so the allocation is bounded
-/// by the message.
+/// Reads elements to the end of the input. Each takes at least two bytes, so the allocation is
+/// bounded by the message size.
 pub(super) fn read_all<T>(
     reader: &mut Reader,
     read: impl Fn(&mut Reader) -> Result<T, DecodeError>,
@@ -93,7 +93,7 @@ pub(super) fn read_all<T>(
 }
 
 impl Item {
-    /// An upper bound of the encoded size in bytes, close to the real one.
+    /// A tight upper bound on the encoded size, in bytes.
     pub fn bytes_about(&self) -> usize {
         match self {
             Item::Whole { body, .. } => 60 + body.len(),

@@ -1,4 +1,4 @@
-//! The messages about facts and settings, and their wire format.
+//! Messages for replicating facts and settings, and their wire format.
 //!
 //! ```text
 //! 0x30 Digest   | sum of the records: u64 | sum of the settings: u64 |
@@ -16,8 +16,8 @@
 //! prefix        | depth in nibbles: u8 | the nibbles, padded with zeros to whole bytes |
 //! ```
 //!
-//! `set` is 0 for records and 1 for settings. The ranges of one message are in ascending order and
-//! do not overlap.
+//! `set` is 0 for records and 1 for settings. The ranges in a message are in ascending order and do
+//! not overlap.
 
 use super::forest::{DEPTH_MAX, Prefix};
 use super::item::{Item, read_all};
@@ -25,23 +25,24 @@ use super::version::Version;
 use crate::wire::{DecodeError, Reader, Writer};
 use bytes::Bytes;
 
-/// The tags of these messages.
+/// Message tags.
 pub mod tag {
-    /// See [`super::FactsMessage::Digest`]; likewise the others.
+    /// The tag for [`super::FactsMessage::Digest`]. The other tags are also named after their
+    /// variants.
     pub const DIGEST: u8 = 0x30;
-    /// Equal sums.
+    /// Reports that the sums match.
     pub const SAME: u8 = 0x31;
-    /// Sums of the parts of ranges.
+    /// Carries subrange sums.
     pub const RANGES: u8 = 0x32;
-    /// All elements of some ranges.
+    /// Lists all elements in the given ranges.
     pub const LISTING: u8 = 0x33;
     /// The versions that the sender has.
     pub const HAVE: u8 = 0x34;
     /// Records, changes and settings.
     pub const ITEMS: u8 = 0x35;
-    /// Asks a peer that may be gone to respond.
+    /// A liveness probe for a peer that may have left.
     pub const PROBE: u8 = 0x36;
-    /// The response.
+    /// The response to a probe.
     pub const ANSWER: u8 = 0x37;
 }
 
@@ -54,12 +55,12 @@ pub enum Set {
     Settings,
 }
 
-/// A range and the sums of its sixteen parts.
+/// A range and the sums of its sixteen subranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
     /// The range.
     pub prefix: Prefix,
-    /// Three bytes of the sum of each part; `None` if it is empty.
+    /// A three-byte digest of each subrange's sum; `None` for an empty subrange.
     pub subranges: [Option<u32>; 16],
 }
 
@@ -73,7 +74,7 @@ pub struct List {
     pub elements: Vec<(u64, u32)>,
 }
 
-/// A message of an exchange, or a probe. The module documentation shows the layout.
+/// An anti-entropy or probe message. See the module documentation for the layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FactsMessage {
     /// Starts an exchange.
@@ -85,18 +86,18 @@ pub enum FactsMessage {
     },
     /// Both sums are equal.
     Same,
-    /// The sums of the parts of ranges in which the two sides differ.
+    /// Subrange sums for the ranges in which the two sides differ.
     Ranges {
-        /// The set.
+        /// The set being compared.
         set: Set,
         /// The salt with which the sums are shortened.
         salt: u16,
         /// The ranges.
         ranges: Vec<Range>,
     },
-    /// All elements of the sender in ranges in which the two sides differ.
+    /// All of the sender's elements in the ranges where the two sides differ.
     Listing {
-        /// The set.
+        /// The set being compared.
         set: Set,
         /// The salt with which the fingerprints are shortened.
         salt: u16,
@@ -105,23 +106,23 @@ pub enum FactsMessage {
     },
     /// The versions that the sender has.
     Have {
-        /// The set.
+        /// The set being compared.
         set: Set,
         /// Whether the fingerprints differ, so that even an equal version must be sent.
         differ: bool,
         /// Hash positions and versions.
         elements: Vec<(u64, Version)>,
     },
-    /// Items that the other side lacks, or some of them.
+    /// Some or all of the items that the receiver lacks.
     Items {
         /// There are more items: the receiver should start another exchange after applying these.
         more: bool,
         /// The items.
         items: Vec<Item>,
     },
-    /// Asks a peer that may be gone to respond.
+    /// A liveness probe for a peer that may have left.
     Probe,
-    /// The response.
+    /// The response to a probe.
     Answer,
 }
 
@@ -168,7 +169,8 @@ impl FactsMessage {
         writer.finish()
     }
 
-    /// Decodes the message with this tag; [`DecodeError`] if no sender of this version writes it.
+    /// Decodes the message with this tag. Returns [`DecodeError`] for input that this protocol
+    /// version would never produce.
     pub fn decode(tag: u8, mut reader: Reader) -> Result<Self, DecodeError> {
         let message = match tag {
             tag::DIGEST => {

@@ -9,12 +9,12 @@ use crate::wire::Writer;
 use bytes::Bytes;
 
 impl Facts {
-    /// Publishes a fact about this peer, or changes its value; an equal value has no effect.
+    /// Publishes or updates a fact about this peer. Does nothing if the value is unchanged.
     ///
     /// # Errors
     ///
-    /// Returns [`Refused::TooLarge`] for the key or for all facts together, [`Refused::TooMany`]
-    /// for the number of keys; in that case nothing is changed.
+    /// Returns [`Refused::TooLarge`] if the key or the total size of the facts exceeds its limit,
+    /// or [`Refused::TooMany`] if there are too many keys. Nothing is changed on error.
     pub fn publish(&mut self, key: &str, value: &[u8], cx: &mut Cx<'_>) -> Result<(), Refused> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(Refused::TooLarge { what: "a fact's key", bytes: key.len(), max: KEY_BYTES_MAX });
@@ -26,7 +26,7 @@ impl Facts {
         self.say(Some((key, Some(value))), cx)
     }
 
-    /// Withdraws a fact of this peer.
+    /// Retracts one of this peer's facts.
     ///
     /// # Errors
     ///
@@ -38,15 +38,15 @@ impl Facts {
         self.say(Some((key, None)), cx)
     }
 
-    /// Prepares the departure: returns the payload to broadcast on the facts' channel before the
-    /// links are closed; `None` if this peer has no facts.
+    /// Prepares to leave. Returns the payload to broadcast on the facts channel before closing the
+    /// links, or `None` if this peer has no facts.
     pub fn leave(&mut self) -> Option<Bytes> {
         self.own_record()?;
         self.own = self.own.next();
         Some(encode_items(&[Item::Gone { host: self.me, version: self.own }]))
     }
 
-    /// The facts of this peer, in ascending order of keys.
+    /// This peer's facts, in ascending key order.
     pub fn own(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.own_record().into_iter().flat_map(Record::facts)
     }
@@ -93,8 +93,8 @@ impl Facts {
         Ok(())
     }
 
-    /// Publishes all facts of this peer again, with a higher version than the one that another peer
-    /// had.
+    /// Republishes all of this peer's facts with a version higher than `heard`, which another peer
+    /// reported.
     pub(super) fn outbid(&mut self, heard: Version, cx: &mut Cx<'_>) {
         let version = self.own.max(heard).next();
         if version.incarnation > INCARNATION_MAX {

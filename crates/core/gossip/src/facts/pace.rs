@@ -1,5 +1,4 @@
-//! Schedules anti-entropy exchanges with neighbours, and limits the bytes that each neighbour may
-//! cost with a token bucket.
+//! Schedules anti-entropy exchanges, and limits each neighbour's bandwidth with a token bucket.
 
 use super::config::FactsConfig;
 use crate::links::{Link, Links};
@@ -12,8 +11,8 @@ use std::time::Duration;
 struct Place {
     /// When to start the next exchange outside the periodic schedule.
     due: Option<Time>,
-    /// The wait until the next exchange if the last one found differences; zero while none are
-    /// known.
+    /// The delay before the next exchange if the last one found differences; zero if there are no
+    /// known differences.
     wait: Duration,
     /// When the neighbour's budget was last replenished.
     filled: Time,
@@ -21,7 +20,7 @@ struct Place {
     left: u32,
 }
 
-/// The schedule of exchanges; 48 bytes per link.
+/// The exchange schedule, which uses 48 bytes per link.
 #[derive(Debug, Default)]
 pub struct Pace {
     places: Vec<Place>,
@@ -31,9 +30,9 @@ pub struct Pace {
     newest: Option<Link>,
     /// When an exchange was last started.
     last: Option<Time>,
-    /// The neighbour of the exchange in progress, and the time of its last message.
+    /// The neighbour in the current exchange, and the time of the latest message.
     talk: Option<(Link, Time)>,
-    /// Whether that message was the one with which this peer started the exchange.
+    /// Whether this peer started the current exchange and has not yet received a response.
     unanswered: bool,
     /// The peer whose link went down during an exchange, and when.
     cut_off: Option<(HostId, Time)>,
@@ -52,14 +51,14 @@ impl Pace {
         &mut self.places[link.index()]
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.places.capacity() * size_of::<Place>()
     }
 
-    /// Records a new neighbour; `first` if there was none. A peer that was alone starts an exchange
-    /// at once. Otherwise one may follow soon, but not for every new link: when many peers join at
-    /// once, or a partition heals, the first exchange suffices.
+    /// Records a new neighbour. `first` is set if this peer had no neighbours, in which case an
+    /// exchange starts immediately. Otherwise an exchange may follow soon, but not for every new
+    /// link: when many peers join at once or a partition heals, the first exchange is enough.
     pub fn begin(&mut self, link: Link, first: bool, now: Time, config: &FactsConfig, rng: &mut dyn Rng) {
         let due = first.then(|| now + rng.random_range(Duration::ZERO..=Duration::from_secs(1)));
         let left = config.link_bytes_per_second.saturating_mul(4);
@@ -74,7 +73,7 @@ impl Pace {
         }
     }
 
-    /// Records that a neighbour is gone; `last` if there is none left.
+    /// Records the loss of a neighbour. `last` is set if no neighbours remain.
     pub fn end(&mut self, link: Link, who: HostId, last: bool, now: Time, config: &FactsConfig) {
         if self.talk.is_some_and(|(with, at)| with == link && now.since(at) < config.retry / 2) {
             self.cut_off = Some((who, now));
@@ -87,14 +86,14 @@ impl Pace {
         }
     }
 
-    /// Whether a message from this peer may belong to an exchange that was in progress when its
-    /// link went down; `true` once.
+    /// Whether a message from `who` may belong to an exchange that was interrupted by a link
+    /// failure. Returns `true` at most once.
     pub fn take_cut_off(&mut self, who: HostId, now: Time, config: &FactsConfig) -> bool {
         let cut_off = self.cut_off.take_if(|(whose, _)| *whose == who);
         cut_off.is_some_and(|(_, at)| now.since(at) < config.retry)
     }
 
-    /// Records a message of an exchange with the neighbour, sent or received.
+    /// Records that an exchange message was sent to or received from the neighbour.
     pub fn talks(&mut self, link: Link, now: Time) {
         (self.talk, self.unanswered) = (Some((link, now)), false);
     }
@@ -105,8 +104,8 @@ impl Pace {
             && self.talk.is_some_and(|(with, at)| with == link && now.since(at) < config.retry / 2)
     }
 
-    /// Whether an exchange with another neighbour seems to be in progress. Two at a time would find
-    /// the same differences and transfer them twice.
+    /// Whether an exchange with another neighbour appears to be in progress. Concurrent exchanges
+    /// would find the same differences and transfer them twice.
     pub fn is_busy(&self, link: Link, now: Time, config: &FactsConfig) -> bool {
         self.talk.is_some_and(|(with, at)| with != link && now.since(at) < config.retry / 2)
     }
@@ -140,10 +139,10 @@ impl Pace {
         place.wait = Duration::ZERO;
     }
 
-    /// Records that an exchange brought changes that no broadcast delivered. The other neighbours
-    /// may lack them too, for example after a partition, so exchanges with them are scheduled. This
-    /// happens at most once per `exchange_every`; otherwise two peers that receive changes all the
-    /// time would compare all the time.
+    /// Records that an exchange found changes that broadcasts had missed. Other neighbours may also
+    /// lack them, for example after a partition, so exchanges with those neighbours are scheduled.
+    /// This happens at most once per `exchange_every`; otherwise two peers receiving a steady
+    /// stream of changes would compare continuously.
     pub fn pass_on(
         &mut self,
         link: Option<Link>,
@@ -170,7 +169,8 @@ impl Pace {
         Link::from_index(at)
     }
 
-    /// The neighbour for the periodic exchange, if it is due: the newest one, else a random one.
+    /// Picks the neighbour for the periodic exchange, if one is due: the newest neighbour, or
+    /// otherwise a random one.
     pub fn take_turn(
         &mut self,
         links: &Links,

@@ -60,8 +60,8 @@ impl Facts {
                     Ok(())
                 }
                 FactsMessage::Answer => Err(Refused::Stale),
-                // Links change most when a peer returns after an absence, and then the items that
-                // it missed may be in flight.
+                // Link churn is highest when a peer rejoins, which is also when the items that it
+                // missed may be in flight.
                 FactsMessage::Items { items, .. }
                     if self.pace.take_cut_off(from.id, cx.now, &self.config) =>
                 {

@@ -1,6 +1,6 @@
-//! The facts of one peer, stored in their wire format.
+//! One peer's facts, stored in wire format.
 //!
-//! A body consists of its entries in ascending order of keys:
+//! A record body is a sequence of entries in ascending key order:
 //!
 //! ```text
 //! | key length u8 | key | counter varint | value length + 1, or 0 if retracted: varint | value |
@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The maximum length of a fact's key, in bytes.
 pub const KEY_BYTES_MAX: usize = 64;
 
-/// The latest change of one key.
+/// The latest change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The key.
@@ -30,7 +30,7 @@ pub struct Entry<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// An iterator over the entries of a checked body. With an unchecked body it stops at the first
+/// An iterator over the entries in a validated body. On an unvalidated body, it stops at the first
 /// malformed entry.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
@@ -91,8 +91,9 @@ pub fn write(entry: Entry<'_>, body: &mut Writer) {
     }
 }
 
-/// Checks that bytes are a valid body of a peer at `counter`: complete entries, keys of 1 to
-/// [`KEY_BYTES_MAX`] bytes in ascending order, and counters from 1 to `counter`.
+/// Validates a record body at version `counter`. Entries must be complete, keys must be 1 to
+/// [`KEY_BYTES_MAX`] bytes long and in ascending order, and counters must be between 1 and
+/// `counter`.
 pub fn check(body: &Bytes, counter: u64) -> Result<(), DecodeError> {
     let mut reader = Reader::over(body.clone());
     let mut last = Bytes::new();
@@ -133,7 +134,7 @@ pub struct Record {
     pub host: HostId,
     /// The address on which the owner accepts gossip.
     pub addr: Addr,
-    /// The owner's latest change.
+    /// The version of the owner's latest change.
     pub version: Version,
     /// Retractions up to this counter have been discarded; a peer with an older version needs the
     /// whole record.
@@ -143,7 +144,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// A record with a checked body.
+    /// Creates a record from a validated body.
     pub fn new(host: HostId, addr: Addr, version: Version, floor: u64, body: &[u8]) -> Self {
         let mut record = Self { host, addr, version, floor, fingerprint: 0, body: body.into() };
         record.fingerprint = record.hash();
@@ -159,7 +160,7 @@ impl Record {
             rest = back;
         }
         rest.copy_from_slice(&self.addr.octets());
-        // Never 0, so that the sum of a single element differs from the sum of none.
+        // Never return 0, so that a single element's sum differs from the empty sum.
         xxh3_64_with_seed(&self.body, xxh3_64_with_seed(&about, 0)).max(1)
     }
 
@@ -168,12 +169,12 @@ impl Record {
         &self.body
     }
 
-    /// The entries in ascending order of keys, including retracted ones.
+    /// The entries in ascending key order, including retractions.
     pub fn entries(&self) -> Entries<'_> {
         entries(&self.body)
     }
 
-    /// The facts in ascending order of keys.
+    /// The facts in ascending key order.
     pub fn facts(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.entries().filter_map(|entry| entry.value.map(|value| (entry.key, value)))
     }
@@ -221,8 +222,8 @@ impl Record {
         Record::new(self.host, addr, version, version.counter, &body.finish())
     }
 
-    /// Decides between two bodies with the same version, if they ever differ. Any rule would do, as
-    /// long as all peers share it.
+    /// Breaks a tie between different bodies with the same version. The rule is arbitrary, but must
+    /// be the same on all peers.
     pub fn beats(&self, other: &Record) -> bool {
         (&self.body, self.addr, self.floor) > (&other.body, other.addr, other.floor)
     }

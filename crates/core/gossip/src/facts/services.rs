@@ -1,5 +1,5 @@
-//! Service discovery: which peers offer which service, at which address, and in what health. A
-//! service is a fact like any other.
+//! Service discovery: the peers that offer each service, with their addresses and health. Services
+//! are published as ordinary facts.
 
 use super::Facts;
 use crate::addr::Addr;
@@ -8,7 +8,7 @@ use crate::wire::{Reader, Writer};
 use bytes::Bytes;
 use skein_model::HostId;
 
-/// The key prefix of facts that offer a service; the service's name follows.
+/// The key prefix for service facts. It is followed by the service name.
 pub const SERVICE_PREFIX: &str = "service/";
 
 /// The health of a peer, as determined by [`crate::health`].
@@ -16,9 +16,9 @@ pub const SERVICE_PREFIX: &str = "service/";
 pub enum Standing {
     /// No failures are known.
     Healthy,
-    /// Some peers cannot reach it.
+    /// The peer is unreachable from some other peers.
     Suspected,
-    /// So many peers could not reach it that it gets no requests for a while.
+    /// Enough peers have failed to reach the peer that it temporarily receives no requests.
     Avoided,
 }
 
@@ -34,22 +34,22 @@ pub struct Offer {
 }
 
 impl Facts {
-    /// Publishes that this peer offers a service at an address.
+    /// Advertises a service on this peer at the given address.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Facts::publish`].
+    /// Returns any error from [`Facts::publish`].
     pub fn offer(&mut self, name: &str, addr: Addr, cx: &mut Cx<'_>) -> Result<(), Refused> {
         let mut value = Writer::bare(19);
         value.addr(addr);
         self.publish(&[SERVICE_PREFIX, name].concat(), &value.finish(), cx)
     }
 
-    /// Withdraws a service of this peer.
+    /// Stops advertising a service on this peer.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Facts::retract`].
+    /// Returns any error from [`Facts::retract`].
     pub fn withdraw(&mut self, name: &str, cx: &mut Cx<'_>) -> Result<(), Refused> {
         self.retract(&[SERVICE_PREFIX, name].concat(), cx)
     }

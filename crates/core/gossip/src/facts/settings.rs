@@ -1,9 +1,9 @@
 //! Settings: a last-writer-wins map of named values, replicated to all peers, in which the highest
 //! version wins.
 //!
-//! A deleted setting keeps its name and version forever: a peer that was away for a year must learn
-//! that it was deleted, and settings are few. As a result, deleted settings count towards the
-//! limits, and setting one again needs no additional room.
+//! A deleted setting keeps its name and version forever, because even a peer that has been offline
+//! for a year must learn of the deletion, and there are few settings. Deleted settings therefore
+//! count towards the limits, and recreating one needs no additional slot.
 
 use super::forest::{Element, Forest, mix};
 use super::item::{Item, SETTING_KEY_BYTES_MAX};
@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// One setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setting {
-    /// Its name.
+    /// The setting name.
     pub key: Box<str>,
     /// The higher version wins. If two are equal, the greater value in byte order wins, and a value
     /// wins over a deletion.
@@ -66,7 +66,7 @@ pub struct Settings {
     bytes: usize,
 }
 
-/// The limits of the settings.
+/// Limits on the stored settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub(super) count: usize,
@@ -88,7 +88,7 @@ impl Settings {
             .filter_map(|(_, it)| it.value.as_deref().map(|value| (&*it.key, it.version, value)))
     }
 
-    /// The size of names and values, in bytes.
+    /// The total size of all names and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -97,8 +97,8 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// Returns [`Refused::Stale`] when it is not newer, [`Refused::TooMany`] and
-    /// [`Refused::TooLarge`] when it does not fit.
+    /// Returns [`Refused::Stale`] if the setting is not newer, and [`Refused::TooMany`] or
+    /// [`Refused::TooLarge`] if it does not fit.
     pub(super) fn put(
         &mut self,
         key: &str,

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The changes that wait to be broadcast.
+/// Changes waiting to be broadcast.
 #[derive(Debug, Default)]
 pub struct Spread {
-    /// The version of this peer's facts that was broadcast last.
+    /// The most recently broadcast version of this peer's facts.
     sent: Version,
     /// When to broadcast this peer's facts or the report of a departed peer.
     own: Option<Time>,
@@ -65,13 +65,14 @@ impl Spread {
         }
     }
 
-    /// Schedules the report that a peer is gone.
+    /// Schedules a departure report for a peer.
     pub fn gone(&mut self, place: u64, host: HostId, version: Version, now: Time, config: &FactsConfig) {
         self.gone.insert(place, (host, version));
         self.own(now, config);
     }
 
-    /// Cancels that report: another peer sent it, or the peer has published a newer version.
+    /// Cancels a departure report, because another peer has sent it or the reported peer has
+    /// published a newer version.
     pub fn gone_was_sent(&mut self, place: u64) {
         self.gone.remove(&place);
     }
@@ -87,7 +88,7 @@ impl Spread {
         self.ready.pop_front()
     }
 
-    /// Approximate memory on the heap, in bytes.
+    /// Approximate heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         let ready = self.ready.iter().map(|it| it.len() + size_of::<Bytes>()).sum::<usize>();
         self.settings.len() * 16 + self.gone.len() * 40 + ready

@@ -1,4 +1,4 @@
-//! Facts of several peers on a simulated network.
+//! Tests fact replication between peers on a simulated network.
 
 mod bad_input;
 mod bytes_spent;
@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// One peer of the network.
+/// A simulated peer.
 struct Node {
     peer: Peer,
     facts: Facts,
@@ -47,7 +47,7 @@ struct Net {
     loss: u32,
     /// Peers in different groups cannot reach each other.
     groups: Vec<u8>,
-    /// Bytes of all messages except broadcasts.
+    /// The total size of all messages except broadcasts, in bytes.
     bytes: u64,
     broadcasts: u64,
     config: Arc<FactsConfig>,
@@ -59,7 +59,7 @@ fn peer(at: usize) -> Peer {
 }
 
 impl Net {
-    /// `count` peers without links.
+    /// Creates `count` unconnected peers.
     fn of(count: usize, seed: u64) -> Self {
         Self::with(count, seed, FactsConfig::default())
     }
@@ -164,7 +164,7 @@ impl Net {
         for effect in out.effects {
             let (to, bytes) = match effect {
                 Effect::Send { to, bytes } => (to, bytes.to_bytes()),
-                // Connections are free in this test.
+                // This test does not model connection costs.
                 Effect::Close { .. } => continue,
                 other => panic!("facts do not ask for {other:?}"),
             };
@@ -215,7 +215,7 @@ impl Net {
         }
     }
 
-    /// Advances time to the next event, at most to `end`; `false` if there was none.
+    /// Advances time to the next event, but not past `end`. Returns `false` if there was no event.
     fn tick(&mut self, end: Time) -> bool {
         let due = self.nodes.iter().enumerate().filter(|(_, it)| it.up);
         let due = due.filter_map(|(at, it)| Some((it.facts.next_deadline()?, at))).min();
@@ -277,7 +277,7 @@ impl Net {
         Some(String::from_utf8(value.to_vec()).unwrap())
     }
 
-    /// The sums of the peers that are up.
+    /// The fingerprint sums of all running peers.
     fn sums(&self) -> Vec<(u64, u64)> {
         self.nodes.iter().filter(|it| it.up).map(|it| it.facts.sums()).collect()
     }

@@ -3,8 +3,8 @@
 
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The maximum incarnation. This limit and the next are above any number that an owner reaches in
-/// normal operation. As a result, an owner can always supersede a forged version of its facts.
+/// The maximum incarnation. This limit and `COUNTER_MAX` exceed any value reached in normal
+/// operation, so an owner can always supersede a forged version of its facts.
 pub const INCARNATION_MAX: u64 = 1 << 60;
 
 /// The maximum counter; one change per microsecond takes nine years to reach it.
@@ -12,13 +12,13 @@ pub const COUNTER_MAX: u64 = 1 << 48;
 
 /// The version of a peer's facts, or of a setting (whose incarnation is 0).
 ///
-/// Ordered by incarnation, which grows with each start of the owner, then by counter, which grows
-/// with each change.
+/// Versions are ordered by incarnation, which increases each time the owner starts, and then by
+/// counter, which increases with each change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version {
     /// The owner's incarnation.
     pub incarnation: u64,
-    /// The change within that run; the first is 1.
+    /// The change number within the incarnation, starting at 1.
     pub counter: u64,
 }
 
@@ -26,8 +26,7 @@ impl Version {
     /// Lower than every real version; stands for "no data".
     pub const NONE: Version = Version { incarnation: 0, counter: 0 };
 
-    /// The next version of the same owner. When the counter is used up, the next incarnation
-    /// starts.
+    /// The owner's next version. When the counter is exhausted, the incarnation is incremented.
     pub fn next(self) -> Version {
         match self.counter.checked_add(1) {
             Some(counter) if counter <= COUNTER_MAX => Version { counter, ..self },
@@ -58,7 +57,7 @@ impl Version {
     }
 }
 
-/// Returns the value, or an error if it is greater than any valid sender writes.
+/// Returns the value, or an error if it exceeds the maximum that a valid sender would write.
 pub(super) fn bounded(value: u64, max: u64, what: &'static str) -> Result<u64, DecodeError> {
     if value <= max { Ok(value) } else { Err(DecodeError::Range(what)) }
 }

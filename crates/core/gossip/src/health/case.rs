@@ -17,11 +17,11 @@ pub(super) struct Accusation {
 #[derive(Clone, Debug)]
 pub(super) struct Case {
     pub(super) host: HostId,
-    /// The number of its latest known refutation.
+    /// The host's latest known refutation number.
     pub(super) number: RefutationNumber,
     pub(super) accusations: Vec<Accusation>,
     pub(super) state: State,
-    /// When it entered that state.
+    /// When the host entered its current state.
     pub(super) since: Time,
     /// When this record last changed.
     pub(super) touched: Time,
@@ -34,13 +34,13 @@ pub(super) struct Case {
 }
 
 impl Case {
-    /// Adds an accusation; a repeated one by the same peer replaces the first.
+    /// Adds an accusation, replacing any earlier accusation from the same peer.
     pub(super) fn accuse(&mut self, by: HostId, at: Time, most: usize) {
         self.touched = self.touched.max(at);
         if let Some(accusation) = self.accusations.iter_mut().find(|it| it.by == by) {
             accusation.at = accusation.at.max(at);
         } else if self.accusations.len() < most {
-            // Accusers beyond the limit would not change the judgement.
+            // Accusers beyond the limit would not affect the result.
             self.accusations.push(Accusation { by, at });
         }
     }
@@ -50,7 +50,7 @@ impl Case {
         self.accusations.iter().filter(move |it| now.since(it.at) < window)
     }
 
-    /// Whether it is suspected or avoided.
+    /// Whether the host is suspected or avoided.
     pub(super) fn is_out_of_use(&self) -> bool {
         matches!(self.state, State::Suspected | State::Avoided { .. })
     }

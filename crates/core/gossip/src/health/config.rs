@@ -1,8 +1,8 @@
-//! Configuration and counters of the health component.
+//! Failure detector configuration and counters.
 
 use std::time::Duration;
 
-/// When peers are suspected, and for how long.
+/// Failure detector thresholds and timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthConfig {
     /// How many different peers must accuse a peer before it is suspected; 2 to 8. With 1, any peer
@@ -11,8 +11,8 @@ pub struct HealthConfig {
     pub quorum: usize,
     /// How long an accusation remains valid; 10 s to 2 min.
     pub window: Duration,
-    /// How long a suspected peer has to refute; several times the duration of a broadcast: 2 s to
-    /// 30 s.
+    /// How long a suspected peer has to send a refutation; 2 s to 30 s. It should be several times
+    /// the broadcast latency.
     pub suspected_for: Duration,
     /// How long a peer is avoided the first time; 5 s to 1 min. The period doubles each time the
     /// peer is avoided again.
@@ -30,15 +30,15 @@ pub struct HealthConfig {
     pub refutations_max: u8,
     /// The minimum time between a peer's own refutations; 1 s to 1 min.
     pub refute_every: Duration,
-    /// The minimum time between a peer's broadcasts about health; 500 ms to 10 s.
+    /// The minimum interval between a peer's health broadcasts; 500 ms to 10 s.
     pub every: Duration,
-    /// The unit of the random wait before an accusation: the time in which a broadcast reaches most
-    /// peers, 100 ms to 1 s.
+    /// The slot length for the random delay before an accusation; 100 ms to 1 s. It should match
+    /// the time that a broadcast takes to reach most peers.
     pub slot: Duration,
     /// After this many health broadcasts within [`HealthConfig::window`], a peer delays its own
     /// accusations; 20 to 1,000.
     pub heard_max: u32,
-    /// The maximum number of hosts on record; 64 to 4,096, at no more than about 250 bytes each.
+    /// The maximum number of tracked hosts; 64 to 4,096. Each uses up to about 250 bytes.
     pub hosts_max: usize,
     /// The maximum number of accusations stored per host; from [`HealthConfig::quorum`] to 16.
     pub accusers_max: usize,
@@ -81,11 +81,11 @@ pub struct HealthCounters {
     pub refuted: u32,
     /// Peers that became suspected in this peer's view.
     pub suspected: u32,
-    /// Payloads that do not decode.
+    /// Payloads that could not be decoded.
     pub malformed: u32,
-    /// Items that the sender must not send, such as a refutation for another peer.
+    /// Items that the sender was not allowed to send, such as a refutation for another peer.
     pub implausible: u32,
-    /// Accusations older than the window or than the refutation.
+    /// Accusations that had expired or already been refuted.
     pub stale: u32,
     /// Accusations that exceeded the accuser's quota or the limit on tracked hosts.
     pub flooded: u32,

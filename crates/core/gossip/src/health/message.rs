@@ -1,4 +1,4 @@
-//! The payload of broadcasts about health.
+//! The payload format for health broadcasts.
 
 use crate::wire::{DecodeError, Reader, Writer};
 use bytes::Bytes;
@@ -8,19 +8,19 @@ use std::time::Duration;
 /// The maximum number of items in one payload.
 pub const ITEMS_MAX: usize = 32;
 
-/// The first byte of the payload: the version of its format.
+/// The format version, stored in the first byte of the payload.
 const FORM: u8 = 1;
 
-/// The unit of ages.
+/// The resolution of encoded ages.
 const AGE_STEP: Duration = Duration::from_millis(100);
 
-/// Orders the refutations of a peer, including across restarts. It voids refutations and
-/// accusations with lower numbers.
+/// Orders a peer's refutations, including across restarts. A refutation invalidates all refutations
+/// and accusations with lower numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct RefutationNumber {
     /// The peer's incarnation.
     pub incarnation: u64,
-    /// The refutation within that run; 0 before the first.
+    /// The refutation count within the incarnation; 0 before the first refutation.
     pub counter: u32,
 }
 
@@ -38,11 +38,11 @@ pub enum Notice {
 /// A statement in a payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HealthItem {
-    /// The host it is about.
+    /// The host that the statement refers to.
     pub host: HostId,
     /// The kind of statement.
     pub notice: Notice,
-    /// The number of the host's latest refutation known to the sender; for a refutation its own
+    /// The host's latest refutation number known to the sender. In a refutation, this is the new
     /// number.
     pub number: RefutationNumber,
     /// The time between the observation and the broadcast; encoded in steps of 100 ms.

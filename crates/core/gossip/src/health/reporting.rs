@@ -9,7 +9,7 @@ use crate::time::Time;
 use rand::Rng;
 use std::time::Duration;
 
-/// An item that waits to be broadcast.
+/// An item waiting to be broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
     pub(super) item: HealthItem,
@@ -38,7 +38,8 @@ impl Health {
                 at += 1;
                 continue;
             } else if busy && pending.item.notice != Notice::Refuted {
-                // The channel is busy. Another random wait limits the load of the whole overlay.
+                // The channel is busy, so add another random delay to limit the load on the
+                // overlay.
                 let wait = rng.next_u64() % (self.config.window.as_micros() as u64).max(1);
                 self.pending[at].due = now + self.config.slot * 2 + Duration::from_micros(wait);
                 at += 1;
@@ -55,7 +56,7 @@ impl Health {
         if !items.is_empty() {
             self.last_published = Some(now);
             bump(&mut self.counters.published);
-            // At most one payload per call, and it is taken before the next call.
+            // Each call produces at most one payload, which is consumed before the next call.
             self.payload = Some(encode_items(&items));
         }
     }
@@ -67,9 +68,9 @@ impl Health {
         ours && others < self.config.quorum
     }
 
-    /// How long to wait for the accusations of others. The wait falls into the last slot with a
-    /// probability of 1/2, into the one before with 1/4, and so on. The number of slots is the
-    /// binary logarithm of the number of peers, so about one peer is expected in the first slot.
+    /// How long to wait for other peers to accuse first. The delay falls in the last slot with
+    /// probability 1/2, in the preceding slot with probability 1/4, and so on. There are
+    /// log2(peers) slots, so about one peer is expected in the first slot.
     pub(super) fn patience(&self, peers: usize, rng: &mut dyn Rng) -> Duration {
         let slots = (peers.max(1)).ilog2() + 1;
         let early = rng.next_u64().leading_zeros().min(slots - 1);

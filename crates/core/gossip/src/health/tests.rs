@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Peers that receive each other's broadcasts within 300 ms, except for the deaf ones.
+/// Simulated peers that receive each other's broadcasts within 300 ms, unless marked as deaf.
 struct World {
     peers: Vec<Health>,
     deaf: Vec<usize>,
@@ -350,7 +350,8 @@ proptest! {
         }
     }
 
-    /// Fewer accusers than a quorum have no effect, whatever they send, and memory stays bounded.
+    /// Accusers that fall short of a quorum have no effect, whatever they send, and memory use
+    /// stays bounded.
     #[test]
     fn two_accusers_condemn_nobody_whatever_they_say(
         words in prop::collection::vec((1_u64..3, prop::collection::vec(any::<u8>(), 0..40), 3_u64..6, 0_u8..3, any::<u32>()), 0..60),

@@ -1,11 +1,12 @@
 //! The address book, which extends HyParView's passive view: a few hundred contacts, two bytes each
 //! if they are in one network and on the same port.
 //!
-//! It is one list in three sections, `| passive | idle | doubtful |`. The front is HyParView's
-//! passive view: recently learnt contacts. A contact that a newer one displaces moves to the idle
-//! section, which is a sample of all contacts ever learnt. A dialled contact is doubtful until a
-//! message comes from it; so there is no separate list of open dials, and no contact is dialled
-//! twice. Doubtful contacts are kept, because the other side of a partition is among them.
+//! The book is one list with three sections, `| passive | idle | doubtful |`. The first is
+//! HyParView's passive view, which holds recently learnt contacts. Contacts displaced from it move
+//! to the idle section, which is a sample of all contacts ever learnt. A dialled contact is
+//! doubtful until a message is received from it, so no separate list of pending dials is needed and
+//! no contact is dialled twice. Doubtful contacts are retained because they include peers on the
+//! other side of a partition.
 
 use crate::addr::Addr;
 use halves::Halves;
@@ -18,7 +19,7 @@ mod halves;
 /// reserved, RFC 1112). The rest of that half is an index into `networks`.
 const ODD: u32 = 0xF000;
 
-/// The number of such indexes; a book holds fewer contacts.
+/// The number of possible network indexes, which exceeds the number of contacts in a book.
 const NETWORKS_MAX: usize = 0x1000;
 
 /// The prefix and port of contacts that use IPv6 or a different port from this peer's. An entry
@@ -42,7 +43,8 @@ pub(crate) struct Book {
 }
 
 impl Book {
-    /// `port`: the port of this peer, which most others are expected to use as well.
+    /// Creates an empty book. `port` is this peer's port, which most other peers are expected to
+    /// use too.
     pub(crate) fn new(port: u16) -> Self {
         Self { entries: Halves::default(), networks: Vec::new(), passive: 0, doubtful: 0, port }
     }
@@ -96,8 +98,8 @@ impl Book {
         }
     }
 
-    /// Adds a contact that another peer named to the passive view. A known one keeps its state. If
-    /// the book is full, a random contact is removed.
+    /// Adds a contact referred by another peer to the passive view. A known contact keeps its
+    /// state. If the book is full, a random contact is evicted.
     pub(crate) fn hear_of(&mut self, addr: Addr, limits: Limits, rng: &mut dyn Rng) -> bool {
         !self.has(addr) && self.take_in(addr, limits, rng)
     }
@@ -126,7 +128,7 @@ impl Book {
         true
     }
 
-    /// A message came from the contact, so it is no longer doubtful.
+    /// Clears a contact's doubtful status after a message is received from it.
     pub(crate) fn trust(&mut self, addr: Addr) {
         if let Some(at) = self.find(addr).filter(|at| *at >= self.trusted()) {
             self.swap_into(at, Section::Idle);
@@ -163,7 +165,7 @@ impl Book {
         }
     }
 
-    /// Removes the contact, because it left.
+    /// Removes a contact that has left.
     pub(crate) fn forget(&mut self, addr: Addr) {
         if let Some(at) = self.find(addr) {
             self.remove(at);
@@ -212,7 +214,7 @@ impl Book {
         sample
     }
 
-    /// Memory in use, inline and on the heap, in bytes.
+    /// Inline and heap memory usage, in bytes.
     pub(crate) fn state_bytes(&self) -> usize {
         size_of::<Self>()
             + self.entries.heap_bytes()
@@ -254,8 +256,8 @@ impl Book {
         at
     }
 
-    /// Removes a random contact: a doubtful one if there are more than their limit, else one
-    /// outside the passive view.
+    /// Evicts a random contact: a doubtful contact if that section is over its limit, or otherwise
+    /// any contact outside the passive view.
     fn forget_one(&mut self, limits: Limits, rng: &mut dyn Rng) {
         let from = if self.doubted() > limits.doubtful { self.trusted() } else { usize::from(self.passive) };
         let from = from.min(self.entries.len() - 1);
@@ -285,13 +287,13 @@ impl Book {
         true
     }
 
-    /// The entry of an IPv4 address with this peer's port.
+    /// Encodes an IPv4 address that uses this peer's port.
     #[inline]
     fn near(&self, addr: Addr) -> Option<u32> {
         addr.v4().filter(|ip| addr.port() == self.port && ip >> 16 < ODD)
     }
 
-    /// The entry of any other address; adds its network if it is new.
+    /// Encodes an address that `near` cannot represent, adding its network if necessary.
     fn far(&mut self, addr: Addr) -> Option<u32> {
         let network = Network::of(addr);
         let known = self.networks.iter().position(|it| *it == Some(network));
@@ -305,7 +307,7 @@ impl Book {
         Self::entry(place, addr)
     }
 
-    /// The entry of an address whose network is at index `place`.
+    /// Encodes an address whose network is at index `place`.
     fn entry(place: usize, addr: Addr) -> Option<u32> {
         let [.., a, b, _, _] = addr.octets();
         Some((ODD + place as u32) << 16 | u32::from(u16::from_be_bytes([a, b])))
@@ -331,7 +333,7 @@ impl Network {
     }
 }
 
-/// Size limits of a [`Book`] and its sections.
+/// Size limits for a [`Book`] and its sections.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) contacts: usize,

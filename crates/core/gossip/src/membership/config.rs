@@ -6,72 +6,74 @@ use crate::links::LINKS_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Configuration of the membership.
+/// Membership protocol configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MembershipConfig {
     /// The target number of links; a peer may hold one more for a while. 3 to 12. With fewer links
     /// the overlay can become disconnected, and each additional link costs a heartbeat.
     pub active: usize,
-    /// Contacts in the passive view. 10 to 100, well below `contacts`.
+    /// The size of the passive view, 10 to 100. It should be well below `contacts`.
     pub passive: usize,
-    /// Contacts in the address book, including the passive view. 50 to 4,000. With 128 the
-    /// survivors find each other when 95 of 100 peers die, with 600 when 99 do.
+    /// The size of the address book, including the passive view, 50 to 4,000. With 128 contacts,
+    /// the survivors reconnect after 95% of peers fail; with 600, after 99% fail.
     ///
-    /// A contact takes 2 bytes if all are in one network (the same first two bytes of IPv4, and
+    /// A contact takes 2 bytes if all contacts are in one network (the same IPv4 /16 prefix and
     /// this peer's port), and 3 bytes with up to 256 networks. With more networks it takes 4 bytes,
-    /// and three quarters as many fit. Each network of IPv6 (the first fourteen bytes) or of
-    /// another port takes 17 bytes more.
+    /// and capacity drops to three quarters. Each IPv6 network (fourteen-byte prefix) or network
+    /// with a different port takes an additional 17 bytes.
     pub contacts: usize,
-    /// Hops of a newcomer's request before it splits into separate walks. 0 to 6.
+    /// The number of hops that a join request travels before splitting into separate walks, 0 to 6.
     pub spread_hops: u8,
-    /// Hops of each walk that looks for links (ARWL in the paper). 4 to 16. A walk ends at a random
-    /// peer if its length is the logarithm of the number of peers to the base `active` - 1.
+    /// The length in hops of each random walk that looks for links (ARWL in the paper), 4 to 16. A
+    /// walk ends at a random peer if its length is the logarithm of the peer count to base
+    /// `active` - 1.
     pub walk_hops: u8,
-    /// Contacts sent along with a new link. 0 to 32. When many peers join at once, a higher number
-    /// makes the early ones known to more of the others.
+    /// The number of contacts sent with a new link, 0 to 32. When many peers join at once, a higher
+    /// value makes early joiners more widely known.
     pub link_known: usize,
-    /// A peer sends a heartbeat over a link on which it has sent nothing for this long. 0.2 to 5 s.
+    /// The heartbeat interval on an otherwise idle link, 0.2 to 5 s.
     pub beat: Duration,
     /// A peer probes a neighbour that has been silent for this long. 1.3 to 2 times `beat`.
     pub probe: Duration,
     /// A neighbour that has been silent for this long is considered dead. Must exceed `probe` plus
     /// the round-trip time of a slow link.
     pub dead: Duration,
-    /// Wait between rounds of dialling. 0.1 to 1 s; about the round trips that it takes to connect.
+    /// The delay between dialling rounds, 0.1 to 1 s. It should roughly match the time needed to
+    /// establish a connection.
     pub dial_wait: Duration,
     /// The maximum number of dials in one round. 4 to 64.
     pub dials: usize,
-    /// How long to wait for walks to bring links, and for a contact to respond to a join. 0.5 to 5
-    /// s; more than `walk_hops` + `spread_hops` hops take.
+    /// How long to wait for walks to produce links, and for a contact to respond to a join, 0.5 to
+    /// 5 s. It should exceed the time needed for `walk_hops` + `spread_hops` hops.
     pub walk_wait: Duration,
-    /// The longest wait before all contacts are tried again after none responded; the first wait is
-    /// a 64th of it. 5 to 120 s.
+    /// The maximum backoff before retrying all contacts after none has responded, 5 to 120 s. The
+    /// initial backoff is 1/64 of this value.
     pub retry_wait: Duration,
-    /// Wait between attempts to reach a doubtful contact, while there are any. 2 to 60 s.
+    /// The interval between attempts to reach doubtful contacts, 2 to 60 s.
     pub mend_wait: Duration,
     /// How many times a peer moves within the overlay, once per `mend_wait`, if it admitted other
     /// peers while it was joining itself, as about half of all peers do when they start together. 0
     /// to 20. When 10,000 peers start at the same instant, the mean path length becomes 1.02 times
     /// a random graph's with eight moves, 1.07 times with five, and 2.8 times with none.
     pub moves: u8,
-    /// Wait between shuffles while the address book has room, and after the death of a neighbour. 2
-    /// to 30 s.
+    /// The shuffle interval while the address book is not full, and after a neighbour fails, 2 to
+    /// 30 s.
     pub shuffle_young_wait: Duration,
-    /// The interval between shuffles in all other cases. 10 to 600 s.
+    /// The steady-state shuffle interval, 10 to 600 s.
     pub shuffle_wait: Duration,
-    /// Hops of a shuffle when the address book is full. 2 to 10.
+    /// The number of hops per shuffle when the address book is full, 2 to 10.
     pub shuffle_hops: u8,
-    /// Hops of a shuffle while the address book has room. 2 to 24. Each hop makes the peer known to
-    /// one more peer, regardless of when that peer joined.
+    /// The number of hops per shuffle while the address book is not full, 2 to 24. Each hop
+    /// advertises this peer to one more peer, regardless of when that peer joined.
     pub shuffle_young_hops: u8,
-    /// Contacts exchanged by a shuffle while the address book has room. Up to
+    /// The number of contacts exchanged per shuffle while the address book is not full, up to
     /// [`ADDRS_MAX`](super::ADDRS_MAX).
     pub shuffle_young: u8,
-    /// Contacts exchanged by a shuffle when the address book is full. 4 to 16.
+    /// The number of contacts exchanged per shuffle when the address book is full, 4 to 16.
     pub shuffle_count: u8,
-    /// The rate limit for relayed messages and messages from peers that are not neighbours, per
-    /// second. Senders other than the neighbour that sent most of them get twice as many. 1,000 to
-    /// 100,000.
+    /// The per-second rate limit for relayed messages and messages from non-neighbours, 1,000 to
+    /// 100,000. The limit is doubled for all senders except the neighbour that sent the majority of
+    /// these messages.
     pub flood: u32,
 }
 
@@ -125,7 +127,7 @@ impl MembershipConfig {
             shuffle_wait: self.shuffle_wait.max(moment),
             ..(*self).clone()
         };
-        // An unchanged configuration stays shared between all peers of a process.
+        // If nothing was clamped, keep sharing the configuration between all peers in the process.
         if bounded == *self { self } else { Arc::new(bounded) }
     }
 

@@ -24,20 +24,20 @@ impl Membership {
         Some(link)
     }
 
-    /// Records a message to a peer; any message replaces a heartbeat.
+    /// Records a message sent to a peer. Any message counts as a heartbeat.
     pub(crate) fn sent(&mut self, to: Addr, now: Time) {
         if let Some(link) = self.links.find_addr(to) {
             self.links.clock(link).note_sent(now);
         }
     }
 
-    /// Sends the heartbeats that are due, probes silent neighbours and drops dead ones. The first
-    /// messages it sends are already recorded in the links' clocks; returns their number, so that
-    /// the caller skips [`Self::sent`] for them.
+    /// Sends due heartbeats, probes silent neighbours and drops dead neighbours. Returns the number
+    /// of leading messages whose send times are already recorded, so that the caller can skip
+    /// [`Self::sent`] for them.
     pub(super) fn look_at_links(&mut self, step: &mut Step<'_>) -> usize {
         let before = step.out.effects.len();
         let now = step.now;
-        // Plain integers, because this is the most frequent work of a peer.
+        // Use plain integers, because this is a peer's hottest path.
         let [beat, probe, dead_after] =
             [self.config.beat, self.config.probe, self.config.dead].map(|wait| wait.as_micros() as u64);
         let early = (self.config.beat - self.config.beat / EARLIER).as_micros() as u64;
@@ -94,8 +94,8 @@ impl Membership {
         }
     }
 
-    /// Handles a heartbeat from a peer that assumes a link that does not exist here. The link is
-    /// accepted if this peer needs one, and rejected otherwise.
+    /// Handles a heartbeat on a link that exists only on the sender's side. The link is accepted if
+    /// this peer needs one, and rejected otherwise.
     pub(super) fn adopt(&mut self, from: Peer, step: &mut Step<'_>) -> Result<(), Refused> {
         self.serve(None, step.now)?;
         if self.links.len() < self.config.active && !self.is_past(from, step.now) {

@@ -1,4 +1,4 @@
-//! The messages of the membership, and their wire format.
+//! Membership messages and their wire format.
 
 use crate::addr::{Addr, Peer};
 use crate::wire::{DecodeError, Frame, Reader, Writer};
@@ -12,9 +12,10 @@ pub const HOPS_MAX: u8 = 32;
 /// What a walk or a dialling peer is looking for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkGoal {
-    /// Two links: a place in the middle of an existing link.
+    /// Two links, obtained by splitting an existing link.
     Two,
-    /// One link: with a peer that has too few, or one end of a link of a peer that has too many.
+    /// One link, either to a peer that has too few links or taken over from a peer that has too
+    /// many.
     One,
 }
 
@@ -30,18 +31,18 @@ pub enum MembershipMessage {
     /// `0x11 | hops: u8 | peer |`: a join request on its way to the peer where it splits into
     /// walks.
     Spread {
-        /// Hops before it splits.
+        /// The number of hops remaining before the request splits.
         hops: u8,
-        /// The joiner.
+        /// The joining peer.
         joiner: Peer,
     },
     /// `0x12 for two, 0x13 for one | hops: u8 | peer |`: a random walk that looks for links.
     Walk {
-        /// How many links.
+        /// The number of links requested.
         want: WalkGoal,
-        /// Hops before it ends.
+        /// The number of hops remaining.
         hops: u8,
-        /// The peer that needs them.
+        /// The peer that needs the links.
         joiner: Peer,
     },
     /// `0x14 for two, 0x15 for one |`: the sender asks the receiver for links.
@@ -59,7 +60,7 @@ pub enum MembershipMessage {
         /// The peer that expects a link from the receiver.
         instead: Option<Peer>,
     },
-    /// `0x19 |` or `0x1A | peer |`: like `Unlink`, and the sender is about to stop.
+    /// `0x19 |` or `0x1A | peer |`: like `Unlink`, but the sender is also shutting down.
     Leave {
         /// The peer that expects a link from the receiver.
         instead: Option<Peer>,
@@ -67,22 +68,22 @@ pub enum MembershipMessage {
     /// `0x1B | hops: u8 | count: u8 | address |`: a random walk to a peer to exchange contacts
     /// with.
     Shuffle {
-        /// Hops before it ends.
+        /// The number of hops remaining.
         hops: u8,
-        /// How many contacts are wanted.
+        /// The number of contacts requested.
         count: u8,
-        /// The peer that started it.
+        /// The peer that started the shuffle.
         origin: Addr,
     },
-    /// `0x1C | addresses |`: contacts for the origin of a shuffle, from the peer where it ended.
-    /// The origin is expected to return some.
+    /// `0x1C | addresses |`: contacts sent to a shuffle's origin by the peer where the shuffle
+    /// ended. The origin is expected to reply with contacts of its own.
     Offer {
-        /// Contacts.
+        /// The contacts offered.
         known: Vec<Addr>,
     },
     /// `0x1D | addresses |`: contacts in response to an offer.
     Return {
-        /// Contacts.
+        /// The contacts sent in return.
         known: Vec<Addr>,
     },
 }
@@ -93,7 +94,7 @@ impl MembershipMessage {
     /// A [`MembershipMessage::Probe`] as bytes.
     pub(crate) const PROBE: Frame = Frame::bare(0x01);
 
-    /// The tag.
+    /// Returns the message's tag byte.
     pub fn tag(&self) -> u8 {
         match self {
             Self::Beat => 0x00,
@@ -157,7 +158,7 @@ impl MembershipMessage {
         writer.frame()
     }
 
-    /// Decodes the message after its tag. Any input yields either a message or an error.
+    /// Decodes the fields that follow the tag. Any input yields either a message or an error.
     pub fn decode(tag: u8, mut reader: Reader) -> Result<Self, DecodeError> {
         let message = match tag {
             0x00 => Self::Beat,
@@ -202,7 +203,7 @@ fn read_hops(reader: &mut Reader) -> Result<u8, DecodeError> {
 
 /// `| short: u8 | long: u8 | port: u16 be, if short > 0 | IPv4: 4 bytes × short | address × long |`
 ///
-/// Most peers listen on the same port, which is then written once.
+/// Most peers listen on the same port, so that port is encoded only once.
 fn write_addrs(writer: &mut Writer, addrs: &[Addr]) {
     let addrs = &addrs[..addrs.len().min(ADDRS_MAX)];
     let port = addrs.iter().find(|addr| addr.v4().is_some()).map(|addr| addr.port());

@@ -1,9 +1,9 @@
-//! Repair of HyParView's active view when it has too few links: by random walks in normal
-//! operation, and by dialling growing numbers of contacts after failures.
+//! Refills HyParView's active view when it has too few links, using random walks in normal
+//! operation and dialling progressively more contacts after failures.
 //!
-//! A round of dials keeps a certain number of dials in flight. A refused dial is replaced at once.
-//! Silent ones are abandoned at the end of the round, and the next round has twice as many. When
-//! all contacts have been tried, they all become eligible again after a growing wait.
+//! Each round keeps a fixed number of dials in flight. A refused dial is replaced immediately.
+//! Unanswered dials are abandoned at the end of the round, and the next round makes twice as many.
+//! Once all contacts have been tried, they become eligible again after an increasing backoff.
 
 use super::{Membership, MembershipMessage, Phase, Step, WalkGoal};
 use crate::addr::Addr;
@@ -31,12 +31,12 @@ pub(super) struct Refill {
     died_at: Time,
     /// Dials in flight in this round.
     under_way: u16,
-    /// Refused dials of this round that were replaced.
+    /// The number of refused dials replaced in this round.
     made_up: u16,
     round: u8,
     /// How many times all contacts were tried without success.
     sweeps: u8,
-    /// Neighbours that died shortly after each other.
+    /// The number of neighbours that failed in quick succession.
     deaths: u8,
     /// All contacts were tried; the next round starts over.
     exhausted: bool,
@@ -64,12 +64,12 @@ impl Refill {
         self.deaths >= DISASTER_DEATHS
     }
 
-    /// Whether a join request is in flight or its walks may be.
+    /// Whether a join request, or any of its walks, may still be in flight.
     pub(super) fn joins(&self) -> bool {
         self.by == By::Joining && self.under_way > 0
     }
 
-    /// Resets all waits, so that the search starts at once.
+    /// Resets all backoff timers, so that the search starts immediately.
     pub(super) fn hurry(&mut self) {
         *self = Self { died_at: self.died_at, ..Self::default() };
     }
@@ -85,7 +85,7 @@ impl Refill {
         *self = Self { died_at, deaths, ..Self::default() };
     }
 
-    /// Records the death of a neighbour.
+    /// Records a neighbour failure.
     pub(super) fn died(&mut self, now: Time) {
         if now.since(self.died_at) > DISASTER {
             self.deaths = 0;
@@ -96,8 +96,8 @@ impl Refill {
 }
 
 impl Membership {
-    /// Starts, continues or ends the search for links. Called after everything that may have
-    /// changed their number.
+    /// Starts, continues or ends the search for links. Called after any event that may have changed
+    /// the link count.
     pub(super) fn tend(&mut self, step: &mut Step<'_>) {
         if matches!(self.phase, Phase::New | Phase::Left) {
             return;
@@ -115,8 +115,9 @@ impl Membership {
         let wait = if urgent { Duration::ZERO } else { self.config.dial_wait };
         let at = self.refill.at.unwrap_or(step.now + wait);
         let at = if urgent && self.refill.round == 0 && !self.refill.exhausted { step.now } else { at };
-        // After a death, a walk gets its full time only if a single link is missing. Without a
-        // death, peers are still settling after a start, and dials would disturb them.
+        // After a neighbour failure, wait for the full walk timeout only if a single link is
+        // missing. If there was no failure, the overlay is still settling after startup, and
+        // dialling would disrupt it.
         let walking = self.refill.round > 0 && self.refill.by == By::Walking;
         let overtaken = walking && self.refill.deaths > 0 && links + 1 < active;
         let at = if overtaken && !self.refill.exhausted { step.now } else { at };
@@ -128,7 +129,7 @@ impl Membership {
         }
     }
 
-    /// Records a failed dial; a refused one may be replaced in the same round.
+    /// Records a failed dial. A refused dial may be replaced in the same round.
     pub(super) fn dial_failed(&mut self, addr: Addr, why: Unreachable) {
         self.book.doubt(addr);
         let refill = &mut self.refill;
@@ -176,7 +177,7 @@ impl Membership {
         };
         let by = refill.by;
         let wait = if by == By::Dialling { self.config.dial_wait } else { self.config.walk_wait };
-        // Jitter keeps peers that lost each other at the same moment from retrying in step.
+        // Jitter prevents peers that were disconnected at the same time from retrying in lockstep.
         let jitter = wait.mul_f64(step.rng.random_range(0.0..0.2));
         self.refill.at = Some(step.now + wait + jitter);
         if by == By::Walking {
@@ -186,7 +187,7 @@ impl Membership {
         }
     }
 
-    /// Dials until as many dials are in flight as this round wants.
+    /// Dials contacts until this round's target number of dials is in flight.
     fn dial_more(&mut self, step: &mut Step<'_>) {
         let short = self.config.active.saturating_sub(self.links.len());
         let (wanted, most) = match self.refill.by {
@@ -202,7 +203,8 @@ impl Membership {
         while usize::from(self.refill.under_way) < wanted {
             let Some(addr) = self.book.draw(step.rng) else { return self.exhausted(step) };
             if self.links.find_addr(addr).is_some() {
-                // A neighbour needs no dial. `draw` has marked it as doubtful, so the loop ends.
+                // There is no need to dial a neighbour. `draw` has marked it as doubtful, so the
+                // loop still terminates.
                 continue;
             }
             self.refill.under_way += 1;
@@ -218,8 +220,8 @@ impl Membership {
         }
     }
 
-    /// Handles the case that all contacts were tried: asks the neighbours for links, and schedules
-    /// a new attempt with all contacts.
+    /// Called once all contacts have been tried. Asks the neighbours for links, and schedules
+    /// another pass through the contacts.
     fn exhausted(&mut self, step: &mut Step<'_>) {
         let neighbours: Vec<Addr> = self.links.iter().map(|(_, it)| it.peer.addr).collect();
         neighbours.into_iter().for_each(|addr| self.book.trust(addr));

@@ -7,21 +7,20 @@ use crate::links::{Link, LinkSet};
 use crate::time::Time;
 use rand::RngExt;
 
-/// A doubtful contact that is tried again is removed with a probability of one in this many, unless
-/// it responds.
+/// Each retry of a doubtful contact removes it with probability 1/`TRIES`, unless it responds.
 const TRIES: u32 = 8;
 
-/// The maximum number of outstanding responses to offers; some never come.
+/// The maximum number of outstanding responses to offers. Some responses never arrive.
 const RETURNS_MAX: u8 = 8;
 
 /// The number of contacts to notify in one step after a mass failure.
 const CALLED: u16 = 8;
 
-/// Shuffles at the short interval after the death of a neighbour.
+/// The number of shuffles run at the short interval after a neighbour fails.
 const HURRIED: u8 = 3;
 
-/// After this many consecutive exchanges with hardly any new contact, the overlay counts as smaller
-/// than the address book.
+/// After this many consecutive exchanges yield almost no new contacts, the overlay is assumed to be
+/// smaller than the address book.
 const BARREN: u8 = 3;
 
 /// The schedule and state of contact exchanges.
@@ -29,11 +28,11 @@ const BARREN: u8 = 3;
 pub(super) struct Shuffling {
     at: Time,
     mend_at: Time,
-    /// Remaining shuffles at the short interval, because of a neighbour's death.
+    /// The number of short-interval shuffles remaining after a neighbour failure.
     hurry: u8,
-    /// Consecutive exchanges that brought hardly any new contact.
+    /// The number of consecutive exchanges that yielded almost no new contacts.
     barren: u8,
-    /// Contacts requested by this peer's shuffle in flight; 0 if there is none.
+    /// The number of contacts requested by this peer's in-flight shuffle; 0 if there is none.
     asked: u8,
     /// Responses expected from peers whose shuffles ended here.
     returns: u8,
@@ -63,10 +62,10 @@ impl Membership {
         self.shuffle.at = self.shuffle.at.min(step.now + soon.mul_f64(step.rng.random_range(0.5..1.5)));
     }
 
-    /// Schedules some moves within the overlay. It is called when a newcomer becomes a neighbour of
-    /// a peer that is still joining itself. Then many peers have just started and link to the
-    /// nearest ones, which does not produce a random graph. Moving after the peer has learnt of
-    /// more distant ones corrects that.
+    /// Schedules several moves within the overlay. Called when a newcomer links to a peer that is
+    /// itself still joining, which indicates that many peers have just started and are linking to
+    /// their nearest peers. The resulting graph is not random. Moving once more distant peers are
+    /// known corrects this.
     pub(super) fn begin_to_move(&mut self) {
         self.shuffle.moves = self.config.moves;
     }
@@ -109,9 +108,9 @@ impl Membership {
         if origin == step.me.addr {
             return Ok(());
         }
-        // Every peer on the way learns the origin's address. A random walk visits all peers equally
-        // often, so in the long run each is known to equally many others, independent of when and
-        // through which contact it joined.
+        // Every peer on the path learns the origin's address. A random walk visits all peers
+        // equally often, so all peers eventually become equally well known, regardless of when and
+        // through which contact they joined.
         self.hear_from(Some(link), origin, step);
         let mut back = LinkSet::default();
         back.insert(link);
@@ -192,8 +191,8 @@ impl Membership {
         }
     }
 
-    /// Sends a heartbeat to some contacts. A peer that lacks links takes a heartbeat from an
-    /// unknown peer as an offer of a link; others decline.
+    /// Sends heartbeats to several contacts. A peer that needs links treats a heartbeat from an
+    /// unknown peer as a link offer; other peers decline.
     fn call_survivors(&mut self, step: &mut Step<'_>) {
         self.shuffle.mend_at = step.now + self.config.dial_wait.mul_f64(step.rng.random_range(0.75..1.25));
         if self.links.len() < self.config.active {
@@ -214,9 +213,10 @@ impl Membership {
         self.expect(1, step.now);
     }
 
-    /// Tries a random doubtful contact again, and moves next to it if it responds. The more
-    /// contacts are doubtful, the more often a trusted one is tried instead, which may be on the
-    /// far side of a partition. Scheduled moves go to any trusted contact.
+    /// Retries a random doubtful contact, and moves next to it in the overlay if it responds. As
+    /// the number of doubtful contacts grows, a trusted contact is tried instead more often,
+    /// because it may be on the other side of a partition. Scheduled moves go to any trusted
+    /// contact.
     pub(super) fn mend_if_due(&mut self, step: &mut Step<'_>) {
         if self.shuffle.mend_at > step.now {
             return;

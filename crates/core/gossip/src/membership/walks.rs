@@ -8,16 +8,16 @@ use crate::links::{Link, LinkSet};
 use rand::RngExt;
 use std::time::Duration;
 
-/// A walk that reaches a neighbour of the joiner goes on. To leave room for that, it may end this
-/// many hops early.
+/// A walk that reaches one of the joiner's neighbours must continue. To allow for this, a walk may
+/// end this many hops early.
 const SPARE_HOPS: u8 = 2;
 
 /// A link younger than this is the last to be dropped as surplus.
 const YOUNG: Duration = Duration::from_secs(2);
 
 impl Membership {
-    /// Handles the join request of a newcomer that uses this peer as its contact. The newcomer
-    /// becomes a neighbour if there is room, and its walks start.
+    /// Handles a join request from a newcomer that uses this peer as its contact. Adds the newcomer
+    /// as a neighbour if there is room, and starts its walks.
     pub(super) fn handle_join(&mut self, from: Peer, step: &mut Step<'_>) -> Result<(), Refused> {
         self.serve(self.links.find(from), step.now)?;
         self.forget_past_links(from, step);
@@ -136,8 +136,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Handles a peer that dialled this one because it needs links; it gets them as if its walk had
-    /// ended here.
+    /// Handles a direct link request, as if the sender's walk had ended at this peer.
     pub(super) fn handle_neighbour(
         &mut self,
         from: Peer,
@@ -218,12 +217,12 @@ impl Membership {
         }
     }
 
-    /// Ends the search of a joiner that a neighbour named and that is not a neighbour itself.
+    /// Completes the link search for a non-neighbour that was referred by a neighbour.
     fn settle_named(&mut self, want: WalkGoal, joiner: Peer, step: &mut Step<'_>) {
         self.take_word_of(joiner, step, |this, step| this.settle(want, joiner, step))
     }
 
-    /// Ends the search of a joiner that is not a neighbour: gives it the links it wants.
+    /// Completes the link search for a non-neighbour by giving it the requested links.
     fn settle(&mut self, want: WalkGoal, joiner: Peer, step: &mut Step<'_>) {
         let (links, active) = (self.links.len(), self.config.active);
         match want {
@@ -237,7 +236,7 @@ impl Membership {
         }
     }
 
-    /// Drops a random neighbour and points it at `to`.
+    /// Drops a random neighbour and redirects it to `to`.
     fn hand_over(&mut self, to: Peer, step: &mut Step<'_>) {
         if let Some(link) = self.any_link(LinkSet::default(), step)
             && let Some(neighbour) = self.take_down(link, Down::Dropped, step)
@@ -247,7 +246,7 @@ impl Membership {
         }
     }
 
-    /// With two links too many, introduces two neighbours to each other and drops both.
+    /// If this peer has two surplus links, introduces two neighbours to each other and drops both.
     fn introduce_surplus(&mut self, step: &mut Step<'_>) {
         while self.links.len() >= self.config.active + 2 {
             let mut young = LinkSet::default();
@@ -274,13 +273,13 @@ impl Membership {
     }
 
     fn unlink_from(&mut self, peer: Peer, instead: Option<Peer>, step: &mut Step<'_>) {
-        // The other end closes the connection, so that its messages in flight still arrive.
+        // Let the other end close the connection, so that its in-flight messages still arrive.
         self.send(peer.addr, &MembershipMessage::Unlink { instead }, step);
         self.book.make_passive(peer.addr, self.config.limits(), step.rng);
     }
 
-    /// Removes links to a peer that asks for one. That peer has restarted or lost the link,
-    /// regardless of the local state.
+    /// Removes any existing links to a peer that is requesting a link. Whatever the local state
+    /// says, that peer has restarted or lost the link.
     fn forget_past_links(&mut self, from: Peer, step: &mut Step<'_>) {
         let past: Vec<Link> = self
             .links
@@ -300,7 +299,7 @@ impl Membership {
         }
     }
 
-    /// `true` with a probability of one in `n`.
+    /// Returns `true` with probability 1/`n`.
     pub(super) fn once_in(&self, n: u32, step: &mut Step<'_>) -> bool {
         step.rng.random_range(0..n.max(1)) == 0
     }

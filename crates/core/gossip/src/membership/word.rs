@@ -1,5 +1,4 @@
-//! Limits on trust in unverified referrals: how much this peer does because another peer named a
-//! third one.
+//! Limits how far this peer acts on unverified referrals, in which one peer names another.
 //!
 //! Walks name a joiner, unlinks name a substitute, and shuffles name dozens of contacts. An honest
 //! joiner waits for a link from the peer where its walk ended, and asking it first would add two
@@ -23,31 +22,32 @@ const BROKEN_MAX: u8 = 2;
 /// How long referrals are distrusted after the last failure.
 const CAUTION: Duration = Duration::from_secs(30);
 
-/// New contacts that a neighbour can bring in a burst while the address book is full. They displace
-/// at most a third of the book.
+/// The burst quota of new contacts per neighbour while the address book is full. One burst
+/// displaces at most a third of the book.
 const NAMES_MAX: u8 = 160;
 
-/// The interval at which the quota grows by one; about as often as honest exchanges bring a new
-/// contact.
+/// The interval at which the quota is replenished by one, roughly matching the rate at which honest
+/// exchanges yield new contacts.
 const NAME_EVERY: Duration = Duration::from_secs(4);
 
-/// The maximum number of messages per second to named peers that are not neighbours.
+/// The maximum number of messages per second to referred peers that are not neighbours.
 const ADDRESSED_MAX: u16 = 256;
 
-/// The index of the quota that all peers without a link share.
+/// The index of the quota shared by all non-neighbours.
 const STRANGERS: usize = LINKS_MAX;
 
-/// The state of these limits.
+/// The state used to enforce referral limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Word {
-    /// Contacts charged to each neighbour, by its link, and to all other peers. Each count falls by
-    /// one per [`NAME_EVERY`].
+    /// The number of contacts charged to each neighbour, indexed by link, and to all non-neighbours
+    /// combined. Each count decreases by one every [`NAME_EVERY`].
     names: [u8; LINKS_MAX + 1],
-    /// Unproven links that failed, the last of them at `broken_at`.
+    /// The number of unproven links that have failed, most recently at `broken_at`.
     broken: u8,
-    /// Messages to named peers in this second.
+    /// The number of messages sent to referred peers in the current second.
     pub(super) addressed: u16,
-    /// When the quotas last grew, and when an unproven link last failed, in milliseconds.
+    /// When the quotas were last replenished, and when an unproven link last failed, in
+    /// milliseconds.
     names_at: u32,
     broken_at: u32,
 }
@@ -58,7 +58,7 @@ impl Default for Word {
     }
 }
 
-/// Milliseconds, which wrap around every 49 days.
+/// Converts a time to milliseconds, wrapping around every 49 days.
 fn clock(now: Time) -> u32 {
     (now.0 / 1000) as u32
 }
@@ -82,7 +82,7 @@ impl Word {
 }
 
 impl Membership {
-    /// Records the end of a link, for any reason.
+    /// Records that a link went down, for any reason.
     pub(super) fn link_ended(&mut self, link: Link, why: Down, now: Time) {
         if self.unproven.has(link) && why != Down::Dropped {
             self.word.broken = self.word.broken.saturating_add(1);
@@ -91,13 +91,13 @@ impl Membership {
         self.unproven.remove(link);
     }
 
-    /// Whether a link may be made to a peer only because another peer named it.
+    /// Whether a referral alone is currently enough to create a link.
     fn takes_word(&mut self, now: Time) -> bool {
         let word = &mut self.word;
         if word.broken > 0 && clock(now).wrapping_sub(word.broken_at) > CAUTION.as_millis() as u32 {
             word.broken = 0;
         }
-        // While this peer lacks links, a false referral costs it no existing link.
+        // While this peer is short of links, a false referral cannot displace an existing link.
         let lacking = self.links.len() < self.config.active;
         word.broken < BROKEN_MAX && (lacking || self.unproven.len() < (self.config.active / 2).max(1))
     }
@@ -118,7 +118,8 @@ impl Membership {
         }
     }
 
-    /// Offers a link by a heartbeat: an unknown peer that lacks links accepts it, others decline.
+    /// Offers a link by sending a heartbeat. The recipient accepts if it needs links, and declines
+    /// otherwise.
     fn offer(&mut self, peer: Peer, step: &mut Step<'_>) {
         if self.may_address(step.now) {
             self.expect(1, step.now);
@@ -127,8 +128,8 @@ impl Membership {
         }
     }
 
-    /// Counts a message to a named peer that is not a neighbour. The limit keeps a malicious peer
-    /// from using this one to flood others.
+    /// Counts a message to a referred non-neighbour. The limit prevents a malicious peer from using
+    /// this peer to flood others.
     pub(super) fn may_address(&mut self, now: Time) -> bool {
         self.count_by_the_second(now);
         let may = self.word.addressed < ADDRESSED_MAX;
@@ -137,8 +138,8 @@ impl Membership {
         may
     }
 
-    /// Whether the peer has the ID of a neighbour or of this peer with another address, or the
-    /// address with another ID.
+    /// Whether `peer` conflicts with this peer or a neighbour: the same ID with a different
+    /// address, or the same address with a different ID.
     pub(super) fn contradicts(&self, peer: Peer, me: Peer) -> bool {
         let half = |known: Peer| (known.id == peer.id) != (known.addr == peer.addr);
         half(me) || self.links.iter().any(|(_, neighbour)| half(neighbour.peer))

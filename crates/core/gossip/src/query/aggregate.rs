@@ -13,21 +13,21 @@ pub const BOUNDS_MAX: usize = 64;
 /// The maximum `k` of a top-k query.
 pub const TOP_MAX: u16 = 256;
 
-/// The maximum number of labels that a partial result keeps for a top-k of labels.
+/// The maximum number of labels kept in a partial result for a top-k label query.
 pub const KEPT_MAX: u16 = 1_024;
 
 /// The order of a top-k query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The largest first.
+    /// Descending order.
     Largest,
-    /// The smallest first.
+    /// Ascending order.
     Smallest,
 }
 
-/// What to compute over the peers that match the filter. Sums, counts, extremes, buckets, lists and
-/// the top-k of peers are exact, whatever shape the tree had. Only [`Aggregate::TopLabels`] gives
-/// estimates, with an error bound.
+/// The aggregate to compute over the peers that match the filter. Sums, counts, minima, maxima,
+/// histograms, lists and top-k peers are exact regardless of the tree shape. Only
+/// [`Aggregate::TopLabels`] is approximate, with a bounded error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Aggregate {
     /// The number of peers.
@@ -48,8 +48,8 @@ pub enum Aggregate {
         /// The node attribute's key.
         key: String,
     },
-    /// The number of values below the first bound, from each bound to below the next, and from the
-    /// last bound on.
+    /// The number of values in each bucket: below the first bound, between consecutive bounds
+    /// (lower bound inclusive), and at or above the last bound.
     Histogram {
         /// The node attribute's key.
         key: String,
@@ -62,7 +62,7 @@ pub enum Aggregate {
         key: String,
         /// The number of peers to return; 1 to [`TOP_MAX`].
         k: u16,
-        /// Largest or smallest.
+        /// The sort order.
         end: End,
     },
     /// The labels with the largest totals over all peers, such as trending topics.
@@ -79,7 +79,7 @@ pub enum Aggregate {
 }
 
 impl Aggregate {
-    /// The key of the node attribute that it reads, if any.
+    /// The key of the node attribute being aggregated, if any.
     pub fn key(&self) -> Option<&str> {
         match self {
             Self::Count | Self::List { .. } => None,

@@ -7,7 +7,7 @@ use skein_model::HostId;
 use std::fmt;
 use std::time::Duration;
 
-/// The maximum number of missing peers that a result names.
+/// The maximum number of missing peers listed in a result.
 pub const MISSING_NAMED_MAX: usize = 64;
 
 /// Which peers a result covers. Every peer that the initiator knows, or that any peer reports as
@@ -21,14 +21,14 @@ pub struct Coverage {
     pub known: usize,
     /// `known - counted`.
     pub missing: usize,
-    /// The first [`MISSING_NAMED_MAX`] missing peers, in ascending order of IDs.
+    /// The first [`MISSING_NAMED_MAX`] missing peers, in ascending ID order.
     pub missing_named: Vec<HostId>,
-    /// Counted peers that the initiator did not know.
+    /// The number of counted peers that were unknown to the initiator.
     pub unheard_of: usize,
-    /// Partial results left out, because some of their peers were counted already or there was no
-    /// room.
+    /// The number of partial results discarded because they overlapped with peers already counted
+    /// or exceeded the capacity.
     pub left_out: usize,
-    /// Whether the query ended at its deadline, while more results were still possible.
+    /// Whether the query timed out while more results could still have arrived.
     pub cut_off: bool,
 }
 
@@ -57,10 +57,10 @@ impl fmt::Display for Coverage {
     }
 }
 
-/// The result to a query.
+/// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The owner's value from [`Input::Ask`](crate::io::Input::Ask).
+    /// The value that the caller supplied in [`Input::Ask`](crate::io::Input::Ask).
     pub ticket: u64,
     /// The query.
     pub question: Question,
@@ -73,7 +73,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// The sum, rounded once to the nearest `f64`; `None` for another aggregate.
+    /// The sum, rounded once to the nearest `f64`, or `None` if the aggregate is not a sum.
     pub fn sum(&self) -> Option<f64> {
         let Found::Sum { ints, floats } = &self.tally.found else { return None };
         let mut sum: ExactSum = floats.clone();
@@ -81,12 +81,12 @@ impl Answer {
         Some(sum.to_f64())
     }
 
-    /// The mean of the values; `None` for another aggregate, or if no peer has a value.
+    /// The mean, or `None` if the aggregate is not a sum or no peer has a value.
     pub fn mean(&self) -> Option<f64> {
         self.sum().filter(|_| self.tally.valued > 0).map(|sum| sum / self.tally.valued as f64)
     }
 
-    /// The number of matching peers that the list does not name.
+    /// The number of matching peers omitted from the list.
     pub fn more(&self) -> u64 {
         match &self.tally.found {
             Found::List(hosts) => self.tally.matched.saturating_sub(hosts.len() as u64),

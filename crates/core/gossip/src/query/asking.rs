@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use skein_model::HostId;
 use std::cmp::Reverse;
 
-/// An open query of this peer.
+/// An open query initiated by this peer.
 #[derive(Debug)]
 pub(super) struct Asking {
     pub(super) id: QueryId,
@@ -22,7 +22,7 @@ pub(super) struct Asking {
     stray_peers: usize,
     /// The number of direct responses per sender. Only for look-ups, never iterated.
     senders: HashMap<HostId, u8>,
-    /// Direct responses dropped for lack of room.
+    /// The number of direct responses dropped because the buffer was full.
     dropped: usize,
 }
 
@@ -41,7 +41,7 @@ impl Asking {
         strays + self.strays.capacity() * size_of::<Partial>() + self.senders.capacity() * 18
     }
 
-    /// Sets a direct response aside.
+    /// Buffers a direct response.
     pub(super) fn keep(
         &mut self,
         from: HostId,
@@ -72,7 +72,8 @@ impl Asking {
         local: &dyn Local,
         now: Time,
     ) -> Option<Time> {
-        // The check scans all direct responses, so with many of them it runs only at powers of two.
+        // The check scans all direct responses, so once there are many, run it only when their
+        // count is a power of two.
         if self.strays.len() < 16 || self.strays.len().is_power_of_two() {
             let known = known(local);
             let (counted, lost, _) = self.together(tree);
@@ -112,7 +113,7 @@ impl Asking {
         now: Time,
     ) -> Answer {
         let (counted, lost, taken) = self.together(&tree);
-        // A direct response whose peers are all counted anyway is not a loss.
+        // Discarding a direct response loses nothing if all its peers are already counted.
         let says_more = |stray: &&Partial| !stray.peers.iter().all(|host| counted.has(host));
         let left_out = self.strays.iter().filter(says_more).count();
         let mut tally = tree.tally;

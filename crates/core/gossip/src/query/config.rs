@@ -1,38 +1,40 @@
-//! Configuration and counters of queries.
+//! Query configuration and counters.
 
 use crate::links::LINKS_MAX;
 use crate::rare::Empty;
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Configuration of queries.
+/// Query configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryConfig {
-    /// How many queries a peer takes part in at a time, at most half of them received from one
-    /// neighbour; 8 to 1,000. Beyond that it declines at once and is missing from the result.
+    /// The maximum number of concurrent queries that a peer participates in; 8 to 1,000. At most
+    /// half may come from one neighbour. The peer declines additional queries immediately and is
+    /// reported as missing from their results.
     pub running_max: usize,
     /// How many queries a peer can have open at a time, and how many queries from one initiator the
     /// other peers serve; 1 to 100.
     pub asking_max: usize,
-    /// The shortest time limit of a query; 50 ms to 1 s.
+    /// The minimum query timeout; 50 ms to 1 s.
     pub within_min: Duration,
-    /// The longest time limit; 10 s to 5 min. A peer keeps a query and its partial result for that
-    /// long.
+    /// The maximum query timeout; 10 s to 5 min. A peer retains a query and its partial result for
+    /// this long.
     pub within_max: Duration,
-    /// The number of hops by which a query's time is divided; see
-    /// [`Asked::share`](super::Asked::share). Somewhat above the depth of the tree (8 to 9 hops for
-    /// 10,000 peers with five links each); 8 to 60.
+    /// The number of hops across which the query timeout is divided; 8 to 60. See
+    /// [`Asked::share`](super::Asked::share). Should be slightly greater than the tree depth (8 to
+    /// 9 hops for 10,000 peers with five links each).
     pub depth: u8,
     /// How long the initiator waits when the tree has responded without losses, but known peers are
     /// missing. They may have received the query late, or be dead without having been noticed.
     /// Should match the time that a broadcast repair takes; 200 ms to 5 s.
     pub late: Duration,
-    /// How long the initiator waits after the last direct response when peers were lost: somewhat
-    /// longer than it takes to detect a dead peer that closed no connection; 1 s to 10 s.
+    /// How long the initiator waits after the last direct response if peers were lost; 1 s to 10 s.
+    /// Should be slightly longer than the time to detect a peer that died without closing its
+    /// connections.
     pub silent: Duration,
     /// The maximum number of direct responses kept per query; 1,000 to 100,000.
     pub strays_max: usize,
-    /// The maximum number of peers in all direct responses together, at 8 bytes each; 10,000 to 10
+    /// The maximum total number of peers across all direct responses, at 8 bytes each; 10,000 to 10
     /// million.
     pub stray_peers_max: usize,
     /// The maximum number of direct responses from one peer, including those it forwards for its
@@ -62,7 +64,7 @@ impl Default for QueryConfig {
 pub struct QueryCounters {
     /// Queries to which this peer responded, completely or partially.
     pub questions: u64,
-    /// Querys declined because too many queries were running.
+    /// Queries declined because too many were already running.
     pub busy: u64,
     /// Queries started by this peer that produced a result.
     pub asked: u64,
@@ -72,19 +74,19 @@ pub struct QueryCounters {
     pub partials_out: u64,
     /// Direct responses received as the initiator.
     pub strays_in: u64,
-    /// Direct responses sent to initiators, including those of children.
+    /// Direct responses sent to initiators, including responses forwarded for children.
     pub strays_out: u64,
-    /// Bytes of all query messages sent.
+    /// Total size of the query messages sent, in bytes.
     pub bytes_out: u64,
-    /// Messages that do not decode.
+    /// Messages that failed to decode.
     pub malformed: u64,
     /// Partial results from peers that are not children.
     pub strangers: u64,
-    /// Duplicates, and messages about queries that are over.
+    /// Duplicate messages, and messages for completed queries.
     pub stale: u64,
     /// Messages that contradict themselves or the query.
     pub implausible: u64,
-    /// Direct responses beyond the initiator's limits.
+    /// Direct responses that exceeded the initiator's limits.
     pub flooded: u64,
 }
 

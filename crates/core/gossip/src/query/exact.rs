@@ -4,8 +4,8 @@
 use super::value::Number;
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// Every finite `f64` is a multiple of 2^-1074 and fits into 2098 bits. The rest is room for the
-/// carries of 2^32 numbers, for as many partial sums from messages, and for the sign.
+/// Every finite `f64` is a multiple of 2^-1074 and fits in 2098 bits. The remaining bits hold the
+/// sign and the carries from adding 2^32 numbers and 2^32 received partial sums.
 const LIMBS: usize = 34;
 
 /// How many bits of the highest limb a partial sum from a message may use: 2098 + 32 bits in all.
@@ -160,7 +160,8 @@ impl ExactSum {
             let above = sign(limbs[first + count - 1]);
             limbs[first + count..].fill(above);
         }
-        // No honest sum is larger, and several forged ones together must not reach the sign bit.
+        // A legitimate sum never exceeds this bound, which stops forged sums from overflowing into
+        // the sign bit when they are added together.
         if !matches!(limbs[LIMBS - 1] as i64 >> TOP_BITS, 0 | -1) {
             return Err(DecodeError::Range("exact sum"));
         }
@@ -170,7 +171,7 @@ impl ExactSum {
     }
 }
 
-/// The value of all limbs above `limb` when they only extend its sign.
+/// The sign extension of `limb`.
 fn sign(limb: u64) -> u64 {
     ((limb as i64) >> 63) as u64
 }

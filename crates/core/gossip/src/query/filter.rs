@@ -1,4 +1,4 @@
-//! The filter that selects the peers of a query.
+//! Filters, which select the peers that a query applies to.
 
 use super::value::{Number, Value, text};
 use crate::wire::{DecodeError, Reader, Writer};
@@ -8,7 +8,7 @@ use std::fmt;
 /// The maximum length of a node attribute's key in a query, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
 
-/// The maximum length of a text to compare with, in bytes.
+/// The maximum length of a string operand, in bytes.
 pub const TEXT_BYTES_MAX: usize = 256;
 
 /// The maximum nesting depth of a filter; a single comparison has depth 1.
@@ -17,7 +17,7 @@ pub const DEPTH_MAX: usize = 16;
 /// The maximum number of conditions and operators in a filter.
 pub const PARTS_MAX: usize = 64;
 
-/// A comparison of numbers.
+/// A numeric comparison operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
     /// `<`
@@ -26,7 +26,7 @@ pub enum Compare {
     AtMost,
     /// `=`
     Equal,
-    /// `!=`: the node attribute is a number, and a different one.
+    /// `!=`: the node attribute is numeric and differs from the operand.
     Unequal,
     /// `>=`
     AtLeast,
@@ -70,7 +70,7 @@ impl fmt::Display for Compare {
 /// equivalent one.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Filter {
-    /// Every peer.
+    /// Matches every peer.
     #[default]
     All,
     /// `exists key`: the peer publishes the node attribute.

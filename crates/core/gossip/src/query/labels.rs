@@ -4,7 +4,7 @@
 use super::value::{LABEL_BYTES_MAX, text};
 use crate::wire::{DecodeError, Reader, Writer};
 
-/// The totals of the heaviest labels, and a bound of their error.
+/// Totals for the heaviest labels, with an error bound.
 ///
 /// The true total of a kept label lies between its count and its count plus [`LabelTotals::short`].
 /// The total of any other label is at most `short`. `short` itself is at most the grand total
@@ -16,14 +16,14 @@ use crate::wire::{DecodeError, Reader, Writer};
 /// and its merge.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct LabelTotals {
-    /// In ascending order of labels.
+    /// Sorted by label.
     counts: Vec<(String, u128)>,
     short: u128,
     total: u128,
 }
 
 impl LabelTotals {
-    /// The counters of one peer. The labels must be distinct and in ascending order.
+    /// Creates a summary from one peer's counters. The labels must be distinct and sorted.
     pub fn of(counts: &[(String, u64)], kept_max: usize) -> Self {
         let seen = counts.iter().filter(|(_, count)| *count > 0);
         let counts: Vec<_> = seen.map(|(label, count)| (label.clone(), u128::from(*count))).collect();
@@ -71,13 +71,13 @@ impl LabelTotals {
         self.total
     }
 
-    /// The maximum error of a count, which is never too high; 0 if all counts are exact.
+    /// The maximum undercount, or 0 if all counts are exact. Counts are never overestimated.
     pub fn short(&self) -> u128 {
         self.short
     }
 
-    /// The `k` heaviest labels with lower bounds of their totals: heaviest first, ties in order of
-    /// labels.
+    /// The `k` heaviest labels, each with a lower bound on its total. Sorted heaviest first, with
+    /// ties broken by label.
     pub fn top(&self, k: usize) -> Vec<(String, u128)> {
         let mut heaviest = self.counts.clone();
         heaviest.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
@@ -85,7 +85,8 @@ impl LabelTotals {
         heaviest
     }
 
-    /// Why this cannot be an honest summary of `peers` peers; `None` if it can.
+    /// Returns the reason why the summary is implausible for `peers` peers, or `None` if it is
+    /// plausible.
     pub(crate) fn fault(&self, peers: u64, kept_max: usize) -> Option<&'static str> {
         let most = u128::from(peers) * u128::from(u64::MAX) * super::value::LABELS_MAX as u128;
         let listed = self.counts.iter().try_fold(0_u128, |sum, (_, count)| sum.checked_add(*count));
@@ -97,7 +98,7 @@ impl LabelTotals {
         }
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.counts.capacity() * size_of::<(String, u128)>()
             + self.counts.iter().map(|(label, _)| label.capacity()).sum::<usize>()

@@ -1,4 +1,4 @@
-//! The messages of queries, and their wire format.
+//! Query messages and their wire format.
 
 use super::aggregate::Aggregate;
 use super::filter::Filter;
@@ -20,19 +20,19 @@ pub const TAG_STRAY: u8 = 0x41;
 /// Tag of [`QueryMessage::Elsewhere`].
 pub const TAG_ELSEWHERE: u8 = 0x42;
 
-/// The first byte of a query's payload: the version of its format.
+/// The format version, stored in the first byte of a query payload.
 const FORM: u8 = 1;
 
-/// The ID of a query, which is that of the broadcast that carried it.
+/// Identifies a query by the ID of the broadcast that carried it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueryId {
     /// The initiator.
     pub origin: HostId,
     /// The initiator's incarnation.
     pub incarnation: u64,
-    /// The number of the broadcast in that run.
+    /// The broadcast's sequence number within the incarnation.
     pub seq: u32,
-    /// The hash of its content.
+    /// The hash of the broadcast content.
     pub mark: Mark,
 }
 
@@ -41,7 +41,7 @@ pub struct QueryId {
 pub struct Question {
     /// Selects the peers.
     pub filter: Filter,
-    /// What to compute over them.
+    /// The aggregate to compute over the selected peers.
     pub aggregate: Aggregate,
     /// The time limit. The result is reported within this time, even if peers are missing. In whole
     /// milliseconds, within the bounds of [`QueryConfig`](super::QueryConfig).
@@ -51,19 +51,19 @@ pub struct Question {
 /// A query as it is broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// The peer that asks. Peers that have lost their parent send their results to its address.
+    /// The initiator. Peers that have lost their parent send their results to this address.
     pub asker: Peer,
-    /// The number of hops by which the time is divided; see [`Asked::share`].
+    /// The number of hops across which the timeout is divided; see [`Asked::share`].
     pub depth: u8,
     /// The query.
     pub question: Question,
 }
 
 impl Asked {
-    /// The time that a peer at this distance has for its result. It decreases with every hop, so
-    /// that a parent can still merge the result of its slowest child. One step is `within / depth`;
-    /// it covers a hop down, a hop up and a repair of the broadcast in between. Peers beyond
-    /// `depth` hops have the last step.
+    /// The time budget for a peer `hops` hops from the initiator. The budget shrinks with each hop,
+    /// so that a parent has time to merge the result from its slowest child. Each step is `within /
+    /// depth`, which allows for one hop down, one hop up and a broadcast repair. Peers beyond
+    /// `depth` hops get the final step.
     pub fn share(&self, hops: u8) -> Duration {
         let steps = self.depth.saturating_sub(hops).max(1);
         self.question.within * u32::from(steps) / u32::from(self.depth.max(1))
@@ -97,7 +97,7 @@ impl Asked {
     }
 }
 
-/// The merged result of some peers.
+/// The merged result for a subset of the peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partial {
     /// Exactly the peers whose node attributes are in the tally.
@@ -115,7 +115,7 @@ impl Partial {
         Self { peers: PeerSet::default(), lost: PeerSet::default(), tally: Tally::empty(aggregate) }
     }
 
-    /// Merges the result of other peers; the two sets must be disjoint.
+    /// Merges another partial result into this one. The peer sets must be disjoint.
     pub fn merge(&mut self, other: Partial, aggregate: &Aggregate) {
         self.peers.merge(&other.peers);
         self.lost.merge(&other.lost);
@@ -124,7 +124,7 @@ impl Partial {
 
     /// `| peers | lost | tally |`
     pub fn encode(&self) -> Bytes {
-        // The first byte is the version of the format, where a message has its tag.
+        // The first byte holds the format version instead of a message tag.
         let mut writer = Writer::new(FORM, 16 + 8 * self.peers.len());
         self.peers.encode(&mut writer);
         self.lost.encode(&mut writer);

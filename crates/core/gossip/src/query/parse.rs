@@ -1,4 +1,4 @@
-//! A recursive-descent parser for the text syntax of filters and questions.
+//! A recursive-descent parser for filters and queries.
 //!
 //! ```text
 //! question  = aggregate ["where" filter]
@@ -13,7 +13,7 @@
 //! operand   = number [unit] | text in double quotes, with \" and \\ | bare word
 //! unit      = "B" "KB" "MB" "GB" "TB" "KiB" "MiB" "GiB" "TiB"
 //! ```
-//! A key is a bare word or in double quotes. `!=` on a text is `exists` and `not =`.
+//! A key is a bare word or a double-quoted string. For strings, `!=` means `exists` and `not =`.
 
 use super::aggregate::{Aggregate, End};
 use super::filter::{Compare, DEPTH_MAX, Filter};

@@ -1,4 +1,4 @@
-//! The set of peers that a partial result counts.
+//! The set of peers covered by a partial result.
 
 use crate::wire::{DecodeError, Reader, Writer};
 use skein_model::HostId;
@@ -8,14 +8,14 @@ use skein_model::HostId;
 /// initiator.
 pub const PEERS_MAX: usize = 20_000;
 
-/// Distinct hosts in ascending order of IDs: 8 bytes each in memory, 1 to 9 on the wire.
+/// Distinct hosts, sorted by ID. Each takes 8 bytes in memory and 1 to 9 bytes on the wire.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct PeerSet {
     hosts: Vec<HostId>,
 }
 
 impl PeerSet {
-    /// A set of one host.
+    /// Creates a set containing a single host.
     pub fn of(host: HostId) -> Self {
         Self { hosts: vec![host] }
     }
@@ -35,19 +35,19 @@ impl PeerSet {
         self.hosts.binary_search(&host).is_ok()
     }
 
-    /// Iterates over the hosts in ascending order of IDs.
+    /// Iterates over the hosts in ascending ID order.
     pub fn iter(&self) -> impl Iterator<Item = HostId> {
         self.hosts.iter().copied()
     }
 
-    /// Whether the sets have no host in common. Costs a binary search in the larger set per host of
-    /// the smaller.
+    /// Whether the sets are disjoint. Performs one binary search of the larger set for each host in
+    /// the smaller set.
     pub fn is_disjoint(&self, other: &PeerSet) -> bool {
         let (small, large) = if self.len() < other.len() { (self, other) } else { (other, self) };
         !small.hosts.iter().any(|host| large.has(*host))
     }
 
-    /// Adds all hosts of the other set.
+    /// Adds all hosts from `other`.
     pub fn merge(&mut self, other: &PeerSet) {
         self.hosts.extend_from_slice(&other.hosts);
         // The sort detects the two sorted runs and merges them in one pass.
@@ -55,7 +55,7 @@ impl PeerSet {
         self.hosts.dedup();
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.hosts.capacity() * size_of::<HostId>()
     }

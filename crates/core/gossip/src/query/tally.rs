@@ -10,7 +10,7 @@ use crate::wire::{DecodeError, Reader, Writer};
 use skein_model::HostId;
 use std::cmp::Reverse;
 
-/// A number, and the peer that has it.
+/// A number and the peer that published it.
 pub type Held = (Number, HostId);
 
 /// The aggregate over some peers. Merging is associative and commutative (for labels: within their
@@ -19,8 +19,8 @@ pub type Held = (Number, HostId);
 pub struct Tally {
     /// The number of peers that match the filter.
     pub matched: u64,
-    /// The number of matching peers that have a value of the required type; 0 if the aggregate
-    /// reads none.
+    /// The number of matching peers that have a value of the required type, or 0 if the aggregate
+    /// does not read a value.
     pub valued: u64,
     /// The result.
     pub found: Found,
@@ -31,7 +31,7 @@ pub struct Tally {
 pub enum Found {
     /// The count is [`Tally::matched`].
     Count,
-    /// In ascending order of IDs.
+    /// Sorted by ID.
     List(Vec<HostId>),
     /// Integers are summed separately, so that their sum stays an integer.
     Sum {
@@ -42,16 +42,16 @@ pub enum Found {
     },
     /// Minimum and maximum, if there is any value.
     Range(Option<(Held, Held)>),
-    /// One bucket more than there are bounds.
+    /// The bucket counts. There is one more bucket than there are bounds.
     Histogram(Vec<u64>),
-    /// In the requested order; ties in ascending order of IDs.
+    /// In the requested order, with ties broken by ascending ID.
     TopPeers(Vec<Held>),
     /// Labels and totals.
     TopLabels(LabelTotals),
 }
 
 impl Tally {
-    /// The aggregate over no peers.
+    /// Creates an empty tally.
     pub fn empty(aggregate: &Aggregate) -> Self {
         let found = match aggregate {
             Aggregate::Count => Found::Count,
@@ -99,7 +99,8 @@ impl Tally {
         tally
     }
 
-    /// Merges the tally of other peers. Both must be for this aggregate, and their peers disjoint.
+    /// Merges another tally into this one. Both must be for `aggregate` and must cover disjoint
+    /// sets of peers.
     pub fn merge(&mut self, other: Tally, aggregate: &Aggregate) {
         self.matched = self.matched.saturating_add(other.matched);
         self.valued = self.valued.saturating_add(other.valued);
@@ -133,13 +134,13 @@ impl Tally {
                 held.truncate((*k).into());
             }
             (Found::TopLabels(totals), Found::TopLabels(more), _) => totals.merge(more, kept(aggregate)),
-            // Nothing is left to do for a count or an empty range. Different kinds cannot meet,
-            // because messages are decoded according to the query's aggregate.
+            // A count or an empty range needs no further work. The kinds always match, because
+            // messages are decoded according to the query's aggregate.
             _ => {}
         }
     }
 
-    /// Why this cannot be an honest tally of `peers`; `None` if it can.
+    /// Returns the reason why the tally is implausible for `peers`, or `None` if it is plausible.
     pub(crate) fn fault(&self, peers: &PeerSet, aggregate: &Aggregate) -> Option<&'static str> {
         let most = peers.len() as u64;
         if self.matched > most || self.valued > self.matched {
@@ -183,7 +184,7 @@ impl Tally {
         (!fine).then_some("an aggregate that cannot be so")
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage in bytes.
     pub fn heap_bytes(&self) -> usize {
         match &self.found {
             Found::Count | Found::Range(_) => 0,

@@ -1,4 +1,4 @@
-//! Queries over stable trees, over failing ones, and with malicious peers.
+//! Query tests with stable trees, failures and malicious peers.
 
 mod harness;
 mod hostile;
@@ -111,7 +111,7 @@ fn the_children_of_a_parent_that_died_after_their_answers_are_counted_once() {
         world.run();
         let (counted, answer) = world.sum_of_bits();
         assert!(counted.is_superset(&BTreeSet::from([0, 1])));
-        // If the query had passed the middle, the peers beyond it are counted in any case.
+        // If the query got past the middle peer, the peers beyond it are always counted.
         let asked = |id: u64| world.peers[&id].queries.counters().questions == 1;
         for id in [3, 4] {
             assert_eq!(counted.contains(&id), asked(id), "killed after {at} ms: {}", answer.coverage);

@@ -1,4 +1,4 @@
-//! The typed values of node attributes that queries understand.
+//! Typed node attribute values, as used by queries.
 
 use crate::wire::{DecodeError, Reader, Writer};
 use bytes::Bytes;
@@ -114,7 +114,7 @@ impl fmt::Display for Number {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Int(value) => value.fmt(f),
-            // The output has a point or an exponent, so that it parses as a float again.
+            // The output has a decimal point or an exponent, so it parses back as a float.
             Self::Float(value) => write!(f, "{value:?}"),
         }
     }
@@ -135,7 +135,7 @@ pub enum Value {
     Number(Number),
     /// Can be compared for equality and by prefix.
     Text(String),
-    /// A count per label, in ascending order of distinct labels; for top-k queries over labels.
+    /// A count for each distinct label, sorted by label. Used by top-k label queries.
     Counters(Vec<(String, u64)>),
     /// Bytes in a format that only their publisher knows.
     Opaque(Bytes),
@@ -207,7 +207,7 @@ impl Value {
         }
     }
 
-    /// The number, if it is one.
+    /// Returns the value as a number, if it is numeric.
     pub fn number(&self) -> Option<Number> {
         match self {
             Self::Number(number) => Some(*number),
@@ -254,7 +254,7 @@ pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Any number, often one of a few edge cases, so that ties and close values occur.
+    /// Generates arbitrary numbers, biased towards edge cases to produce ties and near ties.
     pub(crate) fn numbers() -> impl Strategy<Value = Number> {
         let edges =
             prop::sample::select(vec![0.0, -1.5, 3.0, 1e300, -1e300, 9007199254740992.0, 5e-324, 0.1]);

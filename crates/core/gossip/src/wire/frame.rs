@@ -91,7 +91,7 @@ impl Frame {
         true
     }
 
-    /// The same frame, followed by a shared body.
+    /// Attaches a shared body to the frame.
     pub(super) fn with_body(mut self, body: &Arc<Bytes>) -> Self {
         match self.body {
             None => self.body = Some(Arc::clone(body)),
@@ -100,8 +100,8 @@ impl Frame {
         self
     }
 
-    /// Everything after the first `at` bytes. Shares the sender's buffer where the sender shares
-    /// it.
+    /// Returns everything after the first `at` bytes. Avoids a copy if the sender used a shared
+    /// buffer.
     pub(super) fn tail(&self, at: usize) -> Arc<Bytes> {
         match &self.body {
             Some(body) if at == self.head_len() => Arc::clone(body),
@@ -109,8 +109,8 @@ impl Frame {
         }
     }
 
-    /// The bytes of a range, which must lie within the frame. Shared if the range lies within the
-    /// body, else copied.
+    /// Returns the bytes in `range`, which must lie within the frame. The bytes are shared if the
+    /// range lies within the body, and copied otherwise.
     pub(super) fn part(&self, range: Range<usize>) -> Bytes {
         let head = self.head();
         match &self.body {

@@ -163,7 +163,7 @@ fn a_restarted_origin_is_heard_and_hears_itself_no_second_time() {
     for other in [6, 20] {
         world.link(5, other);
     }
-    // Its own old broadcast counts as new, because it lost its state.
+    // The peer lost its state, so it treats its own earlier broadcast as new.
     world.who.as_mut().unwrap().get_mut(&first).unwrap().remove(&5);
     world.run_for(S);
     let second = world.publish(5, vec![2]);
@@ -185,7 +185,8 @@ fn a_slow_peer_is_routed_around() {
         }
         let (payloads, worst) = round(&mut world, &[0]);
         assert_eq!(worst, 1.0, "+{extra} ms");
-        // The duplicates of the first message pruned the slow links, so there is none left.
+        // Duplicates of the first message caused the slow links to be pruned, so there are no more
+        // duplicates.
         assert_eq!(payloads, 399, "+{extra} ms");
     }
 }

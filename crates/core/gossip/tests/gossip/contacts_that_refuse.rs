@@ -19,10 +19,10 @@ fn addr(at: u16) -> Addr {
     SocketAddr::from((Ipv4Addr::new(10, 0, high, low), 7_400)).into()
 }
 
-/// What happens to a dial to a dead contact.
+/// The outcome of dialling a dead contact.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Gone {
-    /// The host refuses at once.
+    /// The connection is refused immediately.
     Refuses,
     /// There is no response.
     IsSilent,
@@ -35,10 +35,10 @@ struct World {
     peers: Vec<(Peer, GossipNode)>,
     up: bool,
     gone: Gone,
-    /// Inputs in flight: their time, and the receiving peer.
+    /// In-flight inputs, with their delivery time and recipient.
     due: BTreeMap<(Time, u64), (usize, Input)>,
     tick: u64,
-    /// The addresses that the first peer dialled, and when it last did.
+    /// The addresses dialled by the first peer, and the time of its last dial.
     tried: BTreeSet<Addr>,
     last_try: Time,
 }
@@ -140,8 +140,8 @@ fn two_hundred_refused_dials_do_not_keep_a_peer_from_the_one_contact_that_lives(
     assert!(world.linked(), "tried {} contacts", world.tried.len());
 }
 
-// Silent contacts cost a wait in each round. A joining peer tries only a few at a time, about three
-// a second, because several successful joins would give it too many links.
+// Unresponsive contacts delay every round. A joining peer tries only a few at a time, about three
+// per second, because several successful joins would give it too many links.
 #[test]
 fn two_hundred_silent_contacts_do_not_keep_a_peer_from_the_one_that_lives() {
     let mut world = World::new(Gone::IsSilent, true);

@@ -1,4 +1,4 @@
-//! A malicious neighbour names peers with false IDs or addresses.
+//! A malicious neighbour advertises peers with false IDs or addresses.
 
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;

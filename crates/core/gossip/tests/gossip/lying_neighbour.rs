@@ -1,4 +1,4 @@
-//! A malicious neighbour that names peers which do not exist can do only limited damage.
+//! A malicious neighbour that advertises nonexistent peers can do only limited damage.
 
 use crate::peers::peer;
 use rand::SeedableRng;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 const LIAR: u32 = 2;
 const HONEST: [u32; 4] = [3, 4, 5, 6];
-/// No peer exists from this number on.
+/// Peers with this number or higher do not exist.
 const NOBODY: u32 = 1_000_000;
 
 /// Peer 1, whose neighbours are the malicious peer and four honest ones, and the messages that it
@@ -53,7 +53,7 @@ impl Victim {
     }
 
     fn fill_the_book(&mut self) {
-        // While there is room, new contacts displace none.
+        // New contacts do not evict existing contacts while there is spare capacity.
         let known = |at: u32| (10_000 + at * 50..10_050 + at * 50).map(|number| peer(number).addr).collect();
         (0..12).for_each(|at| self.hears(HONEST[0], &MembershipMessage::Link { known: known(at) }).unwrap());
         assert_eq!(self.node.membership().contacts().count(), 600);
@@ -66,7 +66,7 @@ impl Victim {
         }
     }
 
-    /// The malicious neighbour names a peer that does not exist.
+    /// The malicious neighbour advertises a nonexistent peer.
     fn lie(&mut self, want: WalkGoal) -> Result<(), Refused> {
         self.lies += 1;
         self.let_the_liar_back();
@@ -74,8 +74,8 @@ impl Victim {
         self.hears(LIAR, &MembershipMessage::Walk { want, hops: 0, joiner })
     }
 
-    /// Lets time pass. Existing peers send a heartbeat twice a second, and accept the links that
-    /// they are offered or lose.
+    /// Advances the clock. Real peers send a heartbeat twice a second, and accept both new and
+    /// re-established links.
     fn wait(&mut self, wait: Duration) {
         let (end, mut beat) = (self.now + wait, self.now);
         while self.now < end {
@@ -167,7 +167,7 @@ fn an_honest_joiner_gets_its_link_also_where_somebody_lied_lately() {
     assert!(victim.sent.contains(&(joiner.addr, 0x00)), "but it is offered a link: {:?}", victim.sent);
     victim.hears(50, &MembershipMessage::Link { known: Vec::new() }).unwrap();
     assert!(victim.neighbours().contains(&50));
-    // After half a minute named peers are trusted again.
+    // After 30 seconds, advertised peers are trusted again.
     victim.wait(Duration::from_secs(40));
     let neighbour = victim.neighbours()[0];
     victim
@@ -218,7 +218,7 @@ fn a_neighbour_that_names_thousands_fills_a_part_of_the_address_book() {
             victim.node.membership().contacts().count()
         );
         assert!(victim.node.membership().counters().names >= 9_000);
-        // Addresses of another network take a few bits more.
+        // Addresses in a different network take a few more bits.
         assert!(victim.node.membership().state_bytes() <= bytes + 600);
     }
 }

@@ -1,4 +1,4 @@
-//! The membership of a single peer with scripted inputs: in normal operation, and when peers die.
+//! Single-peer membership tests with scripted inputs, covering normal operation and peer failures.
 
 mod bad_input;
 mod one;
@@ -56,7 +56,7 @@ fn two_links_too_many_are_undone_by_an_introduction() {
     one.wait(Duration::from_secs(3), |_| true);
     one.hears(50, &MembershipMessage::Link { known: Vec::new() }).0.unwrap();
     assert_eq!(one.neighbours().len(), ACTIVE + 1, "one too many is borne");
-    // A peer asks for a link where there is one too many, and gets one end of that link.
+    // A peer requests a link from a node that has a surplus link, and takes over one end of it.
     let (_, sent) = one.hears(51, &MembershipMessage::Neighbour { want: WalkGoal::One });
     assert_eq!(one.neighbours().len(), ACTIVE);
     assert!(sent.iter().any(|(_, it)| *it == MembershipMessage::Unlink { instead: Some(peer(51)) }));
@@ -87,7 +87,8 @@ fn a_silent_neighbour_is_asked_and_then_given_up() {
 #[test]
 fn a_neighbour_that_became_half_a_second_slower_is_not_given_up() {
     let mut one = One::settled();
-    // Peer 4's heartbeats come every second; from the second one on they take half a second longer.
+    // Peer 4 sends a heartbeat every second. From the second heartbeat onwards, they are delayed by
+    // half a second.
     for at in [0_u64, 1000, 2500, 3500, 4500, 5500] {
         let until = Time(1_000_000) + Duration::from_millis(at);
         let wait = until.since(one.now);
@@ -176,13 +177,13 @@ fn all_neighbours_dead_at_once_makes_many_dials_at_once() {
         .map(|(to, _)| *to)
         .collect();
     assert!((12..=32).contains(&dials.len()), "{} dials", dials.len());
-    // A single death causes no dials.
+    // A single peer failure does not trigger any dials.
     let mut one = One::settled();
     let (_, sent) = one.handle(Input::Unreachable { addr: peer(2).addr, why: Unreachable::Lost });
     assert!(sent.is_empty(), "{sent:?}");
 }
 
-/// The contacts called in the ten seconds after the neighbours up to `last` died and were replaced.
+/// The contacts dialled in the ten seconds after neighbours up to `last` failed and were replaced.
 fn called_after_deaths(last: u32) -> BTreeSet<Addr> {
     let mut one = One::settled();
     one.hears(2, &MembershipMessage::Link { known: known(1000, ADDRS_MAX) }).0.unwrap();

@@ -1,6 +1,7 @@
-//! The wire format of each kind of message, byte by byte. Peers of different releases meet while a
-//! cell is upgraded. As a result, a change here requires a higher `wire::VERSION`, and a higher
-//! version of the transport, so that such peers reject each other with a clear error.
+//! Golden tests for the wire format of each message type. Peers running different releases
+//! communicate during a rolling upgrade, so any change here requires incrementing both
+//! `wire::VERSION` and the transport version. Incompatible peers then reject each other with a
+//! clear error.
 
 use crate::peers::peer;
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use skein_model::HostId;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// Each message on a line of its own: its name, and its bytes in hexadecimal.
+/// Formats one message per line: the name, followed by the bytes in hexadecimal.
 fn written<T>(messages: impl IntoIterator<Item = (&'static str, T)>, encode: impl Fn(&T) -> Bytes) -> String {
     let mut text = String::new();
     for (name, message) in messages {
@@ -118,7 +119,7 @@ fn facts_and_settings_of_version_2() {
     use facts::FactsMessage::*;
     assert_eq!(wire::VERSION, 2);
     let (host, version) = (HostId(7), Version { incarnation: 2, counter: 300 });
-    // One fact, `a` = `1`, written by change 300.
+    // One node attribute, `a` = `1`, written by change 300.
     let body = Bytes::from_static(b"\x01a\xac\x02\x021");
     let prefix = Prefix { bits: 0xAB << 56, depth: 2 };
     let mut subranges = [None; 16];

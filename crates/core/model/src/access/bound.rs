@@ -1,5 +1,5 @@
-//! An accepted access list, with its permissions bound to table IDs, so that renaming a table
-//! transfers no permission.
+//! A validated access list. Permissions are bound to table IDs, so renaming a table never moves
+//! permissions to a different table.
 
 use super::parse::{CATALOG, parse};
 use super::right::{CellRight, Right, RowRight, RowScope};
@@ -11,13 +11,12 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-/// The number of a user. A cell never gives it to another user, so it can stand for the name where
-/// space matters.
+/// A numeric user ID. A cell never reuses it, so it can replace the name where space matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UserNumber(pub u32);
 
 impl UserNumber {
-    /// Stands for the local key, whose user is not in any access list.
+    /// Represents the local key, whose user is not in any access list.
     pub const LOCAL_KEY: UserNumber = UserNumber(u32::MAX);
 }
 
@@ -49,8 +48,7 @@ pub(super) struct Grants {
     pub(super) calls: BTreeSet<String>,
     /// The permissions that apply to all tables.
     everywhere: BTreeSet<RowRight>,
-    /// Ranges in ascending order of start key. Ranges of the same table and permission never
-    /// overlap.
+    /// Ranges sorted by start key. Ranges for the same table and permission never overlap.
     ranges: BTreeMap<(TableRef, RowRight), Vec<KeyRange>>,
 }
 
@@ -82,7 +80,7 @@ impl Grants {
         }
         for ranges in grants.ranges.values_mut() {
             ranges.sort();
-            // Of two prefixes, either one begins with the other or their ranges are disjoint.
+            // Two prefix ranges are always either nested or disjoint.
             ranges.dedup_by(|next, kept| kept.contains(&next.start));
         }
         grants
@@ -97,7 +95,7 @@ impl Grants {
             RowScope::Table { name, prefix } if name == CATALOG => (TableRef::Catalog, prefix),
             RowScope::Table { name, prefix } => match tables.get(name) {
                 Some(id) => (TableRef::Table(*id), prefix),
-                // The parser has rejected lists with such tables.
+                // The parser has already rejected lists that refer to unknown tables.
                 None => return,
             },
         };
@@ -121,7 +119,7 @@ impl Grants {
         ranges.get(after.checked_sub(1)?).filter(|range| range.contains(key))
     }
 
-    /// The granted ranges of one table.
+    /// The ranges granted on a table.
     pub(super) fn ranges(&self, right: RowRight, table: TableRef) -> &[KeyRange] {
         if self.everywhere.contains(&right) {
             return &EVERY_KEY;
@@ -130,14 +128,14 @@ impl Grants {
     }
 }
 
-/// A user of an accepted list.
+/// A user in a validated access list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BoundUser {
     pub(super) name: Arc<str>,
     /// `None` if the user is not in the list: the server itself, or a client of an open cell.
     pub(super) number: Option<UserNumber>,
     pub(super) limit: Option<NonZeroU32>,
-    /// The user's own permissions, and those of its roles.
+    /// The user's direct and role permissions.
     pub(super) grants: Vec<Arc<Grants>>,
 }
 
@@ -146,18 +144,18 @@ pub(super) struct BoundUser {
 pub(super) struct BoundList {
     /// The text, verbatim.
     pub(super) text: String,
-    /// The tables that the text names, as of its acceptance.
+    /// The tables referenced by the list, as resolved when it was accepted.
     pub(super) tables: BTreeMap<String, TableId>,
     pub(super) users: BTreeMap<UserNumber, Arc<BoundUser>>,
     roles: BTreeMap<String, Arc<Grants>>,
-    /// The users of client certificates, by the name in the certificate.
+    /// Maps client certificate names to users.
     pub(super) certificates: BTreeMap<String, UserNumber>,
     pub(super) issuers: BTreeMap<String, IssuerRules>,
 }
 
 impl BoundList {
-    /// Parses and binds a list. `table` finds the ID of a table by name, and `number` the number of
-    /// a user. Errors also name tables that do not exist.
+    /// Parses and binds an access list. `table` resolves a table name to its ID, and `number`
+    /// resolves a user's number. References to nonexistent tables are reported as errors.
     pub(super) fn accept<E: From<AccessError>>(
         text: &str,
         mut table: impl FnMut(&str) -> Option<TableId>,
@@ -185,7 +183,7 @@ impl BoundList {
         Ok(BoundList { text: text.to_owned(), tables, users, roles, certificates, issuers })
     }
 
-    /// The permissions of these roles. A role that is not in the list has none.
+    /// The permissions granted by `roles`. Unknown roles grant nothing.
     pub(super) fn grants_of<'a>(&self, roles: impl Iterator<Item = &'a str>) -> Vec<Arc<Grants>> {
         roles.filter_map(|role| self.roles.get(role).cloned()).collect()
     }

@@ -6,7 +6,7 @@ use crate::limits::{ACCESS_BYTES_MAX, ACCESS_NAME_BYTES_MAX, USERS_MAX};
 /// The reason why an access list was rejected. The previous list remains in effect.
 pub type AccessError = TextError<AccessFault>;
 
-/// One problem of an access list and its position.
+/// A problem in an access list, with its position.
 pub type AccessProblem = TextProblem<AccessFault>;
 
 /// The kinds of problems in an access list. The messages are worded so that "at line 7" can follow.
@@ -18,7 +18,7 @@ pub enum AccessFault {
         "Bad definition of clause, expected\nrole <name> {{ <right>; .. }};\nor\nuser <name> {{ <right or role>; .. }};\nor\nissuer <name> {{ url: ..; audience: ..; roles: ..; keys: ..; }};\nstarting"
     )]
     Clause,
-    /// The word after `role` or `user` is not a name.
+    /// The word after `role` or `user` is not a valid name.
     #[error("Bad name, expected ASCII letters, digits, _ and $, and no digit first, but found")]
     Name,
     /// The name is too long.
@@ -36,15 +36,15 @@ pub enum AccessFault {
     /// The list has too many users.
     #[error("More than {USERS_MAX} users, starting")]
     TooManyUsers,
-    /// A closing brace lacks its semicolon.
+    /// A semicolon is missing after a closing brace.
     #[error("Expected ; after }}")]
     Semicolon,
-    /// A field is neither a permission nor, in a user, a role or a limit.
+    /// A field is not a permission (or, in a user definition, a role or a limit).
     #[error(
         "Unknown right, expected\nget <table>; read <table>; write <table>; copy <group>; call <app>;\nobserve; operate; schema; backup; access; all;\nor for a user also\n<role>; limit: <number>/s; cert: <name>;\nbut found"
     )]
     Field,
-    /// A field continues where a semicolon is expected.
+    /// A semicolon is missing at the end of a field.
     #[error("Expected ; after the right, but found")]
     FieldEnd,
     /// `get`, `read` or `write` is not followed by a table.
@@ -52,13 +52,13 @@ pub enum AccessFault {
         "Expected a table, such as\norders\nor with a key prefix\norders/\"eu:\"\nor * for all tables, but found"
     )]
     Table,
-    /// The schema has no table of this name.
+    /// The table is not in the schema.
     #[error("Unknown table {0}, which the schema has to define first,")]
     UnknownTable(String),
     /// A slash is not followed by a quoted string.
     #[error("Expected a key prefix in quotes, such as orders/\"eu:\", but found")]
     Prefix,
-    /// An empty prefix, which may come from an empty variable of a script.
+    /// The prefix is empty, possibly because a script variable was empty.
     #[error("Empty key prefix (leave it out to mean the whole table)")]
     PrefixEmpty,
     /// A backslash is followed by something other than a quote, a backslash or a byte.
@@ -67,18 +67,18 @@ pub enum AccessFault {
     /// The limit is not a number of requests per second.
     #[error("Limit improper, expected\nlimit: <number>/s;\nwith a number from 1 to {}, but found", u32::MAX)]
     Limit,
-    /// A role has a limit.
+    /// A rate limit is specified for a role.
     #[error("A role has no limit, because limits count for each user; found one")]
     LimitOfRole,
     /// Two issuers have this name, or this URL.
     #[error("Duplicate issuer {0}")]
     DuplicateIssuer(String),
-    /// An issuer has an unknown field, a field twice, or a value that is empty or not in quotes.
+    /// An issuer has an unknown or duplicate field, or an empty or unquoted value.
     #[error(
         "Issuer improper, expected once each\nurl: \"..\"; audience: \"..\"; roles: <claim>; keys: \"<file>\";\nbut found"
     )]
     Issuer,
-    /// A certificate's name is missing, or names a peer.
+    /// The certificate name is missing or identifies a peer.
     #[error(
         "Expected the name in a client certificate, as in cert: \"spiffe://acme/till\", and none in .skein, which are for peers, but found"
     )]
@@ -89,7 +89,7 @@ pub enum AccessFault {
     /// A user has two limits.
     #[error("Duplicate field limit")]
     DuplicateLimit,
-    /// A quoted string is not closed on its line.
+    /// A quoted string is unterminated at the end of the line.
     #[error("Expected a closing quote for the text starting")]
     Unclosed,
     /// The whole text is one line, and a comment in it hides a definition.

@@ -10,14 +10,15 @@ use crate::limits::{ACCESS_NAME_BYTES_MAX, USERS_MAX};
 use std::collections::HashSet;
 use std::num::NonZeroU32;
 
-/// The name under which permissions cover the keys below `/catalog`. The schema cannot use it.
+/// The table name used in permissions for the keys under `/catalog`. The schema cannot use this
+/// name.
 pub(super) const CATALOG: &str = "catalog";
 
-/// Words that cannot be role names, in addition to the permission names. Later releases will give
-/// most of them a meaning, which must not change the meaning of an existing list.
+/// Words that cannot be role names, in addition to the permission names. Most are reserved so that
+/// future releases can use them without changing the meaning of existing lists.
 const RESERVED: [&str; 9] = ["role", "user", "issuer", "limit", "cert", "apps", "call", "copy", "table"];
 
-/// Parses an access list. `is_table` is called for every table that the list names.
+/// Parses an access list. Calls `is_table` for every referenced table.
 pub(super) fn parse(text: &str, is_table: &mut dyn FnMut(&str) -> bool) -> Result<AccessList, AccessError> {
     let cursor = Cursor::new(text)?;
     let (list, names, granted) = (AccessList::default(), [HashSet::new(), HashSet::new()], Vec::new());
@@ -51,7 +52,7 @@ struct AccessParser<'a, 'l> {
     list: AccessList,
     /// The names of all roles and users, including those with errors.
     names: [HashSet<&'a str>; 2],
-    /// The roles that users name, which can be defined later in the text.
+    /// Roles referenced by users. They may be defined later in the input.
     granted: Vec<(usize, &'a str)>,
     /// The names of all certificates.
     certificates: HashSet<String>,

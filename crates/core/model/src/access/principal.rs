@@ -9,18 +9,18 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-/// What a request is about to do.
+/// An action to be authorised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
-    /// Read the row with this key, now or in the past.
+    /// Read the current or a historical version of the row with this key.
     Get(TableRef, &'a [u8]),
     /// Create, put or delete the row with this key.
     Write(TableRef, &'a [u8]),
-    /// Require in a transaction that the row with this key does not change. Needs permission to get
-    /// or to write it.
+    /// Assert in a transaction that the row with this key is unchanged. Requires the `get` or
+    /// `write` permission.
     Hold(TableRef, &'a [u8]),
-    /// Scan or watch a range, or read the history of its rows. A scan of some slices still covers
-    /// the whole range.
+    /// Scan or watch a range, or read its history. A scan restricted to some slices still requires
+    /// permission for the whole range.
     Read {
         /// The table.
         table: TableRef,
@@ -29,7 +29,7 @@ pub enum Action<'a> {
         /// The first key after the range. `None` reads to the end of the table.
         end: Option<&'a [u8]>,
     },
-    /// See status, metrics and the names of all tables.
+    /// View the status, metrics and all table names.
     Observe,
     /// Change the atlas; drain, rejoin or forget a peer.
     Operate,
@@ -37,11 +37,11 @@ pub enum Action<'a> {
     Schema,
     /// Take a backup.
     Backup,
-    /// Read the rows of the replication group with this name, as another cell of the group does.
+    /// Read the rows in the named replication group, as other member cells do.
     Copy(&'a str),
-    /// Call a handler of the app with this name, or send it an event.
+    /// Call a handler in the named app, or send the app an event.
     Call(&'a str),
-    /// See or change the access list and the tokens.
+    /// View or modify the access list and tokens.
     Access,
 }
 
@@ -65,35 +65,35 @@ pub struct Principal {
 pub(super) enum Credential {
     /// No credential: the server itself, a client of an open cell, or an unauthenticated client.
     Nothing,
-    /// A token of the cell.
+    /// A token issued by the cell.
     Token(TokenId),
     /// A client certificate with this name.
     Certificate(Arc<str>),
-    /// A token that an issuer signed.
+    /// A token signed by an external issuer.
     Login(Arc<Login>),
 }
 
-/// A user as an issuer's token describes it. The signature was checked.
+/// A user identity taken from an issuer's token, after signature verification.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
     /// The token, kept so that it can be verified again when the issuer's keys or rules change.
     pub token: Box<[u8]>,
     /// The issuer's name in the access list.
     pub issuer: String,
-    /// The rules by which the token was checked.
+    /// The rules used to validate the token.
     pub rules: IssuerRules,
-    /// The user, as the issuer names it.
+    /// The issuer's identifier for the user.
     pub subject: String,
     /// The user's roles.
     pub roles: Vec<String>,
     /// When the token expires.
     pub ends: TxClock,
-    /// The version of the issuers' keys, on the peer that has checked the signature.
+    /// The version of the issuer keys on the peer that verified the signature.
     pub keys_version: u64,
 }
 
 impl Login {
-    /// The user's name in the cell. No user of the access list can have it.
+    /// The user name within the cell. It cannot collide with a name in the access list.
     pub fn user(&self) -> String {
         format!("{}:{}", self.issuer, self.subject)
     }
@@ -107,25 +107,26 @@ impl fmt::Debug for Login {
 }
 
 impl Principal {
-    /// The server itself, with all permissions. `name` identifies the activity in logs. No access
-    /// list is newer than this principal.
+    /// The server's internal principal, which has all permissions. `name` identifies the activity
+    /// in logs. Access list changes never make this principal stale.
     pub fn internal(name: &str) -> Principal {
         Principal::almighty(name, u64::MAX)
     }
 
-    /// A client of a locked cell that has the server's local key.
+    /// A client that authenticated to a locked cell with the server's local key.
     pub fn local_key() -> Principal {
         Principal::internal(LOCAL_KEY)
     }
 
-    /// A client of an open cell, with all permissions. `version` is that of the cell's
-    /// [`AccessState`](super::AccessState), so a peer notices that the cell was locked meanwhile.
+    /// A client of an open cell, with all permissions. `version` is the cell's
+    /// [`AccessState`](super::AccessState) version, which lets a peer detect that the cell has
+    /// since been locked.
     pub fn open(version: u64) -> Principal {
         Principal::almighty("open", version)
     }
 
-    /// The first administrator, whom peers know from their tickets until the cell has an access
-    /// list.
+    /// The initial administrator. Until the cell has an access list, peers recognise this user from
+    /// their tickets.
     pub fn first_admin(token: TokenId) -> Principal {
         Principal { credential: Credential::Token(token), ..Principal::almighty(FIRST_ADMIN, 0) }
     }
@@ -156,8 +157,8 @@ impl Principal {
         &self.user.name
     }
 
-    /// The user's number. `None` if the access list does not name the user: the server itself, or a
-    /// client of an open cell.
+    /// The user number, or `None` if the user is not in the access list (the server itself, or a
+    /// client of an open cell).
     pub fn number(&self) -> Option<UserNumber> {
         self.user.number
     }
@@ -177,12 +178,12 @@ impl Principal {
         self.user.limit
     }
 
-    /// The version of the [`AccessState`](super::AccessState) from which the permissions come.
+    /// The [`AccessState`](super::AccessState) version from which the permissions were derived.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The cell's own token that identified the user.
+    /// The cell-issued token that authenticated the user.
     pub fn token(&self) -> Option<TokenId> {
         match self.credential {
             Credential::Token(token) => Some(token),
@@ -190,7 +191,7 @@ impl Principal {
         }
     }
 
-    /// The user as its issuer describes it, if the user is not in the access list.
+    /// The identity supplied by the issuer, for a user who is not in the access list.
     pub fn login(&self) -> Option<&Arc<Login>> {
         match &self.credential {
             Credential::Login(login) => Some(login),
@@ -254,8 +255,8 @@ impl Principal {
         Err(Forbidden { user: self.user.name.clone(), needs, allowed })
     }
 
-    /// Whether the user may learn that the table exists: it has a permission on some of its rows,
-    /// or may see all tables.
+    /// Whether the table's existence may be revealed to the user. This requires a permission on
+    /// some of its rows, or permission to list all tables.
     pub fn knows(&self, table: TableRef) -> bool {
         let has_rows =
             |right: &RowRight| self.user.grants.iter().any(|it| !it.ranges(*right, table).is_empty());
@@ -291,7 +292,7 @@ impl Principal {
     /// empty, so that an empty range does not reveal whether a table exists.
     fn covers(&self, right: RowRight, table: TableRef, start: &[u8], end: Option<&[u8]>) -> bool {
         let mut at = start;
-        // Neighbouring prefixes cover a range together.
+        // Adjacent prefixes can jointly cover a range.
         while let Some(range) = self.row(right, table, at) {
             match (&range.end, end) {
                 (None, _) => return true,
@@ -302,7 +303,8 @@ impl Principal {
         false
     }
 
-    /// The first granted range that does not end before the key, else the first one.
+    /// The first granted range that does not end before the key, falling back to the first granted
+    /// range.
     fn nearest(&self, right: RowRight, table: TableRef, key: &[u8]) -> Option<KeyRange> {
         let ranges = || self.user.grants.iter().flat_map(|it| it.ranges(right, table));
         let ahead = ranges().filter(|range| range.end.as_ref().is_none_or(|end| key < end)).min();

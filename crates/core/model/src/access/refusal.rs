@@ -1,4 +1,4 @@
-//! The errors with which users, tokens and changes of the access list are rejected.
+//! Errors from authentication, token commands and access list changes.
 
 use super::{AccessError, TokenId};
 use crate::TxClock;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AccessRefusal {
-    /// The expected version of the list is not the current one.
+    /// The expected access list version does not match the current version.
     #[error(
         "the access list is at version {current}, not {expected}; look at it again, then repeat the change"
     )]
@@ -19,7 +19,7 @@ pub enum AccessRefusal {
         /// The version that was expected.
         expected: u64,
     },
-    /// The text of the list has errors.
+    /// The access list contains errors.
     #[error("{detail}")]
     BadList {
         /// The errors.
@@ -30,7 +30,7 @@ pub enum AccessRefusal {
         "the schema now uses the name {table} for another table, and the list gives rights to the old one; remove these rights from the list first, then add them again"
     )]
     TableMoved {
-        /// The name.
+        /// The table name.
         table: String,
     },
     /// The cell has run out of user numbers.
@@ -38,22 +38,22 @@ pub enum AccessRefusal {
         "the cell has had {USER_NUMBERS_MAX} users, and that is the most it can tell apart; give new users the names of former ones"
     )]
     TooManyUsers,
-    /// The access list does not name the user.
+    /// The user is not in the access list.
     #[error("there is no user {user}; `skein user add {user}` adds one")]
     UnknownUser {
-        /// The name.
+        /// The user name.
         user: String,
     },
     /// The token does not exist.
     #[error("there is no token {id} of this user; `skein user list` shows all tokens")]
     UnknownToken {
-        /// The ID.
+        /// The token ID.
         id: TokenId,
     },
     /// Another token has this ID.
     #[error("there is already a token {id}; make another one")]
     TokenExists {
-        /// The ID.
+        /// The token ID.
         id: TokenId,
     },
     /// The user has too many tokens.

@@ -36,14 +36,14 @@ named! {
     }
 }
 
-/// One permission of a role or a user.
+/// A permission granted to a role or user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {
     /// A permission on rows.
     Rows(RowRight, RowScope),
     /// A cell-wide permission.
     Cell(CellRight),
-    /// Allows reading the rows of the named replication group, as another cell of the group does.
+    /// Allows reading the rows in the named replication group, as other member cells do.
     Copy(String),
     /// Allows calling the handlers of the named app and sending it events.
     Call(String),
@@ -105,8 +105,8 @@ fn write_bytes(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "\\x{byte:02x}"))
 }
 
-/// The bytes of a quoted string. `None` if a backslash is not followed by `"`, `\` or `x` and two
-/// hexadecimal digits.
+/// Decodes a quoted string. Returns `None` if a backslash is not followed by `"`, `\`, or `x` and
+/// two hexadecimal digits.
 pub(super) fn unquote(quoted: &str) -> Option<Vec<u8>> {
     let mut rest = quoted.strip_prefix('"')?.strip_suffix('"')?.as_bytes();
     let mut bytes = Vec::with_capacity(rest.len());

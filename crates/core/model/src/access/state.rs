@@ -22,7 +22,7 @@ use std::sync::Arc;
 pub use callers::Caller;
 pub use stored::AccessStateFault;
 
-/// The access list in effect, the numbers of all users, and the tokens. The default has no users.
+/// The current access list, user numbers and tokens. The default state has no users.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "stored::StoredAccess", into = "stored::StoredAccess")]
 pub struct AccessState {
@@ -32,7 +32,7 @@ pub struct AccessState {
     /// The name of every user that has ever been in the list. A user's number is its index plus
     /// one.
     names: Arc<Vec<Arc<str>>>,
-    /// The numbers of these names.
+    /// Maps user names to user numbers.
     numbers: Arc<HashMap<Arc<str>, UserNumber>>,
     tokens: BTreeMap<TokenId, TokenRecord>,
     revocations: Arc<callers::Revocations>,
@@ -41,15 +41,15 @@ pub struct AccessState {
 /// The stored record of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// The user that it identifies.
+    /// The user that owns the token.
     pub user: UserNumber,
-    /// The hash of its secret.
+    /// The hash of the token's secret.
     pub hash: SecretHash,
-    /// When it was added.
+    /// The creation time.
     pub created: TxClock,
-    /// The time from which the token is invalid; `None` if it does not expire.
+    /// The expiry time, or `None` if the token never expires.
     pub ends: Option<TxClock>,
-    /// The token that it replaces.
+    /// The older token that this token replaces.
     pub replaces: Option<TokenId>,
 }
 
@@ -62,22 +62,22 @@ impl TokenRecord {
 /// A token to add.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
-    /// Its ID.
+    /// The token ID.
     pub id: TokenId,
-    /// The name of its user.
+    /// The name of the user that owns the token.
     pub user: String,
-    /// The hash of its secret.
+    /// The hash of the token's secret.
     pub hash: SecretHash,
-    /// When it expires, if ever.
+    /// The expiry time, if any.
     pub ends: Option<TxClock>,
-    /// The token that it replaces.
+    /// The existing token to replace.
     pub replaces: Option<Replaced>,
 }
 
-/// A token that another one replaces.
+/// A token that is being rotated out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replaced {
-    /// Its ID.
+    /// The ID of the old token.
     pub id: TokenId,
     /// The latest time at which the old token expires. Until then both tokens are valid.
     pub ends: TxClock,
@@ -89,7 +89,7 @@ impl AccessState {
         self.version
     }
 
-    /// The version at which the list was last accepted; 0 if there was none.
+    /// The version at which the access list was last set, or 0 if it has never been set.
     pub fn list_version(&self) -> u64 {
         self.list_version
     }
@@ -104,13 +104,13 @@ impl AccessState {
         &self.list.text
     }
 
-    /// The names and numbers of the users in the list, by ascending number.
+    /// The names and numbers of the users in the access list, sorted by number.
     pub fn users(&self) -> impl Iterator<Item = (UserNumber, &str)> {
         self.list.users.iter().map(|(number, user)| (*number, &*user.name))
     }
 
-    /// The name of a user, even if the user is no longer in the list. A number that this state does
-    /// not know yet is formatted as in `#17`.
+    /// Returns a user's name, even if the user has been removed from the list. An unknown number is
+    /// formatted like `#17`.
     pub fn user_name(&self, number: UserNumber) -> Cow<'_, str> {
         if number == UserNumber::LOCAL_KEY {
             return LOCAL_KEY.into();
@@ -120,18 +120,19 @@ impl AccessState {
         name.map_or_else(|| format!("#{number}").into(), |name| (&**name).into())
     }
 
-    /// The names of all past and current users, in the order of their numbers.
+    /// The names of all past and current users, sorted by user number.
     pub fn authors(&self) -> Vec<String> {
         self.names.iter().map(|name| name.to_string()).collect()
     }
 
-    /// The state of a restored cell: it has no users, but knows the authors of its versions.
+    /// Creates the state for a restored cell, which has no users but retains the author names for
+    /// its row versions.
     pub fn with_authors(authors: &[String]) -> AccessState {
         let names: Vec<Arc<str>> = authors.iter().map(|name| name.as_str().into()).collect();
         AccessState { numbers: Arc::new(numbers(&names)), names: Arc::new(names), ..AccessState::default() }
     }
 
-    /// All tokens that were neither revoked nor removed after they expired.
+    /// All stored tokens, including expired tokens that have not yet been removed.
     pub fn tokens(&self) -> impl Iterator<Item = (TokenId, &TokenRecord)> {
         self.tokens.iter().map(|(id, token)| (*id, token))
     }
@@ -157,7 +158,7 @@ impl AccessState {
             Credential::Login(login) => return self.log_in(login.clone(), now),
             Credential::Token(id) => *id,
         };
-        // The first administrator has no number before the list names it.
+        // The initial administrator has no number until it is added to the access list.
         let same_user = |token: &&TokenRecord| principal.number().is_none_or(|number| number == token.user);
         let token = self.tokens.get(&id).filter(same_user).ok_or(LoginError::Unknown)?;
         self.identify(id, token, now)
@@ -171,13 +172,14 @@ impl AccessState {
         Ok(Principal::of(user.clone(), self.version, Credential::Token(id), token.ends))
     }
 
-    /// The user of a client certificate with this name.
+    /// Looks up a user by client certificate name.
     pub fn of_certificate(&self, name: &str) -> Option<Principal> {
         let user = self.list.users.get(self.list.certificates.get(name)?)?;
         Some(Principal::of(user.clone(), self.version, Credential::Certificate(name.into()), None))
     }
 
-    /// The user as which an app runs. `None` if the cell has users, and none has the app's name.
+    /// The user that an app runs as. Returns `None` if the cell has users but none matches the app
+    /// name.
     pub fn of_app(&self, name: &str) -> Option<Principal> {
         if !self.has_users() {
             return Some(Principal::open(self.version));
@@ -186,13 +188,13 @@ impl AccessState {
         Some(Principal::of(user.clone(), self.version, Credential::Nothing, None))
     }
 
-    /// The issuer whose tokens have this URL, and its name.
+    /// Looks up an issuer by URL, and returns its name and rules.
     pub fn issuer(&self, url: &str) -> Option<(&str, &IssuerRules)> {
         let found = self.list.issuers.iter().find(|(_, issuer)| issuer.url == url);
         found.map(|(name, issuer)| (name.as_str(), issuer))
     }
 
-    /// Whether a token was checked by the current rules of its issuer.
+    /// Whether the token was validated against its issuer's current rules.
     pub fn has_rules_of(&self, login: &Login) -> bool {
         self.list.issuers.get(&login.issuer) == Some(&login.rules)
     }
@@ -202,7 +204,8 @@ impl AccessState {
         self.list.issuers.values()
     }
 
-    /// The user of an issuer's token, with the permissions of its roles.
+    /// Returns the principal for an externally issued token, with the permissions granted by its
+    /// roles.
     pub fn log_in(&self, login: Arc<Login>, now: TxClock) -> Result<Principal, LoginError> {
         if !self.has_rules_of(&login) {
             return Err(LoginError::Unknown);
@@ -217,8 +220,8 @@ impl AccessState {
         Ok(Principal::of(Arc::new(user), self.version, Credential::Login(login), Some(ends)))
     }
 
-    /// Assigns a number to an issuer's user, who needs a number in order to write. Returns `None`
-    /// if the user already has one.
+    /// Assigns a user number, which is required for writing, to an externally authenticated user.
+    /// Returns `None` if the user already has a number.
     pub fn number_user(&self, name: &str) -> Result<Option<AccessState>, AccessRefusal> {
         if self.numbers.contains_key(name) {
             return Ok(None);
@@ -237,8 +240,8 @@ impl AccessState {
     /// the ID of a table by name. Permissions stay bound to that ID for as long as the list names
     /// the table, so that a user who may rename tables cannot transfer permissions.
     ///
-    /// Users that the new list lacks lose their tokens permanently, so a later user of that name
-    /// does not inherit them. The name keeps its number.
+    /// Users omitted from the new list lose their tokens permanently, so a later user with the same
+    /// name does not inherit them. The name keeps its user number.
     pub fn put_list(
         &self,
         text: &str,
@@ -304,8 +307,8 @@ impl AccessState {
         Ok(next)
     }
 
-    /// Revokes all tokens and queued calls of a user. The user stays in the list, and can get new
-    /// tokens.
+    /// Revokes all of a user's tokens and queued calls. The user remains in the list and can be
+    /// issued new tokens.
     pub fn revoke_user(&self, user: &str) -> Result<AccessState, AccessRefusal> {
         let (number, mut next) = (self.number(user)?, self.next());
         next.tokens.retain(|_, token| token.user != number);
@@ -321,8 +324,8 @@ impl AccessState {
         Ok(next)
     }
 
-    /// Removes the tokens that have expired. A token that is gone stays invalid even if the clock
-    /// is set back. Returns `None` if no token has expired.
+    /// Removes expired tokens. A removed token stays invalid even if the clock is set back. Returns
+    /// `None` if no token has expired.
     pub fn expire(&self, now: TxClock) -> Option<AccessState> {
         let mut next = self.next();
         next.tokens.retain(|_, token| !token.is_over(now));
@@ -333,7 +336,7 @@ impl AccessState {
         AccessState { version: self.version.saturating_add(1), ..self.clone() }
     }
 
-    /// The number of a user in the list.
+    /// Looks up the user number for a name in the access list.
     fn number(&self, name: &str) -> Result<UserNumber, AccessRefusal> {
         let found = self.users().find(|(_, user)| *user == name);
         found.map(|(number, _)| number).ok_or_else(|| AccessRefusal::UnknownUser { user: name.to_owned() })

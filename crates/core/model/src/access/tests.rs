@@ -6,7 +6,7 @@ mod token;
 use super::*;
 use crate::TableId;
 
-/// The table IDs of the tests: `a` to `d` exist.
+/// Resolves the test tables `a` to `d` to their IDs.
 fn table(name: &str) -> Option<TableId> {
     ["a", "b", "c", "d"].iter().position(|it| *it == name).map(|at| TableId(at as u64 + 10))
 }
@@ -15,7 +15,7 @@ fn list(text: &str) -> AccessList {
     AccessList::parse(text).unwrap_or_else(|error| panic!("{text}\n{error}"))
 }
 
-/// A state with this list.
+/// Creates a state from the given access list.
 fn state(text: &str) -> AccessState {
     AccessState::default().put_list(text, None, table).unwrap_or_else(|error| panic!("{text}\n{error}"))
 }
@@ -26,7 +26,7 @@ fn new_token(n: u8, user: &str) -> NewToken {
     NewToken { id, user: user.to_owned(), hash: SecretHash([n; 32]), ends: None, replaces: None }
 }
 
-/// The principal of a user, as a request with a token gets it.
+/// The principal that a token-authenticated request from `user` would get.
 fn principal(state: &AccessState, user: &str) -> Principal {
     let new = new_token(1, user);
     let state = state.add_token(&new, crate::TxClock(1)).unwrap();

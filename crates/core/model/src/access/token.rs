@@ -1,4 +1,4 @@
-//! The bearer tokens with which clients authenticate.
+//! Bearer tokens for client authentication.
 //!
 //! ```text
 //! skein_ | ID, 8 digits | secret, 32 | CRC-32C of all before it, 7 |
@@ -21,15 +21,15 @@ const CHUNK_DIGITS: usize = 8;
 const CHECKSUM_DIGITS: usize = 7;
 const BODY_DIGITS: usize = (ID_BYTES + SECRET_BYTES) / 5 * CHUNK_DIGITS;
 
-/// The public part of a token, by which the cell finds it.
+/// The public part of a token, used as its lookup key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TokenId([u8; ID_BYTES]);
 
-/// The secret part of a token. It has no `Debug`, so it does not get into logs.
+/// The secret part of a token. It does not implement `Debug`, to keep it out of logs.
 pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
-    /// The bytes of which the cell stores the SHA-256.
+    /// The raw secret. The cell stores the SHA-256 hash of these bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -72,7 +72,7 @@ impl fmt::Debug for SecretHash {
     }
 }
 
-/// A whole token.
+/// A complete token: ID and secret.
 pub struct AccessToken {
     /// The public part.
     pub id: TokenId,
@@ -80,13 +80,13 @@ pub struct AccessToken {
     pub secret: Secret,
 }
 
-/// An error in parsing a token. The messages do not repeat the text, which may be a secret.
+/// A token parsing error. Messages never echo the input, which may be a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not start with the token prefix.
     #[error("this is not a token of Skein, which begins with {PREFIX}")]
     Prefix,
-    /// Characters are missing, or there are too many.
+    /// The token has the wrong length.
     #[error("the token has {length} characters instead of {}; copy it again as a whole", AccessToken::LENGTH)]
     Length {
         /// The length of the text in bytes.
@@ -97,7 +97,7 @@ pub enum TokenError {
         "the token contains a character that no token has; it consists of digits and lower-case letters without i, l, o and u"
     )]
     Digit,
-    /// At least one character is wrong.
+    /// The checksum does not match, so at least one character is wrong.
     #[error("the token has a typing error: its checksum is wrong; copy it again as a whole")]
     Checksum,
 }
@@ -158,7 +158,7 @@ impl fmt::Debug for TokenId {
     }
 }
 
-/// The text is not the ID of a token.
+/// The input is not a valid token ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the ID of a token has {CHUNK_DIGITS} digits or lower-case letters; `skein user list` shows them")]
 pub struct TokenIdError;
@@ -185,7 +185,7 @@ fn push_digits(text: &mut String, number: u64, count: usize) {
     }
 }
 
-/// Reads eight digits for every five bytes. `None` if one is not a digit.
+/// Decodes each group of eight digits into five bytes. Returns `None` on an invalid digit.
 fn read_bytes(digits: &[u8], bytes: &mut [u8]) -> Option<()> {
     for (digits, bytes) in digits.chunks(CHUNK_DIGITS).zip(bytes.chunks_mut(5)) {
         bytes.copy_from_slice(&read_digits(digits)?.to_be_bytes()[3..]);

@@ -1,4 +1,4 @@
-//! The row format of queued events, as far as a cohort needs it.
+//! The parts of the queued-event row format that cohorts use.
 
 use super::QueueId;
 use crate::anchor::place;
@@ -16,7 +16,7 @@ pub struct EventKey {
     pub due: TxClock,
     /// Distinguishes events with the same due time.
     pub id: u64,
-    /// The [`row_hash`] of the event, which equals that of the row that it is about.
+    /// The event's [`row_hash`], which equals the hash of the associated row.
     pub hash: u32,
     /// The wall clock time from which `due` was computed, or zero if it was given as an absolute
     /// time. It shows which events were written before the clock was set back.
@@ -25,7 +25,7 @@ pub struct EventKey {
 }
 
 impl EventKey {
-    /// The smallest key of a queue.
+    /// The smallest possible key in a queue.
     pub fn first_of(queue: QueueId) -> EventKey {
         EventKey { queue, ..EventKey::default() }
     }
@@ -37,14 +37,14 @@ impl EventKey {
         EventKey { queue: self.queue, hash: self.hash, ..EventKey::default() }
     }
 
-    /// The [placeholder](EventKey::placeholder) and the value of the event that `op` adds, if it
-    /// adds one that way.
+    /// If `op` adds an event under a [placeholder](EventKey::placeholder) key, returns that key and
+    /// the event value.
     pub fn placeholder_of(op: &RowOp) -> Option<(EventKey, &Value)> {
         let (APP_EVENTS, WriteOp::Update(value)) = (op.table, &op.op) else { return None };
         EventKey::of_row(APP_EVENTS, &op.key).filter(|key| key.due == TxClock::ZERO).map(|key| (key, value))
     }
 
-    /// The start of the row's key, from which a scan finds this event and all later ones.
+    /// The row key prefix at which a scan must start to find this event and all later events.
     pub fn prefix(&self) -> Vec<u8> {
         let mut key = Vec::with_capacity(24);
         key.put_u32(self.queue.0);
@@ -66,7 +66,7 @@ impl EventKey {
     pub fn of_row(table: TableId, key: &[u8]) -> Option<EventKey> {
         let mut rest = key;
         let (queue, due) = (QueueId(rest.try_get_u32().ok()?), TxClock(rest.try_get_u64().ok()?));
-        // The placement has four bytes.
+        // The placement suffix is four bytes long.
         let (id, since) = (rest.try_get_u64().ok()?, TxClock(rest.try_get_u64().unwrap_or(0)));
         Some(EventKey { queue, due, id, hash: row_hash(table, key), since })
     }
@@ -97,18 +97,19 @@ pub enum ChangedValue {
 }
 
 impl RowChange {
-    /// The longest value that an event copies, in bytes.
+    /// The maximum size of a value that is copied into an event, in bytes.
     pub const COPIED_BYTES_MAX: usize = 16 << 10;
     /// The first byte of an event that a cohort has written. Other events start with a different
     /// byte.
     const TAG: u8 = 0;
 
-    /// The key and the value of the event in [`APP_EVENTS`]. `position` is that of the write in its
-    /// transaction. `time` is after all earlier writes of the row, and not after this one.
+    /// The key and value of the event in [`APP_EVENTS`]. `position` is the index of the write
+    /// within its transaction. `time` is later than all previous writes to the row, and no later
+    /// than this write.
     pub fn event(&self, queue: QueueId, time: TxClock, position: usize) -> (Bytes, Value) {
         let hash = row_hash(self.table, &self.key);
         let key = EventKey { queue, due: time, id: position as u64, hash, since: TxClock::ZERO };
-        // Writing to memory does not fail.
+        // Writing to memory cannot fail.
         let bytes = postcard::to_extend(self, vec![RowChange::TAG]).unwrap_or_default().into();
         (key.in_table(APP_EVENTS), Value { content_type: ContentType::binary(), bytes })
     }

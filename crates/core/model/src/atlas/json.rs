@@ -4,9 +4,9 @@
 //! [{"state":"settled","hosts":["0x0000000000000001"]}]
 //! ```
 //!
-//! The text comes from outside and may be hostile. The parser splits it level by level into pieces
-//! that borrow from it. Memory stays within a small multiple of the text's length, and deep nesting
-//! needs no stack.
+//! The input is untrusted. The parser splits it into borrowed slices one level at a time, so memory
+//! usage stays within a small multiple of the input size and deep nesting cannot overflow the
+//! stack.
 
 use super::{Atlas, Cohort, CohortFault, check_targets};
 use crate::HostId;
@@ -26,10 +26,11 @@ pub enum AtlasError {
     /// The text is longer than [`ATLAS_BYTES_MAX`].
     #[error("The atlas has {bytes} bytes, and at most {ATLAS_BYTES_MAX} are allowed.")]
     TooLong {
-        /// Length of the text.
+        /// The input length.
         bytes: usize,
     },
-    /// The text is not well-formed JSON; holds the parser's message, which names line and column.
+    /// The input is not well-formed JSON. Contains the parser's message, including the line and
+    /// column.
     #[error("The atlas is not well-formed JSON: {0}")]
     Json(String),
     /// The text is JSON, but not an array.
@@ -41,12 +42,12 @@ pub enum AtlasError {
         /// The number of cohorts in the text.
         cohorts: usize,
     },
-    /// A cohort is invalid; the error names the first one.
+    /// A cohort is invalid. Only the first invalid cohort is reported.
     #[error("Cohort {cohort}: {fault}")]
     Cohort {
-        /// Its position in the array, from zero.
+        /// The zero-based index of the cohort in the array.
         cohort: usize,
-        /// What is wrong with it.
+        /// The validation error.
         fault: CohortFault,
     },
 }
@@ -170,7 +171,7 @@ fn parse_host(piece: &RawValue) -> Option<HostId> {
     }
 }
 
-/// The beginning of a piece of JSON, for an error message.
+/// Truncates a JSON fragment for use in an error message.
 fn quote(piece: &RawValue) -> String {
     match piece.get().char_indices().nth(QUOTE_CHARS_MAX) {
         None => piece.get().to_owned(),

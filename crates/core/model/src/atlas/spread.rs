@@ -19,7 +19,7 @@ pub const TOLERANCE: f64 = 0.05;
 pub struct Site {
     /// The peer's ID.
     pub host: HostId,
-    /// The peer's capacity, in any unit that all peers use; not zero.
+    /// The peer's capacity, which must be non-zero. Any unit works if all peers use the same one.
     pub capacity: u64,
     /// The failure domains that contain the peer, the largest first: zone, rack. A peer without
     /// failure domains is assumed to fail independently.
@@ -29,7 +29,7 @@ pub struct Site {
 /// The current placement of a cohort.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Share {
-    /// The peers that hold the cohort, or will.
+    /// The peers that hold or will hold the cohort.
     pub hosts: BTreeSet<HostId>,
     /// Size of one replica in bytes.
     pub bytes: u64,
@@ -42,13 +42,13 @@ pub enum SpreadError {
     /// An even number of replicas tolerates no more failures than the next smaller odd one.
     #[error("a cohort needs an odd number of replicas, and {replicas} is even")]
     EvenReplicas {
-        /// The requested number.
+        /// The requested replica count.
         replicas: usize,
     },
-    /// The replicas of a cohort need different peers.
+    /// There are too few peers to place each replica on a different peer.
     #[error("{replicas} replicas need as many peers, and there are {peers}")]
     TooFewPeers {
-        /// The requested number.
+        /// The requested replica count.
         replicas: usize,
         /// The number of available peers.
         peers: usize,
@@ -56,7 +56,7 @@ pub enum SpreadError {
     /// An atlas cannot have this number of cohorts.
     #[error("the number of cohorts has to be a power of two, and {cohorts} is none")]
     Count {
-        /// The requested number.
+        /// The requested cohort count.
         cohorts: usize,
     },
     /// A peer is listed twice, or has no capacity.
@@ -117,24 +117,24 @@ pub fn resized(now: &[Share], count: usize) -> Vec<Share> {
     (0..count).map(one).collect()
 }
 
-/// How many pairs of replicas share a domain, per kind of domain. The largest kind comes first,
-/// because it matters most.
+/// The number of replica pairs that share a failure domain, at each domain level. The largest level
+/// comes first, because it matters most.
 type Together = Vec<u32>;
 
 struct Cohort {
     /// Indices of the sites that currently hold the cohort.
     before: BTreeSet<usize>,
-    /// Indices of the sites that should hold it.
+    /// Indices of the sites that should hold the cohort.
     on: BTreeSet<usize>,
     bytes: f64,
 }
 
 struct Plan<'a> {
     sites: &'a [&'a Site],
-    /// The number of kinds of domains.
+    /// The number of failure domain levels.
     kinds: usize,
     cohorts: Vec<Cohort>,
-    /// Bytes of one replica of all cohorts.
+    /// The total size of all cohorts in bytes, counting one replica each.
     total: f64,
     /// Bytes on each site.
     load: Vec<f64>,
@@ -144,7 +144,7 @@ struct Plan<'a> {
     least: Together,
 }
 
-/// Replaces one peer of a cohort by another.
+/// Replaces one peer in a cohort with another.
 #[derive(Clone, Copy)]
 struct Exchange {
     cohort: usize,
@@ -155,7 +155,7 @@ struct Exchange {
 impl Plan<'_> {
     fn new<'a>(shares: Vec<Share>, sites: &'a [&'a Site], replicas: usize) -> Plan<'a> {
         let at = |host: &HostId| sites.binary_search_by_key(host, |site| site.host).ok();
-        // Cohorts without rows count too, because they will get some.
+        // Empty cohorts also count, because they will receive rows later.
         let cohort = |share: &Share| {
             let on: BTreeSet<usize> = share.hosts.iter().filter_map(at).collect();
             Cohort { before: on.clone(), on, bytes: share.bytes.max(1) as f64 }
@@ -205,7 +205,8 @@ impl Plan<'_> {
         off(out, -bytes) - off(out, 0.0) + off(into, bytes) - off(into, 0.0)
     }
 
-    /// Whether such a change is a gain and not a rounding error, which grows with the bytes.
+    /// Whether `change` is a real improvement rather than a rounding error. Rounding error grows
+    /// with the data size.
     fn helps(&self, change: f64) -> bool {
         change < -1e-12 * self.total
     }
@@ -231,7 +232,7 @@ impl Plan<'_> {
         self.put(exchange.cohort, exchange.into);
     }
 
-    /// Brings every cohort to its number of replicas.
+    /// Adjusts every cohort to the required replica count.
     fn fill(&mut self, replicas: usize) {
         for at in 0..self.cohorts.len() {
             while replicas < self.cohorts[at].on.len() {
@@ -281,7 +282,7 @@ impl Plan<'_> {
         }
     }
 
-    /// Evens out the load of the sites until it is good enough or no step helps.
+    /// Rebalances the sites until the load is within tolerance or no step improves it.
     fn balance(&mut self) {
         // Each step reduces the deviation; the bound only guards against rounding errors.
         for _ in 0..self.cohorts.len() * self.sites.len() * 4 {
@@ -301,8 +302,8 @@ impl Plan<'_> {
         }
     }
 
-    /// The best trade of peers between two cohorts, of which one is on the fullest or the emptiest
-    /// site. It helps where moving either cohort alone would overshoot.
+    /// Finds the best peer swap between two cohorts, one of which is on the most or least loaded
+    /// site. A swap helps when moving either cohort alone would overshoot.
     fn best_trade(&self) -> Option<[Exchange; 2]> {
         let off = |site: &usize| self.load[*site] / self.fair[*site];
         let fullest = (0..self.sites.len()).max_by(|a, b| off(a).total_cmp(&off(b)))?;
@@ -349,8 +350,9 @@ fn least_by<T, K: Ord>(from: impl Iterator<Item = T>, key: impl Fn(&T) -> (K, f6
     least.map(|(_, it)| it)
 }
 
-/// Computes the fair shares of the sites in `those`, whose domains before `depth` are the same.
-/// Distributes `replicas` (of every row) by capacity, as far as the separation of replicas permits.
+/// Computes the fair shares for the sites in `those`, which share their first `depth` failure
+/// domains. Distributes the `replicas` copies of each row in proportion to capacity, subject to
+/// replica separation.
 fn share_out(sites: &[&Site], those: &[usize], depth: usize, replicas: f64, fair: &mut [f64]) {
     if let [only] = those {
         fair[*only] = replicas;

@@ -203,7 +203,7 @@ fn weights_count_origin_and_target_of_a_changing_cohort_once_each() {
     assert_eq!(atlas.slice_weights(Slice::new(1, 2).unwrap()), []);
 }
 
-// The successor of an atlas.
+// Atlas transitions.
 
 #[test]
 fn the_first_atlas_is_taken_as_given() {
@@ -371,7 +371,7 @@ proptest! {
             for hash in 0..8u32 {
                 let (before, after) = (&now.cohorts[now.cohort_for(hash)], &then.cohorts[then.cohort_for(hash)]);
                 prop_assert_eq!(after.target(), wish[hash as usize % wish.len()].target());
-                // The origin may only name peers that have the rows.
+                // The origin may contain only peers that have the rows.
                 prop_assert_eq!(after.origin(), before.origin());
             }
         }
@@ -396,7 +396,7 @@ proptest! {
     fn a_move_is_cancelled_by_submitting_what_was_there(before in prop::collection::vec(any_hosts(), 4), wish in any_cohorts()) {
         let before = atlas(1, &before.into_iter().map(|hosts| Cohort::Settled { hosts }).collect::<Vec<_>>());
         if let Some(then) = before.next(&wish) {
-            // An atlas that shrank at once kept every row where it was.
+            // If the atlas shrank immediately, no rows moved.
             let back = then.next(&before.cohorts).unwrap_or(then);
             prop_assert!(back.cohorts.iter().all(|cohort| cohort.origin() == cohort.target()));
             prop_assert_eq!(finished(&back, before.cohorts.len()).cohorts, before.cohorts);

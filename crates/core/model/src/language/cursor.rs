@@ -1,4 +1,4 @@
-//! The tokenizer, which also collects errors and skips to the next field or clause after one
+//! The tokenizer. It also collects errors, and recovers by skipping to the next field or clause
 //! (panic-mode error recovery).
 //!
 //! The cursor only moves forward and reads nothing twice, so it runs in linear time.
@@ -38,7 +38,7 @@ impl Clause<'_> {
     }
 }
 
-/// A position in a text, and the errors found before it.
+/// The current input position and the errors found so far.
 pub(crate) struct Cursor<'a, F> {
     text: &'a str,
     /// Whether the text has no line break, perhaps because a tool removed them all.
@@ -52,7 +52,7 @@ pub(crate) struct Cursor<'a, F> {
     /// Whether the previous token is a word on the same line.
     after_word: bool,
     faults: Vec<(usize, F)>,
-    /// The number of errors beyond those kept.
+    /// The number of errors discarded after the limit was reached.
     more: usize,
 }
 
@@ -88,8 +88,8 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Err(TextError::Invalid { problems: locate(self.text, self.faults), more: self.more })
     }
 
-    /// Records an error. Of several at one position only the first is kept; the others are
-    /// consequences of it.
+    /// Records an error. Only the first error at each position is kept, to suppress cascading
+    /// errors.
     pub(crate) fn fault(&mut self, offset: usize, fault: F) {
         if self.faults.last().is_some_and(|(last, _)| *last == offset) {
             return;
@@ -101,7 +101,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         }
     }
 
-    /// Records an error of the current token.
+    /// Records an error at the current token.
     pub(crate) fn fault_here(&mut self, fault: F) {
         self.fault(self.here(), fault);
     }
@@ -155,8 +155,8 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Some(Clause { start, name, name_at })
     }
 
-    /// Whether a field of the clause follows, and not its closing brace. `None` after an error: the
-    /// clause is not closed.
+    /// Whether the next token starts a field rather than closing the clause. Records an error and
+    /// returns `None` if the clause is unterminated.
     pub(crate) fn at_field(&mut self, clause: &Clause<'_>) -> Option<bool> {
         if self.token == Token::End || self.begins_clause() {
             self.fault(clause.start, F::CLAUSE);
@@ -240,7 +240,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         self.span = start..end;
     }
 
-    /// The first position from `at` on that is neither white space nor in a comment.
+    /// Skips whitespace and comments starting at `at`, and returns the next position.
     fn skip_blanks(&mut self, mut at: usize) -> usize {
         let bytes = self.text.as_bytes();
         loop {
@@ -265,9 +265,9 @@ fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$'
 }
 
-/// The end of the quoted string that starts at `start`, including the closing quote. A quote after
-/// a backslash does not close it. The error is the position of the line break or end that leaves
-/// the text unclosed.
+/// Returns the end of the quoted string at `start`, including the closing quote. Escaped quotes are
+/// skipped. If the string is unterminated, the error is the position of the line break or end of
+/// input.
 fn quoted_end(bytes: &[u8], start: usize) -> Result<usize, usize> {
     let mut at = start + 1;
     loop {

@@ -1,4 +1,4 @@
-//! Diagnostics: formats the errors in a configuration text for its author.
+//! Human-readable diagnostics for configuration errors.
 
 use super::LanguageFault;
 use std::fmt;
@@ -11,7 +11,7 @@ pub const PROBLEMS_MAX: usize = 100;
 /// quadratic space.
 const CONTEXT_CHARS: usize = 80;
 
-/// The reason why a text was rejected. The previous text remains in effect.
+/// The reason why a configuration was rejected. The previous configuration remains in effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TextError<F> {
@@ -20,10 +20,9 @@ pub enum TextError<F> {
         /// Length of the text in bytes.
         bytes: usize,
     },
-    /// The text breaks the grammar or contradicts itself.
+    /// The input has syntax errors or is inconsistent.
     Invalid {
-        /// The problems by position in the text; at least one and at most
-        /// [`PROBLEMS_MAX`].
+        /// The problems, sorted by position. There is at least one and at most [`PROBLEMS_MAX`].
         problems: Vec<TextProblem<F>>,
         /// The number of additional problems that are not listed.
         more: usize,
@@ -49,9 +48,9 @@ impl<F: LanguageFault> fmt::Display for TextError<F> {
 /// One problem and its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TextProblem<F> {
-    /// What is wrong.
+    /// The error kind.
     pub fault: F,
-    /// The line, counted from one.
+    /// The one-based line number.
     pub line: usize,
     /// The line's text. A long line is shortened to the part around the problem, with `…` for the
     /// rest.
@@ -63,14 +62,14 @@ pub struct TextProblem<F> {
 /// Prints the fault, its line number, the line's text, and a caret under the position.
 impl<F: fmt::Display> fmt::Display for TextProblem<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A tab stays a tab, so that the caret lines up.
+        // Preserve tabs so that the caret lines up.
         let blank = |c: char| if c == '\t' { '\t' } else { ' ' };
         let indent: String = self.excerpt.chars().take(self.caret).map(blank).collect();
         write!(f, "{} at line {}\n{}\n{indent}^", self.fault, self.line, self.excerpt)
     }
 }
 
-/// Finds the lines of the faults, each given with its byte offset, in one pass over the text.
+/// Resolves the byte offset of each error to a line, in a single pass over the input.
 pub(super) fn locate<F>(text: &str, mut faults: Vec<(usize, F)>) -> Vec<TextProblem<F>> {
     faults.sort_by_key(|(offset, _)| *offset);
     let mut problems = Vec::with_capacity(faults.len());

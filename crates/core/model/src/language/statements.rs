@@ -16,7 +16,7 @@ pub fn statements<F: LanguageFault>(text: &str) -> BTreeSet<String> {
             Token::End => return said,
             Token::Mark(b'{') => (clause, is_empty) = (take(&mut field), true),
             Token::Mark(b'}') if is_empty => _ = said.insert(format!("{clause} {{}}")),
-            // The semicolon of a clause has no field before it.
+            // A semicolon that terminates a clause is not preceded by a field.
             Token::Mark(b';') if !field.is_empty() => {
                 is_empty = false;
                 said.insert(format!("{clause} {{ {}; }}", take(&mut field)));

@@ -9,12 +9,12 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::fmt;
 
-/// The work of visiting one field or element, in addition to parsing its bytes.
+/// The cost of visiting a field or element, in addition to parsing its bytes.
 pub(super) const CHILD_WORK: usize = 16;
-/// The work of allocating or hashing a short string.
+/// The cost of allocating or hashing a short string.
 pub(crate) const STRING_WORK: usize = 64;
 
-/// The part of a JSON value that a pointer names. Keeps nothing of the other parts in memory.
+/// Resolves a JSON Pointer without keeping the rest of the value in memory.
 pub(crate) fn get<'a>(mut json: &'a str, pointer: &str, budget: &mut Budget) -> Result<&'a str, PatchFault> {
     for token in tokens(pointer) {
         let mut found = None;
@@ -36,7 +36,7 @@ pub(crate) fn get<'a>(mut json: &'a str, pointer: &str, budget: &mut Budget) -> 
     Ok(json)
 }
 
-/// The position that a token names in an array of this length; `-` is the end.
+/// Resolves a pointer token to an index in an array of `length` elements. `-` denotes the end.
 pub(super) fn index(token: &str, length: usize) -> Result<usize, PatchFault> {
     if token == "-" {
         return Ok(length);
@@ -47,8 +47,8 @@ pub(super) fn index(token: &str, length: usize) -> Result<usize, PatchFault> {
     at.ok_or(PatchFault::NoMember)
 }
 
-/// The tokens of a JSON Pointer. A pointer that is too long for any value is truncated, and remains
-/// too long.
+/// Splits a JSON Pointer into tokens. A pointer that is too deep to match any value is truncated to
+/// a length that still cannot match.
 pub(super) fn tokens(pointer: &str) -> Vec<String> {
     let tokens = pointer.split('/').skip(1).take(JSON_DEPTH_MAX + 2);
     tokens.map(|token| token.replace("~1", "/").replace("~0", "~")).collect()
@@ -73,14 +73,14 @@ pub(super) fn shape(json: &str) -> Shape {
 /// The characters that JSON allows between tokens.
 pub(super) const WHITE_SPACE: [char; 4] = [' ', '\t', '\n', '\r'];
 
-/// A field of an object or an element of an array, as it is written.
+/// The source text of an object field or array element.
 pub(super) struct Child<'a> {
     /// The text between the previous value, or the opening bracket, and this value: the comma,
     /// white space, and the quoted name with its colon.
     pub(super) lead: &'a str,
     /// The name without escapes; see [`Unescaped`]. Empty for an element.
     pub(super) name: Cow<'a, [u8]>,
-    /// The value, without white space around it.
+    /// The value, without surrounding whitespace.
     pub(super) value: &'a str,
 }
 
@@ -125,11 +125,12 @@ pub(super) fn for_each_child<'a>(
     parsed.map(|()| [opening, children.rest]).map_err(|_| children.fault)
 }
 
-/// The bytes of a JSON string. They are not UTF-8 if it has half of a surrogate pair.
+/// The bytes of a JSON string. They are not valid UTF-8 if the string contains an unpaired
+/// surrogate.
 #[derive(Deserialize)]
 pub(crate) struct Unescaped<'a>(#[serde(borrow)] pub(crate) Cow<'a, [u8]>);
 
-/// The serde visitor of [`for_each_child`].
+/// The serde visitor used by [`for_each_child`].
 struct Children<'v, 'b, 'a> {
     /// The text after the last value that was visited.
     rest: &'a str,

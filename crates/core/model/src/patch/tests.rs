@@ -247,7 +247,7 @@ fn any_json() -> impl Strategy<Value = serde_json::Value> {
     })
 }
 
-/// The algorithm of RFC 7396 on parsed values.
+/// A reference implementation of RFC 7396 that operates on parsed values.
 fn naive(target: &mut serde_json::Value, patch: &serde_json::Value) {
     let Some(patch) = patch.as_object() else { return *target = patch.clone() };
     if !target.is_object() {

@@ -1,5 +1,4 @@
-//! Format-preserving edits of one table in the text of a schema. The rest stays as its authors
-//! wrote it.
+//! Format-preserving edits to a table definition. The rest of the schema text is left unchanged.
 
 use super::parse::improper;
 use super::{Schema, SchemaError, SchemaFault};
@@ -9,15 +8,15 @@ use crate::language::{Cursor, Token};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// New settings of a table, by the name of their field, such as `retain` and `7d`. `None` removes
-/// the field, so that the default applies. An index is the field `index NAME` or `unique NAME`,
-/// and its value is the pointer.
+/// New table settings, keyed by field name, such as `retain` with the value `7d`. `None` removes
+/// the field, restoring the default. For an index, the key is `index NAME` or `unique NAME` and the
+/// value is the pointer.
 pub type TableSettings = BTreeMap<String, Option<String>>;
 
-/// The settings of a table.
+/// The table setting names.
 const FIELDS: [&str; 8] = ["retain", "audit", "expire", "keep", "size", "writes", "backup", "compress"];
 
-/// The kind and the name of an index, if a setting is about one.
+/// Returns the index kind and name if `setting` defines an index.
 fn index_of(setting: &str) -> Option<(&str, &str)> {
     setting.split_once(' ').filter(|(kind, _)| matches!(*kind, "index" | "unique"))
 }
@@ -27,11 +26,11 @@ struct Place<'a> {
     table: &'a str,
     clause: Range<usize>,
     name: Range<usize>,
-    /// Each field with its semicolon, by the name of its setting.
+    /// The setting name and span of each field, including its semicolon.
     fields: Vec<(String, Range<usize>)>,
 }
 
-/// All tables of a valid text.
+/// Locates every table definition in a valid schema.
 fn places(text: &str) -> Vec<Place<'_>> {
     let mut places = Vec::new();
     let Ok(mut cursor) = Cursor::<SchemaFault>::new(text) else { return places };
@@ -81,7 +80,7 @@ impl Schema {
         places(&self.text).into_iter().map(|place| (place.table, settings(place))).collect()
     }
 
-    /// This schema with one more table, appended to the text.
+    /// Returns this schema with a new table definition appended.
     ///
     /// # Errors
     ///
@@ -150,7 +149,7 @@ impl Schema {
     }
 }
 
-/// A setting as a field of the text.
+/// Formats a setting as a schema field.
 fn field_text(field: &str, value: &str) -> Result<String, SchemaError> {
     match index_of(field) {
         Some((kind, name)) if value.strip_prefix('/') == Some(name) => Ok(format!("{kind}: {name};")),

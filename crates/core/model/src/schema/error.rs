@@ -7,7 +7,7 @@ use crate::limits::SCHEMA_BYTES_MAX;
 /// The reason why a schema text was rejected. The previous schema remains in effect.
 pub type SchemaError = TextError<SchemaFault>;
 
-/// One problem of a schema text and its position.
+/// A problem in a schema, with its position.
 pub type SchemaProblem = TextProblem<SchemaFault>;
 
 /// The kinds of problems in a schema text. The messages are worded so that "at line 7" can follow.
@@ -17,13 +17,13 @@ pub enum SchemaFault {
     /// The clause is neither a table nor a resource, or a table lacks its braces.
     #[error("Bad definition of clause, expected\ntable <tablename> {{\n  Field1;Field2;..\n}};\nstarting")]
     Clause,
-    /// The word after `table` is not a name.
+    /// The word after `table` is not a valid name.
     #[error("Bad table name, expected ASCII letters, digits, _ and $, and no digit first, but found")]
     Name,
     /// `resource` is not followed by a quoted string and a semicolon.
     #[error("Resource improper, expected\nresource \"<regex>\" ;\nbut found")]
     Resource,
-    /// A closing brace lacks its semicolon.
+    /// A semicolon is missing after a closing brace.
     #[error("Expected ; after }}")]
     Semicolon,
     /// A table has an unknown field.
@@ -41,13 +41,13 @@ pub enum SchemaFault {
     /// The field `writes` or `backup` is neither `yes` nor `no`.
     #[error("Expected yes or no, but found")]
     YesOrNo,
-    /// An index lacks its name, or has an invalid pointer.
+    /// An index has no name, or has an invalid pointer.
     #[error(
         "Index field improper, expected\nindex : <name> ;\nor, with a JSON Pointer of up to 256 bytes,\n\
          index : <name> \"/customer/id\" ;\nbut found"
     )]
     Index,
-    /// Two indexes have the same name, the same field, or by chance the same hidden table.
+    /// Two indexes have the same name or field, or their hidden table IDs collide.
     #[error("Index {0} repeats the name or the member of another index")]
     DuplicateIndex(String),
     /// A table has too many indexes.
@@ -56,7 +56,7 @@ pub enum SchemaFault {
         crate::index::INDEXES_MAX
     )]
     TooManyIndexes,
-    /// The compression is unknown.
+    /// The compression setting is not recognised.
     #[error("Compress field improper, expected\ncompress : zstd ;\nbut found")]
     Compress,
     /// The ID is reserved for the server.
@@ -71,7 +71,7 @@ pub enum SchemaFault {
     /// The ID is not a number.
     #[error("Expected long")]
     Long,
-    /// The ID begins with a digit and does not follow the number grammar.
+    /// The ID starts with a digit but is not a valid number.
     #[error(
         "This should be a valid octal (starting with 0), decimal number or hexadecimal number (starting with 0x)"
     )]
@@ -96,7 +96,7 @@ pub enum SchemaFault {
     /// The retention is zero: even a running scan could not finish.
     #[error("A table needs to retain at least 1s")]
     DurationZero,
-    /// The retention is more microseconds than fit in 64 bits.
+    /// The retention in microseconds overflows 64 bits.
     #[error("This duration is too long, write forever instead")]
     DurationTooLong,
     /// Two tables have this name.
@@ -105,10 +105,10 @@ pub enum SchemaFault {
     /// Two tables have this ID.
     #[error("Duplicate id {0}")]
     DuplicateId(TableId),
-    /// The server reserves the name for a path of its own.
+    /// The name is reserved for a server route.
     #[error("Reserved table name {0}, which the server needs for itself,")]
     Reserved(String),
-    /// A quoted string is not closed on its line.
+    /// A quoted string is unterminated at the end of the line.
     #[error("Expected a closing quote for the text starting")]
     Unclosed,
     /// The whole text is one line, and a comment in it hides a definition.

@@ -11,7 +11,7 @@ use crate::patch::is_pointer;
 use crate::{TableConfig, TableId, Ttl};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// The longest pointer of an index, in bytes.
+/// The maximum length of an index's JSON Pointer, in bytes.
 const POINTER_BYTES_MAX: usize = 256;
 
 /// The result of parsing a schema text.
@@ -22,7 +22,7 @@ pub(super) struct Parsed {
     pub(super) indexes: BTreeMap<TableId, BTreeMap<String, Index>>,
 }
 
-/// The field of an index.
+/// A schema field that defines an index.
 struct IndexField {
     offset: usize,
     name: String,
@@ -39,7 +39,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, SchemaError> {
     Ok(parser.parsed)
 }
 
-/// A field of a table: missing, present but faulty, or valid.
+/// The parse state of a table field: missing, invalid or valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Field<T> {
     Absent,
@@ -299,7 +299,7 @@ impl SchemaParser<'_> {
     }
 }
 
-/// Whether a word is the first of two; `None` if it is neither.
+/// Returns `true` for `first`, `false` for `second`, and `None` for any other word.
 fn either(word: &str, first: &str, second: &str) -> Option<bool> {
     (word == first || word == second).then_some(word == first)
 }
@@ -318,7 +318,7 @@ pub(super) fn improper(field: &str) -> SchemaFault {
     }
 }
 
-/// A duration of whole seconds, such as `7d`, in microseconds.
+/// Parses a whole-second duration, such as `7d`, into microseconds.
 fn duration_micros(text: &str) -> Result<u64, SchemaFault> {
     let micros = match duration::parse(text) {
         Ok(duration) if duration.subsec_nanos() == 0 => duration.as_secs().checked_mul(1_000_000),

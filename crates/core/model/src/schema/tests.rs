@@ -9,7 +9,7 @@ fn schema(text: &str) -> Schema {
     Schema::parse(text).unwrap_or_else(|error| panic!("{text}\n{error}"))
 }
 
-/// The faults of a text and their lines.
+/// The errors in `text`, with their line numbers.
 fn faults(text: &str) -> Vec<(usize, SchemaFault)> {
     match Schema::parse(text) {
         Ok(_) => Vec::new(),
@@ -20,7 +20,7 @@ fn faults(text: &str) -> Vec<(usize, SchemaFault)> {
     }
 }
 
-/// The retention of the one table that has this field.
+/// Parses a single-table schema containing `field`, and returns the retention.
 fn retain(field: &str) -> Result<Retain, Vec<SchemaFault>> {
     let text = format!("table t {{ id : 1; {field} }};");
     match faults(&text) {
@@ -29,7 +29,7 @@ fn retain(field: &str) -> Result<Retain, Vec<SchemaFault>> {
     }
 }
 
-// Accepted texts.
+// Valid schemas.
 
 #[test]
 fn a_table_says_how_long_its_rows_last() {
@@ -150,7 +150,7 @@ fn a_retention_is_a_number_with_a_unit_or_a_word() {
     assert_eq!(retain("retain 18446744073709s;"), Ok(Retain::Micros(18_446_744_073_709 * SECOND)));
 }
 
-// Rejected texts.
+// Invalid schemas.
 
 #[test]
 fn what_is_not_a_duration_is_refused() {

@@ -5,7 +5,7 @@ use super::{Core, Role};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What the uncommitted entries of a leader wait for.
+/// What is delaying a leader's uncommitted entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommitWait {
     /// All entries are committed, or this replica is not the leader.
@@ -13,12 +13,12 @@ pub enum CommitWait {
     /// A quorum of the other replicas has persisted all entries; only this replica's disk write is
     /// outstanding.
     OwnDisk,
-    /// The other replicas, or all replicas.
+    /// Waiting for the other replicas, and possibly for the local disk as well.
     Others,
 }
 
 impl Core {
-    /// What this leader's uncommitted entries wait for.
+    /// Returns what is delaying this leader's uncommitted entries.
     ///
     /// Only the newest entry is considered. Disks of equal speed sync out of phase, so with several
     /// entries in flight, the others may be ahead by an older entry nearly all the time.
@@ -41,8 +41,8 @@ impl Core {
         self.durable < self.durable_on_others().unwrap_or(self.leader_committed)
     }
 
-    /// The end of the entries that a quorum has without this replica. `None` unless this replica is
-    /// the leader.
+    /// The log position persisted by a quorum that excludes this replica, or `None` if this replica
+    /// is not the leader.
     fn durable_on_others(&self) -> Option<u64> {
         let Role::Leader(leading) = &self.role else { return None };
         // This replica has no progress record of its own, so it counts as having nothing.
@@ -63,8 +63,8 @@ impl Core {
         self.membership().is_quorum(answers)
     }
 
-    /// Whether a follower has durably written an entry of this leader's term. Its disk then works,
-    /// and it can be elected.
+    /// Whether a follower has persisted an entry from this leader's term, which shows that its disk
+    /// works and it can be elected.
     pub(crate) fn has_written(&self, node: u64) -> bool {
         matches!(&self.role, Role::Leader(leading)
             if leading.followers.get(&node).is_some_and(|progress| leading.first < progress.matched()))

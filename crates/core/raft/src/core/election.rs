@@ -1,5 +1,4 @@
-//! Raft leader election with pre-vote: when a replica starts an election, and for which candidate
-//! it votes.
+//! Raft leader election with pre-vote: starting elections and granting votes.
 //!
 //! A follower that has received a message from its leader does not vote for another replica for one
 //! lease period, regardless of the term (thesis, 4.2.3). Leader leases rely on this promise, so a
@@ -25,7 +24,7 @@ pub(super) struct Campaign {
 }
 
 impl Core {
-    /// Moves on to a later term that another replica has reported.
+    /// Advances to a higher term reported by another replica.
     pub(super) fn adopt_term(&mut self, term: u64) {
         self.set_vote(Vote { term, node: 0 });
         self.become_follower(None);
@@ -42,7 +41,7 @@ impl Core {
         self.vote = vote;
         self.candidate = None;
         self.news = true;
-        // Only the last vote has to be saved.
+        // Only the latest vote needs to be persisted.
         match self.effects.back_mut() {
             Some(Effect::SaveVote(before)) => *before = vote,
             _ => self.effects.push_back(Effect::SaveVote(vote)),
@@ -119,7 +118,7 @@ impl Core {
         if self.vote != vote {
             self.set_vote(vote);
         }
-        // A vote that is sent before it is saved could be cast twice.
+        // Responding before the vote is persisted could allow a double vote.
         self.candidate = Some(from);
     }
 
@@ -201,8 +200,7 @@ impl Core {
         }
     }
 
-    /// [`Core::tick`] has nothing to do before this moment; `None` if nothing is due until the next
-    /// event.
+    /// The next time at which [`Core::tick`] may have work to do, or `None` if no timer is pending.
     pub(crate) fn next_deadline(&self, now: Instant) -> Option<Instant> {
         if let Role::Leader(leading) = &self.role {
             return (!leading.is_without_followers()).then_some(leading.next_heartbeat);
@@ -211,18 +209,19 @@ impl Core {
             return None;
         }
         let (free, due) = self.campaign_due(now);
-        // An election that has just begun gets some time to finish.
+        // Give a recently started election time to finish.
         let due = due.max(self.campaigned.map_or(due, |at| at + self.timing.campaign_spread / 8));
         // The leader's next message nearly always arrives before `free`. All groups check this at
         // aligned instants, so no group needs a wake-up of its own.
         if now < free { Some(due.min(heartbeat_after(self.heartbeats_from, LOOKS, free))) } else { Some(due) }
     }
 
-    /// Whether this replica can be elected. It starts no new term before the last vote is saved: on
-    /// a disk slower than the election timeout, that would never succeed.
+    /// Whether this replica may start an election. It waits for its last vote to be persisted
+    /// before starting a new term; otherwise, a replica whose disk is slower than the election
+    /// timeout could never win.
     pub(super) fn may_campaign(&self) -> bool {
-        // This includes a replica that alone knows it is no longer a voter. Other replicas may lack
-        // that entry and need this replica's vote (thesis, 4.2.2).
+        // A removed voter may still campaign if it is the only replica that knows of its removal.
+        // Other replicas may lack that entry and still need its vote (thesis, 4.2.2).
         let may_vote = |stored: &StoredMembership| stored.membership.is_voter(self.me.replica_id);
         self.saved == self.vote && self.members.iter().any(may_vote)
     }
@@ -239,7 +238,7 @@ impl Core {
     fn campaign_due(&self, now: Instant) -> (Instant, Instant) {
         let again = self.campaigned.map(|at| at + self.timing.campaign_spread);
         if self.is_free() {
-            // The only voter needs no other vote, and no other replica can have been elected.
+            // A sole voter needs no other votes, and no other replica can have been elected.
             let due = again.unwrap_or(self.origin);
             return (due.min(now), due);
         }
@@ -264,8 +263,8 @@ impl Core {
     /// Makes `membership` the initial membership of the group and starts an election immediately.
     /// Does nothing if this replica has entries or has voted for another replica.
     pub(crate) fn bootstrap(&mut self, membership: Membership, now: Instant) {
-        // The replica may have voted for itself in an earlier attempt that found no space in the
-        // log.
+        // The replica may have voted for itself in an earlier attempt that failed because the log
+        // was full.
         let free = self.vote == Vote::default() || self.vote.node == self.me.replica_id;
         if free && self.ids.end() == 0 {
             // All replicas that bootstrap with these members write the same entry.

@@ -7,7 +7,7 @@ use skein_model::probe::{self, Probe};
 use tokio::time::Instant;
 
 impl Core {
-    /// The sender of entries and heartbeats in the current term is its leader.
+    /// Records `from` as the leader, because it sent entries or a heartbeat in the current term.
     pub(super) fn heard_from_leader(&mut self, from: Member, stamp: u64, now: Instant) {
         if !matches!(self.role, Role::Follower { leader } if leader == Some(from)) {
             self.become_follower(Some(from));
@@ -19,8 +19,8 @@ impl Core {
     /// Reports this replica's state to the leader.
     pub(super) fn acknowledge(&mut self) {
         if let Role::Follower { leader: Some(leader) } = self.role {
-            // Until a vote is saved, a restart could not know that this replica may have made a
-            // promise, so it makes no promise and returns stamp 0.
+            // Until a vote has been persisted, the replica could not tell after a restart that it
+            // may have made a promise. It therefore returns stamp 0, which promises nothing.
             let stamp = if self.saved == Vote::default() { 0 } else { self.heard_stamp };
             let term = self.vote.term;
             let synced = if planted::is(Bug::AckUnsynced) { self.matched } else { self.durable };
@@ -46,8 +46,8 @@ impl Core {
         let begin = previous.map_or(0, |previous| previous.index + 1);
         let ours = self.ids.before(begin);
         if ours != previous && self.committed < begin {
-            // Every entry of that earlier leader may conflict, so the leader continues before the
-            // first of them.
+            // Any entry from that earlier leader may conflict, so ask the current leader to back up
+            // past all of them.
             let end = match ours {
                 Some(other) => self.ids.first_of_leader(other.index),
                 None => self.ids.end(),
@@ -55,7 +55,7 @@ impl Core {
             let (term, end) = (self.vote.term, end.max(self.committed));
             return self.send(from, Message::AppendRejected { term, at: begin, end });
         }
-        // The log may have purged these entries, so the comparison uses their remembered leaders.
+        // These entries may have been purged, so compare against their recorded leader IDs.
         let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
         let differs = |id: &LogId| self.ids.recall(id.index).is_some_and(|ours| ours != *id);
         if let Some(id) = ids.take_while(|id| id.index < self.committed).find(differs) {

@@ -4,11 +4,11 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval at which followers check whether their leader has sent a message. All groups check
-/// at the same moments.
+/// The interval at which followers check for messages from the leader. The checks are aligned
+/// across all groups.
 pub(super) const LOOKS: Duration = Duration::from_millis(100);
 
-/// Random numbers from one seed (SplitMix64, Steele et al. 2014).
+/// A seeded pseudorandom number generator (SplitMix64, Steele et al. 2014).
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Rng(u64);
 

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// After this many lease periods without a message from a leader, another replica has been elected,
-/// unless a majority is gone.
+/// The number of lease periods of leader silence after which a new leader will have been elected,
+/// unless a majority is unavailable.
 const LEASES_OF_AN_ELECTION: u32 = 3;
 
 #[cfg_attr(test, derive(Clone, Hash))]
@@ -25,7 +25,7 @@ pub(super) struct LeaderState {
     pub(super) next_heartbeat: Instant,
     /// When this replica was elected.
     since: Instant,
-    /// The replica that is to take over, and whether it has been sent `TimeoutNow`.
+    /// The leadership transfer target, and whether it has been sent `TimeoutNow`.
     transferee: Option<(u64, bool)>,
 }
 
@@ -39,8 +39,8 @@ impl LeaderState {
 /// machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Replicate {
-    /// Entries from `from` on and before `until`, as many as fit into a message. The owner then
-    /// calls [`Core::sent`] with them.
+    /// As many entries in `from..until` as fit in one message. The owner then passes them to
+    /// [`Core::sent`].
     Entries { to: Member, from: u64, until: u64 },
     /// A snapshot. The owner reports the result to [`Core::snapshot_ended`].
     Snapshot { to: Member },
@@ -55,7 +55,7 @@ pub(crate) enum NotTaken {
     Changing,
 }
 
-/// What a leader knows of a member.
+/// The leader's view of a member's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MemberProgress {
     /// The number of entries that the member has persisted.
@@ -66,13 +66,13 @@ pub(crate) struct MemberProgress {
 }
 
 impl Core {
-    /// Whether this replica leads the term.
+    /// Whether this replica is the leader for `term`.
     pub(crate) fn is_leader(&self, term: u64) -> bool {
         matches!(self.role, Role::Leader(_)) && self.vote.term == term
     }
 
-    /// The index of the first entry of the term that this replica leads. Once it is applied, all
-    /// entries of earlier terms are applied.
+    /// The index of this leader's first entry in its term. Once that entry is applied, all entries
+    /// from earlier terms have been applied.
     pub(crate) fn first_of_term(&self) -> Option<u64> {
         if let Role::Leader(leading) = &self.role { Some(leading.first) } else { None }
     }
@@ -91,7 +91,7 @@ impl Core {
         self.write(Payload::Blank);
     }
 
-    /// Tracks the progress of each other member.
+    /// Tracks replication progress for all other members.
     pub(super) fn track_members(&mut self) {
         let (me, end) = (self.me.replica_id, self.ids.end());
         let membership = &self.members[self.members.len() - 1].membership;
@@ -112,7 +112,7 @@ impl Core {
         index
     }
 
-    /// Proposes a command in a term that this replica leads. Returns its index.
+    /// Proposes a command as the leader for `term`, and returns its log index.
     pub(crate) fn propose(&mut self, term: u64, command: Bytes) -> Result<u64, NotTaken> {
         match &self.role {
             Role::Leader(leading) if self.vote.term == term && leading.transferee.is_none() => {
@@ -122,8 +122,8 @@ impl Core {
         }
     }
 
-    /// Appends a blank entry if this replica leads, all its entries are committed, and a voter is
-    /// unresponsive.
+    /// Appends a blank entry if this replica is the leader, all its entries are committed, and a
+    /// voter is unresponsive.
     ///
     /// That voter and a restored snapshot of this replica could later form a majority. A follower
     /// notices this only if it knows of a committed entry that the snapshot lacks, and it never
@@ -140,12 +140,12 @@ impl Core {
         }
     }
 
-    /// Proposes one step of a membership change in a term that this replica leads, provided that
-    /// the current membership is still that of entry `at`.
+    /// Proposes one step of a membership change as the leader for `term`, provided that the
+    /// membership has not changed since entry `at`.
     pub(crate) fn change(&mut self, term: u64, at: Option<LogId>, change: &Change) -> Result<(), NotTaken> {
         match &self.role {
-            // Before an entry of its own term is committed, a leader does not know the members for
-            // certain (Ongaro, raft-dev, 2015).
+            // A leader cannot be sure of the membership until it has committed an entry in its own
+            // term (Ongaro, raft-dev, 2015).
             Role::Leader(leading) if self.vote.term == term && leading.transferee.is_none() => {
                 if self.committed <= leading.first || 1 < self.members.len() || self.effective().at != at {
                     return Err(NotTaken::Changing);
@@ -158,7 +158,7 @@ impl Core {
         Ok(())
     }
 
-    /// Commits the entries that a majority has.
+    /// Commits the entries that have been replicated to a majority.
     pub(super) fn commit(&mut self) {
         let Role::Leader(leading) = &self.role else { return };
         let (me, durable) = (self.me.replica_id, self.durable);
@@ -166,11 +166,11 @@ impl Core {
             true => durable,
             false => leading.followers.get(&node).map_or(0, Progress::matched),
         };
-        // Only what is durable in a replica's log counts, not what is in its store, because a
-        // restart relies on the log.
+        // Count only entries that are durable in a replica's log, regardless of its store, because
+        // recovery relies on the log.
         let end = self.membership().reached(has).min(durable);
-        // Entries of earlier terms are committed only together with one of this term (thesis,
-        // 3.6.2).
+        // Entries from earlier terms are committed only together with an entry from the current
+        // term (thesis, 3.6.2).
         let first = if planted::is(Bug::CountedReplicas) { 0 } else { leading.first };
         if end <= self.committed || end <= first {
             return;
@@ -189,7 +189,7 @@ impl Core {
         self.membership().is_quorum(|voter| voter != node && has_all(voter))
     }
 
-    /// Completes a change of voters once its joint configuration is committed.
+    /// Completes a voter change once the joint configuration is committed.
     fn settle_members(&mut self) {
         if self.members.len() == 1 && self.membership().is_joint() && !self.is_handing_over() {
             let settled = self.membership().settled();
@@ -201,7 +201,7 @@ impl Core {
         matches!(&self.role, Role::Leader(leading) if leading.transferee.is_some())
     }
 
-    /// Processes a follower's report of its own state.
+    /// Processes a follower's progress report.
     pub(super) fn handle_append_accepted(
         &mut self,
         from: Member,
@@ -248,8 +248,8 @@ impl Core {
         Some(Replicate::Entries { to, from: hungry.next(), until: end })
     }
 
-    /// Sends these entries, of `bytes` bytes in all, to a follower. They begin at the index that
-    /// [`Core::next_replicate`] returned.
+    /// Sends `entries`, totalling `bytes` bytes, to a follower. They start at the index returned by
+    /// [`Core::next_replicate`].
     pub(crate) fn sent(&mut self, to: Member, from: u64, entries: Vec<LogEntry>, bytes: usize, now: Instant) {
         let (term, stamp, committed) = (self.vote.term, self.next_stamp(now), self.committed);
         let previous = self.ids.before(from);
@@ -309,7 +309,8 @@ impl Core {
     /// Sends heartbeats if they are due.
     pub(super) fn heartbeat_if_due(&mut self, now: Instant) {
         if let Some(since) = self.without_majority_since(now) {
-            // Followers that still receive this leader's messages would vote for no other replica.
+            // Followers will not vote for another replica while they still receive messages from
+            // this leader.
             self.heard_leader = Some(since);
             return self.become_follower(None);
         }
@@ -355,9 +356,9 @@ impl Core {
         stamp
     }
 
-    /// Asks all members whether this replica still leads. Returns a stamp and a log position. The
-    /// replica still leads if [`Core::is_confirmed`] accepts the stamp. Everything that was
-    /// acknowledged before this call is then committed below that position.
+    /// Starts a leadership check with all members, and returns a stamp and a log position.
+    /// Leadership is confirmed once [`Core::is_confirmed`] accepts the stamp. Every write
+    /// acknowledged before this call is then committed below the returned position.
     pub(crate) fn confirm(&mut self, now: Instant) -> Result<(u64, u64), NotTaken> {
         let Role::Leader(leading) = &self.role else { return Err(NotTaken::NotLeader) };
         let end = self.committed.max(leading.first + 1);
@@ -375,8 +376,8 @@ impl Core {
         })
     }
 
-    /// Whether a quorum has acknowledged a message with this stamp or a later one, in a term that
-    /// this replica leads.
+    /// Whether this replica is the leader and a quorum has acknowledged `stamp` or a later stamp in
+    /// its term.
     pub(crate) fn is_confirmed(&self, stamp: u64) -> bool {
         matches!(self.role, Role::Leader(_)) && stamp <= self.acked()
     }
@@ -392,8 +393,8 @@ impl Core {
         self.leads_since(now).is_some()
     }
 
-    /// `Some` while no other replica can lead a later term. The inner value is the moment of the
-    /// quorum's latest confirmation, or `None` if this replica is the only voter.
+    /// Returns `Some` while no other replica can be the leader of a later term. The inner value is
+    /// the time of the latest quorum confirmation, or `None` if this replica is the only voter.
     pub(super) fn leads_since(&self, now: Instant) -> Option<Option<Instant>> {
         let acked = match self.acked() {
             0 => return None,
@@ -416,15 +417,15 @@ impl Core {
         heard.is_some_and(|heard| now < heard + self.timing.lease * LEASES_OF_AN_ELECTION)
     }
 
-    /// Like [`Core::leads_since`], but only if this replica leads the term and is not transferring
-    /// leadership. A transfer ends the lease for the rest of the term, because its message may
-    /// arrive late.
+    /// Like [`Core::leads_since`], but only if this replica is the leader for `term` and is not
+    /// transferring leadership. A transfer ends the lease for the rest of the term, because the
+    /// transfer message may be delayed.
     pub(crate) fn lease(&self, term: u64, now: Instant) -> Option<Option<Instant>> {
         if self.is_leader(term) && !self.is_handing_over() { self.leads_since(now) } else { None }
     }
 
-    /// Transfers leadership to a member as soon as it has all entries. From now on this term
-    /// accepts no proposals and has no lease.
+    /// Transfers leadership to a member once it has caught up. The leader rejects proposals and
+    /// holds no lease for the rest of the term.
     pub(crate) fn hand_over(&mut self, term: u64, to: u64) -> Result<(), NotTaken> {
         let is_leader = self.is_leader(term);
         match &mut self.role {
@@ -455,13 +456,13 @@ impl Core {
     }
 
     /// The other members and the number of entries that each is known to have. Empty if this
-    /// replica does not lead.
+    /// replica is not the leader.
     pub(crate) fn followers(&self) -> Vec<(u64, u64)> {
         let Role::Leader(leading) = &self.role else { return Vec::new() };
         leading.followers.iter().map(|(node, progress)| (*node, progress.promised())).collect()
     }
 
-    /// What this leader knows of another member; `None` if this replica does not lead.
+    /// Another member's replication progress, or `None` if this replica is not the leader.
     pub(crate) fn member_progress(&self, node: u64, now: Instant) -> Option<MemberProgress> {
         let Role::Leader(leading) = &self.role else { return None };
         let progress = leading.followers.get(&node)?;

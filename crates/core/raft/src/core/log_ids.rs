@@ -1,5 +1,5 @@
-//! The term and leader of each log entry, run-length encoded: all that Raft's rules need to know of
-//! a log. Terms change rarely, so a few numbers describe a log of any length.
+//! The run-length-encoded term and leader of each log entry, which is all the log metadata that
+//! Raft needs. Terms change rarely, so the encoding is small regardless of the log length.
 
 use crate::lineage::Lineage;
 use crate::types::{LeaderId, LogId};
@@ -7,13 +7,13 @@ use crate::types::{LeaderId, LogId};
 /// The IDs of a log's entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct LogIds {
-    /// The last entry that the log has removed.
+    /// The last purged entry.
     purged: Option<LogId>,
-    /// The leaders of the removed entries. It ends with `purged`.
+    /// The lineage of the purged entries, ending at `purged`.
     past: Lineage,
     /// The first entry of each leader, in order.
     spans: Vec<(u64, LeaderId)>,
-    /// The index of the next entry: the number of entries the log has ever had.
+    /// The index of the next entry, which equals the log length including purged entries.
     end: u64,
 }
 
@@ -43,7 +43,7 @@ impl LogIds {
         Ok(ids)
     }
 
-    /// The index of the first entry that the log still has, or will have.
+    /// The index of the first unpurged entry, or of the next entry if the log is empty.
     pub(crate) fn start(&self) -> u64 {
         self.purged.map_or(0, |last| last.index + 1)
     }
@@ -67,7 +67,7 @@ impl LogIds {
         Some(LogId { leader: *leader, index })
     }
 
-    /// Like [`LogIds::get`], but also for purged entries, as far as their leaders are remembered.
+    /// Like [`LogIds::get`], but also covers purged entries whose leaders are still recorded.
     pub(crate) fn recall(&self, index: u64) -> Option<LogId> {
         self.get(index).or_else(|| self.past.get(index))
     }
@@ -85,7 +85,7 @@ impl LogIds {
         }
     }
 
-    /// Sets the leaders of the purged entries. Ignores a lineage that ends with another entry.
+    /// Sets the lineage of the purged entries. Ignored unless it ends at the last purged entry.
     pub(crate) fn remember(&mut self, past: Lineage) {
         if past.last() == self.purged {
             self.past = past;
@@ -117,14 +117,14 @@ impl LogIds {
         self.end += 1;
     }
 
-    /// Removes the entries from `end` on.
+    /// Removes the entries at and after index `end`.
     pub(crate) fn truncate(&mut self, end: u64) {
         assert!(self.start() <= end, "what was purged is committed");
         self.end = self.end.min(end);
         self.spans.retain(|(first, _)| *first < end);
     }
 
-    /// Removes the entries up to `last`. The log may end before it.
+    /// Removes the entries up to `last`, which may be beyond the end of the log.
     pub(crate) fn purge(&mut self, last: LogId) {
         if last.index < self.start() {
             return;

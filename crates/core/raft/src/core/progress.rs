@@ -92,8 +92,8 @@ impl Progress {
     /// Whether the leader should send entries now, if its log ends at `end`.
     pub(super) fn needs_entries(&self, end: u64, now: Instant, election_timeout: Duration) -> bool {
         match self.state {
-            // The leader probes even without entries to send, because it does not know yet whether
-            // the logs are equal.
+            // Probe even if there are no entries to send, because the logs are not yet known to
+            // match.
             ProgressState::Probe(sent) => {
                 self.matched < end && sent.is_none_or(|sent| sent + election_timeout <= now)
             }
@@ -104,7 +104,7 @@ impl Progress {
         }
     }
 
-    /// Records that the leader has sent the entries up to `end`, `bytes` bytes in all.
+    /// Records that the entries up to `end`, totalling `bytes` bytes, have been sent.
     pub(super) fn sent(&mut self, end: u64, bytes: usize, committed: u64, now: Instant) {
         self.last_sent = Some(now);
         match &mut self.state {
@@ -132,8 +132,7 @@ impl Progress {
         }
     }
 
-    /// Processes the follower's report. Returns whether it has more durable entries than were
-    /// known.
+    /// Processes the follower's progress report. Returns whether its durable position advanced.
     pub(super) fn heard(
         &mut self,
         stamp: u64,
@@ -169,9 +168,9 @@ impl Progress {
         more
     }
 
-    /// The follower's log lacks, or differs in, an entry before `at`; `end` is where to try next.
-    /// If this means that the follower has lost durable entries, returns its previous durable
-    /// position.
+    /// Handles a rejection caused by a missing or conflicting entry before `at`. `end` is the next
+    /// position to try. If the rejection implies that the follower has lost durable entries,
+    /// returns its previous durable position.
     pub(super) fn misses(&mut self, at: u64, end: u64) -> Option<u64> {
         let answers_probe = matches!(self.state, ProgressState::Probe(_)) && at == self.next;
         if self.matched < at && (answers_probe || self.state == ProgressState::Stream) {

@@ -1,5 +1,5 @@
-//! Tests of the Raft core. Single rules are tested here, and whole groups in the modules.
-//! `docs/TESTING.md` describes how to run longer tests.
+//! Tests for the Raft core. This module tests individual rules, and its submodules test whole
+//! groups. See `docs/TESTING.md` for longer runs.
 
 mod cluster;
 mod disk;
@@ -124,7 +124,7 @@ fn an_idle_leader_tells_its_last_commit_with_a_blank_entry_only_while_a_voter_is
     assert_eq!(appended(&mut cluster), 0);
 }
 
-/// A follower that has committed ten entries of term 1 and five of term 2, and has purged them all.
+/// A follower that has committed and purged ten entries from term 1 and five from term 2.
 fn purged_follower(now: Instant) -> Core {
     let rules = Rules { me: member(1), timing: Timing::default(), heartbeats_from: now, seed: 1 };
     let mut ids = LogIds::default();
@@ -174,7 +174,8 @@ fn a_snapshot_is_acknowledged_when_the_log_that_begins_after_it_is_durable() {
     assert_eq!(acknowledged(&mut core), Some(0));
     let last = LogId { leader: LeaderId { term: 1, node: 2 }, index: 9 };
     let installed = core.installed(last, StoredMembership::default());
-    // If the directory was replaced meanwhile, the next start finds nothing of the snapshot.
+    // If the directory has been replaced in the meantime, the snapshot will be missing after a
+    // restart.
     assert_eq!(acknowledged(&mut core), Some(0));
     core.written(installed.epoch, 10);
     assert_eq!(acknowledged(&mut core), Some(10));

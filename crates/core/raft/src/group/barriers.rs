@@ -18,16 +18,16 @@ pub(super) struct Barriers {
 }
 
 impl<M: Machine> Group<M> {
-    /// Like [`Group::read_barrier`], but shared with other callers at about the same time. The cost
-    /// does not grow with their number.
+    /// Like [`Group::read_barrier`], but concurrent callers share one barrier, so the cost is
+    /// independent of the number of callers.
     pub async fn shared_read_barrier(&self) -> Result<(), GroupError> {
         if self.has_leases() {
-            // With leases this call is rare. Some callers use it only to learn that another replica
-            // leads.
+            // This call is rare when leases are enabled. Some callers use it only to detect a
+            // leader change.
             return self.read_barrier().await;
         }
         let mut answer = locked(&self.inner.barriers.next).get_or_insert_with(|| self.ask_next()).clone();
-        // If there is no response, the sender is gone.
+        // A missing response means that the sender was dropped.
         let answered = answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone());
         answered.unwrap_or_else(|| Err(GroupError::NoQuorum("no response arrived in time".into())))
     }
@@ -38,7 +38,7 @@ impl<M: Machine> Group<M> {
         tokio::spawn(async move {
             let barriers = &group.inner.barriers;
             let _one_at_a_time = barriers.under_way.lock().await;
-            // This barrier confirms nothing about later moments, so later readers need the next
+            // This barrier does not cover readers that arrive later, so they must wait for the next
             // one.
             locked(&barriers.next).take();
             // Acknowledged entries may wait for disk space before they are applied. The timeout

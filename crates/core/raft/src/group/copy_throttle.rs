@@ -1,6 +1,6 @@
-//! Adaptive rate limiting (multiplicative increase, multiplicative decrease) of outgoing copies:
-//! snapshots of replicas, and rows that move to another cohort. Without writes, copies run at full
-//! speed. During writes, they run only as fast as the writers tolerate.
+//! Adaptive rate limiting (multiplicative increase, multiplicative decrease) for outgoing copies:
+//! replica snapshots, and rows moving to another cohort. Copies run at full speed when there are no
+//! writes, and otherwise only as fast as write latency allows.
 //!
 //! The control signal is the time from an entry's proposal to its application, which suffers when
 //! the disk, the CPU or the network is busy. The throttle learns the baseline latency while nothing
@@ -20,12 +20,12 @@ use tokio::time::Instant;
 /// The rate limit for copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CopyRate {
-    /// As fast as the writers tolerate; full speed while there are no writes.
+    /// As fast as write latency allows, or full speed when there are no writes.
     #[default]
     Adaptive,
     /// As fast as the receivers read, regardless of the effect on writers.
     Unlimited,
-    /// This many bytes per second for all copies together, with or without writes.
+    /// A fixed limit in bytes per second, shared by all copies and independent of write load.
     Bytes(u64),
 }
 
@@ -51,7 +51,8 @@ const REST: u32 = 2;
 const WORKED_MAX: Duration = Duration::from_secs(1);
 /// The rate decreases when entry latency exceeds the baseline by more than this factor.
 const BEARABLE: f64 = 1.4;
-/// The factors for the rate when entries take longer than `BEARABLE` allows, and when they do not.
+/// The rate multipliers applied when latency is above and within the `BEARABLE` limit,
+/// respectively.
 const FALL: f64 = 0.7;
 const RISE: f64 = 1.15;
 /// A copy counts as active for this long after its last chunk.
@@ -65,7 +66,7 @@ const WRITING: Duration = Duration::from_secs(3);
 const LEARN_LESS: f64 = 0.1;
 const LEARN_MORE: f64 = 0.005;
 
-/// Limits all copies of a process together; see the module documentation.
+/// A rate limiter shared by all copies in a process; see the module documentation.
 #[derive(Debug)]
 pub struct CopyThrottle {
     wanted: CopyRate,
@@ -103,7 +104,7 @@ struct ThrottleState {
 }
 
 impl CopyThrottle {
-    /// A throttle without any measurements.
+    /// Creates a throttle with no latency measurements.
     pub fn new(wanted: CopyRate) -> CopyThrottle {
         CopyThrottle {
             wanted,

@@ -19,10 +19,10 @@ use std::collections::BTreeSet;
 pub struct ReplicaSummary {
     /// The ID of the replica.
     pub replica_id: ReplicaId,
-    /// The latest term that the replica knows.
+    /// The latest term that the replica has seen.
     pub term: u64,
-    /// The term of the last entry, and the number of entries that the log has ever had. Raft
-    /// considers the log with the greatest pair the most complete.
+    /// The term of the last entry, and the log length including purged entries. Raft considers the
+    /// log with the greatest pair the most up to date.
     pub last: (u64, u64),
     /// The lineage of the entries that are known to be committed.
     pub committed: Lineage,
@@ -33,7 +33,7 @@ pub struct ReplicaSummary {
 }
 
 impl ReplicaSummary {
-    /// Whether this replica can be elected by the votes of these replicas, which include itself.
+    /// Whether the votes of `replicas`, which include this replica, are enough to elect it.
     pub fn is_electable_by(&self, replicas: &[&ReplicaSummary]) -> bool {
         let votes = |id: &&ReplicaId| replicas.iter().any(|it| it.replica_id == **id && it.last <= self.last);
         let is_majority =
@@ -58,15 +58,16 @@ impl<M: Machine> Group<M> {
         })
     }
 
-    /// Closes the replica, and durably appends an entry that makes it the only member. When it is
-    /// opened again, it leads, commits its whole log, and adds other members as any leader does.
+    /// Closes the replica and durably appends an entry that makes it the sole member. When
+    /// reopened, the replica becomes the leader, commits its entire log, and adds other members in
+    /// the usual way.
     ///
     /// `term` must be above the terms of all replicas that may contact it, and the caller must
     /// make sure that the former members can no longer form a majority.
     ///
     /// # Errors
     ///
-    /// The log cannot be read or written. The call may be retried.
+    /// Fails if the log cannot be read or written. The call may be retried.
     pub async fn force_single_member(&self, term: u64) -> Result<(), Failure> {
         self.close().await;
         let (log, node) = (&self.inner.engine.log, self.inner.replica_id.0);

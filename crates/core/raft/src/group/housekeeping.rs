@@ -12,11 +12,11 @@ use tokio::time::Instant;
 /// How often to check whether a checkpoint is due.
 const TICK: Duration = Duration::from_millis(500);
 
-/// The interval between the blank entries of an idle group that lacks a voter.
+/// The interval between blank entries in an idle group with an unavailable voter.
 const BLANK_AFTER: Duration = Duration::from_secs(2);
 
-/// For a follower that is behind, the log keeps up to this many times its usual size. Beyond that,
-/// the follower needs a snapshot.
+/// The log may grow to this multiple of its usual size to retain entries for a lagging follower.
+/// Beyond that, the follower needs a snapshot.
 const KEEP_FOR_THE_SLOW: u64 = 4;
 /// The same limit while a follower receives a snapshot. The snapshot would be useless without the
 /// log that follows it.
@@ -36,8 +36,8 @@ pub(crate) struct Housekeeper<M: Machine> {
 impl<M: Machine> Housekeeper<M> {
     /// Runs until the replica stops.
     pub(crate) async fn run(self) {
-        // All groups of a process check at the same moments, so an idle group causes no wake-up of
-        // its own.
+        // Checks are aligned across all groups in the process, so an idle group causes no extra
+        // wake-ups.
         let mut tick =
             tokio::time::interval_at(heartbeat_after(self.heartbeats_from, TICK, Instant::now()), TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);

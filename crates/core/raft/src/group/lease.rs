@@ -17,13 +17,14 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A shorter suspension is ignored, because two clocks never agree exactly.
+/// The shortest suspension to detect. Smaller differences are ignored, because two clocks never
+/// agree exactly.
 const SUSPENDED_MIN: Duration = Duration::from_millis(20);
 
 /// Detects that the machine was suspended. The clock that measures leases does not count that time.
 pub(super) struct Suspended {
     clock: Option<SuspendClock>,
-    /// Whether the machine may have been suspended without a trace.
+    /// Whether the machine can be suspended without detection.
     unnoticed: bool,
     /// The total suspended time at the last check, and when a suspension was last noticed.
     seen: Mutex<(Duration, Option<Instant>)>,
@@ -77,8 +78,8 @@ impl<M: Machine> Group<M> {
         self.inner.suspended.awake_since(moment)
     }
 
-    /// Whether this replica leads `term` and it is certain that no other replica leads a later one.
-    /// Its applied state is then current.
+    /// Whether this replica is the leader for `term` and no other replica can be the leader of a
+    /// later term. If so, its applied state is current.
     ///
     /// The result holds only at the time of the call. A reader must therefore choose its read
     /// timestamp first and call this afterwards. The call is cheap.

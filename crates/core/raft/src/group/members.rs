@@ -1,6 +1,6 @@
-//! Raft membership changes with learners and joint consensus, step by step towards a target set.
-//! Every step can be retried: each new leader continues the change, and the target may change at
-//! any time.
+//! Incremental Raft membership changes towards a target set, using learners and joint consensus.
+//! Every step can be retried: a new leader resumes the change, and the target may be updated at any
+//! time.
 //!
 //! New members start as learners and become voters once they have nearly all entries. The voters
 //! then change together through a joint configuration (Ongaro, "Consensus: Bridging Theory and
@@ -28,20 +28,20 @@ const VOTERS_MAX: usize = 64;
 /// The state of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reconcile {
-    /// The members equal the target, and that is committed.
+    /// The committed membership matches the target.
     Done,
     /// These replicas were added as learners.
     Added(Vec<ReplicaAddr>),
     /// These learners have not yet caught up.
     CatchingUp(Vec<MemberStatus>),
-    /// A change of voters is in progress or not committed yet.
+    /// A voter change is in progress or not yet committed.
     Changing {
         /// Old or new voters that have not responded for a while.
         silent: Vec<ReplicaAddr>,
     },
     /// Leadership was transferred to a remaining member, which continues the change.
     HandedOver(ReplicaAddr),
-    /// No replica of the target can take over yet, for this reason.
+    /// No target replica can take over yet. Contains the reason.
     Waiting(String),
 }
 
@@ -80,7 +80,7 @@ impl<M: Machine> Group<M> {
         if !missing.is_empty() {
             let added = missing.values().copied().collect();
             self.change(Change::Learn(missing), &status, at)?;
-            // From now on the change itself keeps a replica from being deleted.
+            // From this point, the pending membership change prevents replica deletion.
             drop(chosen);
             self.settle(&status).await;
             return Ok(Reconcile::Added(added));
@@ -129,8 +129,8 @@ impl<M: Machine> Group<M> {
         at: Option<LogId>,
         status: &RaftGroupStatus,
     ) -> Result<Reconcile, GroupError> {
-        // A leader elected during a change of voters may have completed it without itself as a
-        // voter. Then it has no influence on the next leader.
+        // A leader elected during a voter change may have completed a change that removed its own
+        // vote. It then has no influence on the choice of the next leader.
         let is_member = status.members.iter().any(|member| member.replica_id == self.inner.replica_id);
         if is_member && !ids.is_subset(&voters) {
             ids.insert(self.inner.replica_id.0);
@@ -175,7 +175,8 @@ impl<M: Machine> Group<M> {
         Some(Reconcile::Waiting(format!("a majority that responds; {} does not", silent.join(", "))))
     }
 
-    /// Starts a change of the membership of entry `at`, in the term of `status` only.
+    /// Starts a change to the membership recorded in entry `at`, provided that the term still
+    /// matches `status`.
     fn change(&self, change: Change, status: &RaftGroupStatus, at: Option<LogId>) -> Result<(), GroupError> {
         match self.inner.engine.update(|core, _| core.change(status.term, at, &change)) {
             Ok(()) => Ok(()),

@@ -58,8 +58,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Responds to [`Peers::fetch`](crate::peers::Peers::fetch) with a snapshot's chunks, which it
-    /// reads no faster than the receiver does.
+    /// Responds to [`Peers::fetch`](crate::peers::Peers::fetch) by streaming snapshot chunks, with
+    /// backpressure from the receiver.
     pub fn handle_fetch(
         &self,
         from: ReplicaAddr,
@@ -98,7 +98,7 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// Counts a rejection by its reason.
+/// Increments the rejection counter for `reason`.
 fn refused(reason: &'static str, text: String) -> GroupError {
     metrics::counter!("skein_raft_refused_total", "reason" => reason).increment(1);
     GroupError::Refused(text)

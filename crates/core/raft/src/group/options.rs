@@ -1,4 +1,4 @@
-//! The options of a group.
+//! Raft group options.
 
 use crate::peers::{Peers, ReplicaAddr};
 use crate::shell::health::OnFailure;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The options of a replica.
+/// Options for opening a replica.
 #[derive(Clone)]
 pub struct GroupOptions {
     /// The address of this replica.
@@ -24,12 +24,12 @@ pub struct GroupOptions {
     pub peers: Arc<dyn Peers>,
     /// The timing of heartbeats and elections.
     pub timing: Timing,
-    /// The group sends heartbeats at this moment and then every [`Timing::heartbeat`]. All groups
-    /// of a process should use the same moment: their heartbeats then share messages, which costs
-    /// far less.
+    /// The origin of the heartbeat schedule, which repeats every [`Timing::heartbeat`]. All groups
+    /// in a process should use the same origin, so that their heartbeats are coalesced, which is
+    /// far cheaper.
     pub heartbeats_from: Instant,
-    /// The seed of the replica's random numbers, which decide the order of candidates in an
-    /// election. It must differ between replicas, and between the runs of a replica's process.
+    /// The random seed, which determines the order in which replicas start elections. It must
+    /// differ between replicas and across process restarts.
     pub seed: u64,
     /// The state machine is checkpointed, and the log purged, when the log holds this many bytes
     /// since the last checkpoint.
@@ -54,6 +54,6 @@ impl fmt::Debug for GroupOptions {
     }
 }
 
-/// The total time for which the machine has been suspended. A suspended leader's own clock stands
-/// still while the others elect a new leader.
+/// Returns the total time for which the machine has been suspended. A suspended leader's clock
+/// stops while the other replicas elect a new leader.
 pub type SuspendClock = Arc<dyn Fn() -> Duration + Send + Sync>;

@@ -23,7 +23,7 @@ pub type RelocationError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The number of bytes read at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The copy has caught up when it lacks at most this many bytes of the log.
+/// The copy is considered caught up when it lags by at most this many log bytes.
 const CAUGHT_UP_BYTES: u64 = 1 << 20;
 /// A copy that is slower than the writers stops trying to catch up after this many rounds.
 const ROUNDS_MAX: usize = 8;
@@ -91,8 +91,8 @@ impl<M: Machine> Relocation<M> {
         Ok(blocking(move || engine.log.read(from, end, CHUNK_BYTES)).await??)
     }
 
-    /// Checks that the log leads from the copy's state to the replica's, and returns the last entry
-    /// of each. A snapshot from the leader breaks that chain.
+    /// Checks that the log covers the gap between the copy and the replica, and returns the last
+    /// entry of each. Installing a snapshot from the leader breaks this continuity.
     fn span(&self) -> Result<(LogId, LogId), RelocationError> {
         let applied = self.group.inner.machine.place().map(decode_place).transpose()?;
         let (purged, ..) = self.log().extent()?;
@@ -103,7 +103,7 @@ impl<M: Machine> Relocation<M> {
         Ok(span.ok_or("the replica's log no longer continues the copy")?)
     }
 
-    /// Applies what the replica has applied, and makes it durable.
+    /// Brings the copy up to the replica's applied position and makes it durable.
     async fn catch_up(&mut self) -> Result<(), RelocationError> {
         let end = self.span()?.1.index + 1;
         while self.place.end() < end {

@@ -1,17 +1,17 @@
-//! The IDs of a group's replicas, and when a replica may be deleted.
+//! Replica IDs and the protocol for deleting a replica safely.
 //!
-//! Raft's nodes are replica IDs, not stores. A replica that was deleted and created again has lost
-//! its vote and its log, so it returns with a new ID. A leader therefore asks a replica for its ID
-//! before it adds it as a member. It asks unresponsive members again, and replaces an ID that no
-//! longer exists like a host that has moved.
+//! Raft nodes are identified by replica ID, not by store. A replica that is deleted and recreated
+//! has lost its vote and log, so it gets a new ID. A leader therefore queries a replica's ID before
+//! adding it as a member. The leader also re-queries unresponsive members, and replaces a defunct
+//! ID in the same way as a host that has moved.
 //!
-//! A replica is deleted only when the leader confirms that it is not a member, and it must not
-//! become one afterwards. So the replica first retires: from then on it reports that it is leaving,
-//! which keeps leaders from adding it. Then it asks the leader. The leader agrees only under these
-//! conditions: it has no such request of its own in progress, no membership change is in progress,
-//! a quorum confirms *after* these checks that it leads, and none of its memberships has the ID. A
-//! later leader asks later, and learns that the replica is leaving. An earlier leader that does not
-//! know of its successor cannot commit anything.
+//! A replica is deleted only after the leader confirms that it is not a member, and it must not
+//! become a member afterwards. The replica therefore retires first: it reports that it is leaving,
+//! which stops leaders from adding it. It then asks the leader for permission. The leader agrees
+//! only if it has no ID query in flight, no membership change is in progress, a quorum confirms its
+//! leadership *after* these checks, and none of its memberships contains the ID. Any later leader
+//! will query the replica and find that it is leaving. An earlier leader that is unaware of its
+//! successor cannot commit anything.
 //!
 //! A replica that has lost entries it had acknowledged stops, although it is a member. It is
 //! deleted when the leader confirms that a majority without it has all committed entries. The
@@ -30,7 +30,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The responses of the other replicas to one that wants to be rebuilt.
+/// The other replicas' responses to a rebuild request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RebuildAdvice {
     /// The lineage of the committed entries, if the leader confirms that a majority without the
@@ -46,7 +46,7 @@ pub struct RebuildAdvice {
 pub(super) struct Chosen<'a> {
     /// The ID of each replica in the target that exists, or is assumed to exist.
     pub(super) replica_ids: BTreeMap<u64, ReplicaAddr>,
-    /// The other replicas of the target, and the reason why each has no ID yet.
+    /// The remaining target replicas, each with the reason why its ID is not yet known.
     pub(super) unknown: Vec<(ReplicaAddr, String)>,
     /// While this guard is held, the leader does not permit any replica to be deleted.
     _asking: Asking<'a>,
@@ -69,8 +69,8 @@ impl Drop for Asking<'_> {
 }
 
 impl<M: Machine> Group<M> {
-    /// Sets whether this replica is about to be deleted. A retiring replica is not added as a
-    /// member any more. An existing membership remains.
+    /// Sets whether this replica is about to be deleted. A retiring replica cannot be added as a
+    /// member, but an existing membership is unaffected.
     pub fn retire(&self, on: bool) {
         self.inner.retiring.store(on, Ordering::SeqCst);
     }
@@ -152,7 +152,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// The lineage of the committed entries, if this leader lets a retired replica be deleted.
+    /// Returns the lineage of the committed entries if this leader permits the retired replica to
+    /// be deleted.
     pub(super) async fn may_remove(
         &self,
         from: ReplicaAddr,
@@ -163,7 +164,7 @@ impl<M: Machine> Group<M> {
         if !role.leading {
             return Err(GroupError::NotLeader { leader: role.leader });
         }
-        // A replica may have been asked before it retired, and may be added now.
+        // The replica may have been queried before it retired, and may be about to be added.
         if self.status().changing || 0 < inner.asking.load(Ordering::SeqCst) {
             return Ok(None);
         }

@@ -21,11 +21,11 @@ pub struct RaftGroupStatus {
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<ReplicaAddr>,
-    /// Whether this replica leads and has applied all entries of earlier terms.
+    /// Whether this replica is the leader and has applied all entries from earlier terms.
     pub leading: bool,
     /// Whether the group has a leader that a majority follows; see [`Group::is_led`].
     pub led: bool,
-    /// The number of entries the log has ever had, which is the next entry's index.
+    /// The index of the next entry, which equals the log length including purged entries.
     pub log_end: u64,
     /// The number of entries known to be committed.
     pub committed_end: u64,
@@ -65,7 +65,7 @@ pub struct MemberStatus {
 }
 
 impl RaftGroupStatus {
-    /// The number of entries that a member lacks, as far as the leader knows.
+    /// The number of entries by which a member lags, as far as the leader knows.
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
         member.log_end.map(|end| self.log_end.saturating_sub(end))
     }

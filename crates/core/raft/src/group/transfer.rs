@@ -9,13 +9,14 @@ use skein_model::{ReplicaId, StoreId};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A replica may take over if it lacks at most this many entries. It gets them before its election.
+/// The maximum lag, in entries, for a leadership transfer target. The target catches up before its
+/// election.
 pub(super) const LAG_MAX: u64 = 256;
 
 impl<M: Machine> Group<M> {
-    /// Transfers leadership to the given replica and waits until it leads. During the transfer,
-    /// which takes a few round trips, the group accepts no proposals. This replica's lease ends at
-    /// the start of the transfer and for the rest of the term.
+    /// Transfers leadership to the given replica and waits until it becomes the leader. The group
+    /// rejects proposals during the transfer, which takes a few round trips. This replica gives up
+    /// its lease for the rest of the term as soon as the transfer starts.
     ///
     /// # Errors
     ///
@@ -62,8 +63,8 @@ impl<M: Machine> Group<M> {
                 return Err(GroupError::Membership("a transfer of leadership is already in progress".into()));
             }
         }
-        // The transferee's vote requests reveal its new term. One lease period is ample time for
-        // them.
+        // The transferee's vote requests reveal its new term, and should arrive well within one
+        // lease period.
         let election_timeout = inner.timing.lease;
         let changed = {
             let changed = tokio::time::timeout(election_timeout, role.wait_for(|role| role.term != term));
@@ -81,7 +82,7 @@ impl<M: Machine> Group<M> {
         Err(GroupError::NoQuorum(format!("{to} did not become the leader within {election_timeout:?}")))
     }
 
-    /// What this leader's uncommitted entries wait for.
+    /// Returns what is delaying this leader's uncommitted entries.
     pub fn commit_wait(&self) -> CommitWait {
         self.inner.engine.look(Core::commit_wait)
     }
@@ -92,13 +93,14 @@ impl<M: Machine> Group<M> {
         self.inner.engine.look(Core::is_left_behind)
     }
 
-    /// Whether this replica leads, and the others can elect another leader and commit without it.
+    /// Whether this replica is the leader and the other replicas could elect a new leader and
+    /// commit without it.
     pub fn others_suffice(&self) -> bool {
         self.inner.engine.look(|core| core.others_suffice(Instant::now()))
     }
 
-    /// Whether this replica leads, and a quorum, itself included, has responded within one lease
-    /// period.
+    /// Whether this replica is the leader and a quorum, including itself, has responded within one
+    /// lease period.
     pub fn has_quorum(&self) -> bool {
         self.inner.engine.look(|core| core.has_quorum(Instant::now()))
     }
@@ -114,8 +116,8 @@ impl<M: Machine> Group<M> {
         tokio::time::timeout(self.inner.timing.lease, heard).await.is_ok() && answered()
     }
 
-    /// The ID of the replica at this store that can take over. The error explains why there is
-    /// none.
+    /// Returns the ID of the replica at store `to` if it can take over, or an error explaining why
+    /// it cannot.
     pub(super) fn transferee(&self, to: StoreId) -> Result<ReplicaId, GroupError> {
         let status = self.status();
         let mut why = GroupError::Membership(format!("{to} is not a member"));
@@ -128,7 +130,7 @@ impl<M: Machine> Group<M> {
         Err(why)
     }
 
-    /// Checks that a member is a voter and has nearly all entries.
+    /// Checks that a member is a voter and is nearly caught up.
     fn check_can_lead(&self, status: &RaftGroupStatus, member: &MemberStatus) -> Result<(), GroupError> {
         let refused = |why: String| Err(GroupError::Membership(format!("{} {why}", member.replica_id)));
         if !status.leading {

@@ -1,10 +1,9 @@
 //! Applies committed entries and received snapshots to the state machine.
 //!
-//! A leader applies each entry immediately, because its client waits for that. A follower batches
-//! entries briefly if its state machine [allows it](Machine::may_lag). Several entries cost little
-//! more to apply than one, and later entries often replace the effect of earlier ones. When a
-//! reader [wants](Engine::want) them, or the follower loses its leader, they are applied
-//! immediately.
+//! A leader applies each entry immediately, because a client is waiting. A follower batches entries
+//! briefly if its state machine [allows it](Machine::may_lag): a batch costs little more to apply
+//! than a single entry, and later entries often overwrite earlier ones. Pending entries are applied
+//! immediately when a reader [needs](Engine::want) them or the follower loses its leader.
 
 use super::engine::Engine;
 use super::health::Failure;
@@ -54,8 +53,7 @@ pub(crate) struct Applier<M: Machine> {
     pub(crate) received: mpsc::Receiver<Received<M>>,
     /// The reason that a committed entry is waiting for disk space, if any.
     pub(crate) full: Arc<watch::Sender<Option<String>>>,
-    /// The number of entries that a follower may collect, estimated from the sizes of the last ones
-    /// applied.
+    /// The follower's batch size in entries, estimated from the sizes of recently applied entries.
     pub(crate) some: u64,
 }
 
@@ -67,7 +65,7 @@ impl<M: Machine> Applier<M> {
             // Whether this replica has committed entries of its own that the followers may not know
             // to be committed.
             let mut commit_unsent = false;
-            // The end of the current wait for more entries, if there is one.
+            // The deadline for the current batch, if any.
             let mut until = None;
             loop {
                 let end = self.place.end();
@@ -138,7 +136,7 @@ impl<M: Machine> Applier<M> {
         }
     }
 
-    /// Applies entries of a single leader.
+    /// Applies entries that were all appended by the same leader.
     async fn apply(&mut self, entries: &[LogEntry]) -> Result<(), Failure> {
         let Some(LogEntry { id: LogId { leader, .. }, .. }) = entries.first() else { return Ok(()) };
         let mut first = self.place.last.is_none_or(|last| last.leader != *leader);
@@ -149,8 +147,8 @@ impl<M: Machine> Applier<M> {
         while !rest.is_empty() {
             let applied = match self.machine.apply(rest).await {
                 Ok(applied) => applied,
-                // Waits until the disk has space. The entries are safe in the log, and their
-                // clients get no wrong result.
+                // Wait for disk space. The entries are safe in the log, and clients never see an
+                // incorrect result.
                 Err(MachineError::Full(detail)) => {
                     if waits.is_multiple_of(600) {
                         tracing::warn!(%detail, "the disk is full, so an entry cannot be applied; free some disk space");

@@ -1,5 +1,5 @@
-//! Drives one replica's [`Core`]: passes events to it and carries out its effects on the log, the
-//! other replicas and the clients with proposals.
+//! Drives a replica's [`Core`]: feeds it events and executes the resulting effects, which are log
+//! writes, messages to other replicas and proposal callbacks.
 //!
 //! The engine has no task of its own. The task or thread with an event (a message, a durable write,
 //! a deadline, a proposal) takes the lock, passes the event to the core and carries out the
@@ -34,8 +34,8 @@ pub(crate) type Settle = Box<dyn FnOnce(ProposalResult) + Send>;
 /// The state under the engine's lock.
 struct EngineState {
     core: Core,
-    /// The callbacks of proposals that were written to the log. An index may have several, from
-    /// different terms that this replica led and whose entries were overwritten.
+    /// Callbacks for proposals that have been written to the log. An index may have several
+    /// callbacks if this replica was the leader in several terms and its entries were overwritten.
     proposals: BTreeMap<(u64, LeaderId), Settle>,
     /// The commit index that was last saved in the log.
     noted: u64,
@@ -46,17 +46,17 @@ struct EngineState {
     owed: VecDeque<Owed>,
 }
 
-/// A change of the log other than an append.
+/// A log operation other than an append.
 #[derive(Clone, Copy)]
 enum Owed {
     Vote(Vote),
-    /// Removes the entries from `end` on. The core is informed with `epoch`.
+    /// Truncates the log at `end`. Completion is reported to the core with `epoch`.
     Truncate {
         end: u64,
         epoch: u64,
     },
-    /// Removes the entries up to this one, because the state machine has them from a snapshot. The
-    /// core is informed with `epoch`.
+    /// Purges the log up to the given entry, which is covered by a snapshot. Completion is reported
+    /// to the core with `epoch`.
     Purge {
         last: LogId,
         epoch: u64,
@@ -71,7 +71,7 @@ impl EngineState {
     }
 }
 
-/// What `step` does after it has released the lock.
+/// Work that `step` defers until it has released the lock.
 #[derive(Default)]
 struct Later {
     settled: Vec<(Settle, ProposalResult)>,
@@ -96,11 +96,12 @@ pub(crate) struct Engine {
     pub(crate) health: Health,
     state: Mutex<EngineState>,
     role: watch::Sender<Role>,
-    /// The number of copies to other drives. The log is not purged while there is one.
+    /// The number of copies to other drives in progress. The log is not purged while this is
+    /// non-zero.
     pub(crate) log_holds: AtomicU64,
     /// The number of applied entries.
     applied: AtomicU64,
-    /// The number of entries that a reader waits for.
+    /// The log position that a reader is waiting for.
     wanted: AtomicU64,
     /// Notified when the core's deadline may have changed.
     pub(crate) deadline: Notify,
@@ -109,7 +110,7 @@ pub(crate) struct Engine {
     pub(crate) committed: Notify,
     /// Notified after every other change.
     pub(crate) changed: Notify,
-    /// Followers that need a snapshot, with the term in which they do.
+    /// Followers that need a snapshot, each with the term of the request.
     snapshots: mpsc::UnboundedSender<(Member, u64)>,
 }
 
@@ -169,7 +170,7 @@ impl Engine {
             self.execute(&mut state, now, &mut later);
             result
         };
-        // A callback may call this replica again, so the lock must be free.
+        // Callbacks may re-enter this replica, so the lock must be released first.
         later.settled.into_iter().for_each(|(settle, fate)| settle(fate));
         if let Some(failure) = later.failure {
             self.fail(failure);
@@ -310,8 +311,8 @@ impl Engine {
 
     fn send(&self, to: Member, message: &Message) {
         let endpoints = Endpoints { from: self.me.replica_id, to: to.replica_id };
-        // A heartbeat may overtake large entries. Entries that overtake others would have to be
-        // sent again.
+        // Heartbeats may overtake large appends, but reordered appends would have to be
+        // retransmitted.
         let order =
             if let Message::Append { .. } = message { MessageOrder::InOrder } else { MessageOrder::Any };
         self.peers.send(to.replica, self.group, message.encode(endpoints), order);
@@ -340,7 +341,7 @@ impl Engine {
         self.update(|core, now| core.receive(from, message, now));
     }
 
-    /// Proposes a command in a term that this replica leads.
+    /// Proposes a command as the leader for `term`.
     pub(crate) fn propose(self: &Arc<Engine>, term: u64, command: Bytes, settle: Settle) {
         if let Some(failure) = self.health.failure() {
             return settle(ProposalResult::Unknown { why: failure.to_string() });
@@ -368,7 +369,7 @@ impl Engine {
         let stopped = self.health.failure().is_some();
         let applied = self.applied();
         let leader = core.leader().map(|leader| leader.replica).filter(|_| !stopped);
-        // A leader's first entry follows all entries of earlier terms.
+        // A leader's first entry follows all entries from earlier terms.
         let leading = !stopped && core.first_of_term().is_some_and(|first| first < applied);
         let next = Role { term: core.term(), leader, leading };
         if self.role.send_if_modified(|role| std::mem::replace(role, next) != next) {
@@ -381,14 +382,14 @@ impl Engine {
         self.applied.load(Ordering::Acquire)
     }
 
-    /// Asks the applier to apply this many entries soon.
+    /// Asks the applier to apply the entries up to `end` soon.
     pub(crate) fn want(&self, end: u64) {
         if self.wanted.fetch_max(end, Ordering::AcqRel) < end && self.applied() < end {
             self.committed.notify_one();
         }
     }
 
-    /// The number of entries that were [wanted](Engine::want).
+    /// The log position [requested](Engine::want) by readers.
     pub(crate) fn wanted(&self) -> u64 {
         self.wanted.load(Ordering::Acquire)
     }
@@ -443,7 +444,7 @@ impl Engine {
         });
     }
 
-    /// Removes the log's entries up to this one, which the state machine has persisted.
+    /// Purges the log up to `index`, which the state machine has already persisted.
     pub(crate) fn purge(self: &Arc<Engine>, index: u64) {
         self.step(|state, _, later| {
             let Some(last) = state.core.ids().get(index).filter(|last| last.index < self.applied()) else {

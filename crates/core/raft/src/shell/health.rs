@@ -50,7 +50,7 @@ impl From<MachineError> for Failure {
     }
 }
 
-/// The text of the error and of its causes.
+/// Formats an error with its chain of causes.
 fn with_cause(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -64,10 +64,10 @@ fn with_cause(error: &dyn std::error::Error) -> String {
 /// Called with the first failure, before any other component learns of it. Must not block.
 pub type OnFailure = Arc<dyn Fn(&Failure) + Send + Sync>;
 
-/// A replica's failure, if it has one. Clones share it, and the first reason is kept.
+/// A replica's failure state, shared between clones. Only the first failure is recorded.
 ///
-/// The owner is informed first. A component that reacts to the failure, such as Raft when it stops
-/// leading, then finds that the owner knows the reason.
+/// The owner is notified first, so it already knows the cause when other components react, for
+/// example when Raft steps down as the leader.
 #[derive(Clone)]
 pub(crate) struct Health {
     first: Arc<OnceLock<Failure>>,
@@ -80,8 +80,8 @@ impl Health {
         Health { first: Arc::default(), sender: Arc::new(watch::channel(None).0), on_failure }
     }
 
-    /// Records a failure. Returns after the owner has been informed of the first failure, even if
-    /// another thread does that.
+    /// Records a failure. Returns only after the owner has been notified of the first failure, even
+    /// if another thread sends the notification.
     pub(crate) fn fail(&self, failure: Failure) {
         let mut first = false;
         let failure = self.first.get_or_init(|| {

@@ -18,18 +18,18 @@ use tokio::time::Instant;
 
 /// How long a progress request waits for the end of the transfer.
 const NEWS_PATIENCE: Duration = Duration::from_secs(1);
-/// After this time without a chunk, the stream counts as broken.
+/// The stream is considered broken if no chunk arrives within this time.
 pub(crate) const PIECE_PATIENCE: Duration = Duration::from_secs(10);
 /// The delay before the stream is resumed.
 const RETRY: Duration = Duration::from_millis(200);
 /// After this time without a new chunk, the replica abandons the snapshot.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Consecutive snapshots that could not be received.
+/// Consecutive failed attempts to receive a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedCopies {
-    /// The end of the log at that time. Once the log has grown, the replica follows without a
-    /// snapshot.
+    /// The log end at the time of the failure. If the log has grown since then, the replica no
+    /// longer needs a snapshot.
     pub log_end: u64,
     /// The number of failures.
     pub count: u32,
@@ -39,7 +39,7 @@ pub struct FailedCopies {
     pub why: String,
 }
 
-/// The snapshot that is being received, or the last one.
+/// The current or most recent incoming snapshot.
 pub(crate) struct Inbound {
     current: Mutex<Option<Current>>,
     /// The failures since the last successful transfer.
@@ -77,8 +77,8 @@ impl Inbound {
         locked(&self.current).take();
     }
 
-    /// Starts to fetch the snapshot, unless that is already happening, and returns the progress. A
-    /// complete snapshot goes to `received`.
+    /// Starts fetching the snapshot if necessary, and returns the progress. The completed snapshot
+    /// is sent to `received`.
     pub(crate) async fn install<M: Machine>(
         &self,
         install: Install,
@@ -91,7 +91,7 @@ impl Inbound {
             let mut current = locked(&self.current);
             match &*current {
                 Some(c) if c.from == from && c.snapshot == install.snapshot => c.state.clone(),
-                // The sender is a deposed leader that does not know it yet.
+                // The sender is a stale leader that is unaware of the newer term.
                 Some(c) if install.term < c.term => {
                     return Installing::Failed { why: "a newer leader is sending another snapshot".into() };
                 }

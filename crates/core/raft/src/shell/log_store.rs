@@ -1,4 +1,4 @@
-//! Stores Raft's records in the write-ahead log that all groups of a drive share.
+//! Stores Raft records in the write-ahead log shared by all groups on a drive.
 
 use crate::codec::{
     decode_leader, decode_lineage, decode_log_id, decode_vote, encode_lineage, encode_log_id, encode_vote,
@@ -71,7 +71,8 @@ impl LogStore {
         }
     }
 
-    /// The entries from `from` on and before `end`, limited to `bytes_max` bytes but at least one.
+    /// Reads the entries in `from..end`, up to `bytes_max` bytes. The first entry is returned even
+    /// if it exceeds the limit.
     pub(crate) fn read(&self, from: u64, end: u64, bytes_max: usize) -> Result<Vec<LogEntry>, ReadError> {
         let entries = self.log.read(from, end, bytes_max)?;
         if entries.first().is_none_or(|(index, _)| *index != from) && from < end {
@@ -107,7 +108,7 @@ impl LogStore {
         self.log.append(entries.iter().map(|entry| (entry.id.index, entry.bytes().clone())).collect(), done)
     }
 
-    /// Removes the entries from `end` on.
+    /// Removes the entries at and after index `end`.
     pub(crate) fn truncate(&self, end: u64, done: Done) -> Result<(), LogError> {
         self.log.truncate_after(end.checked_sub(1), done)
     }
@@ -118,7 +119,7 @@ impl LogStore {
     }
 }
 
-/// Submits a change of a log, and waits until it is durable.
+/// Submits a log operation and waits until it is durable.
 pub(crate) async fn durably(submit: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogError> {
     let (done, result) = tokio::sync::oneshot::channel();
     submit(Box::new(move |result| _ = done.send(result)))?;

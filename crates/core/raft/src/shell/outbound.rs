@@ -25,13 +25,13 @@ pub(crate) const CHUNK_BYTES: usize = 512 << 10;
 const RETRY: Duration = Duration::from_millis(500);
 /// The timeout of a progress request. The follower delays its response on purpose.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-/// The delay before another snapshot after a failed one.
+/// The delay before retrying a failed snapshot transfer.
 const PAUSE: Duration = Duration::from_millis(500);
-/// After this time without a response, the leader drops the snapshot. The follower gets another one
-/// once it is back.
+/// The leader abandons the snapshot if the follower does not respond within this time. A new
+/// snapshot is sent when the follower returns.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// The cost of a chunk of a copy.
+/// The cost of copying one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Load {
     /// The bytes to send.
@@ -42,10 +42,10 @@ pub struct Load {
     pub worked: Duration,
 }
 
-/// Limits the rate at which rows are copied. All groups of a process that share a limit share one
+/// Limits the rate at which rows are copied. Groups in a process share a limit by sharing an
 /// instance.
 pub trait Throttle: Send + Sync + 'static {
-    /// Records a chunk that is about to be sent. Returns how long to wait before that.
+    /// Accounts for a chunk, and returns how long to wait before sending it.
     fn charge(&self, load: Load) -> Duration;
 
     /// Limits the number of snapshots sent at the same time; `None` for no limit.
@@ -69,7 +69,7 @@ pub struct SnapshotProgress {
     pub rows: u64,
     /// The approximate total number of rows.
     pub rows_total: u64,
-    /// The recent rate in bytes per second; `None` with too few readings.
+    /// The recent rate in bytes per second, or `None` if there are too few samples.
     pub bytes_per_second: Option<u64>,
     /// The index of the last entry that the snapshot includes.
     pub index: u64,
@@ -112,7 +112,7 @@ impl<M: Machine> Outbound<M> {
         Outbound { sending: Arc::default(), next: Arc::new(AtomicU64::new(seed)), throttle }
     }
 
-    /// The progress of the snapshot to this replica ID, if there is one.
+    /// The progress of the snapshot transfer to replica `to`, if any.
     pub(crate) fn progress(&self, to: u64) -> Option<SnapshotProgress> {
         let sending = locked(&self.sending);
         let out = sending.values().find(|out| out.to.replica_id == to)?;
@@ -125,8 +125,8 @@ impl<M: Machine> Outbound<M> {
         locked(&self.sending).values().filter(|out| out.heard).map(|out| out.progress.index).min()
     }
 
-    /// Makes a follower fetch and install a snapshot, as long as this replica leads the term. Then
-    /// informs the core.
+    /// Makes a follower fetch and install a snapshot while this replica remains the leader for the
+    /// term, then reports the result to the core.
     pub(crate) async fn send(self, engine: Arc<Engine>, machine: Arc<M>, to: Member, term: u64) {
         let mut role = engine.role();
         let sent = tokio::select! {

@@ -24,8 +24,8 @@
 //!            | length of next u32 | next | bytes |
 //! ```
 //!
-//! Any bytes decode to a message or an error. The decoder never allocates memory according to a
-//! count that it has not checked.
+//! Arbitrary input decodes to either a message or an error. The decoder never sizes an allocation
+//! from an unchecked count.
 
 use crate::codec::{
     Origin, Place, decode_lineage, decode_place, encode_lineage, encode_place, get_optional_log_id,
@@ -67,8 +67,8 @@ pub(crate) enum Request {
 pub(crate) enum RebuildAnswer {
     /// The sender's data may still be needed for committed entries.
     NotNow,
-    /// A majority without the sender, including the leader, has all committed entries. They have
-    /// this lineage.
+    /// A majority that includes the leader and excludes the sender has all committed entries.
+    /// Contains their lineage.
     Yes(Lineage),
     /// The responding replica has stopped as well.
     Stopped,
@@ -78,7 +78,7 @@ pub(crate) enum RebuildAnswer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Presence {
     pub(crate) replica_id: u64,
-    /// Whether the replica is to stay, as far as its host knows.
+    /// Whether the replica is staying in the group, as far as its host knows.
     pub(crate) stays: bool,
 }
 
@@ -86,7 +86,7 @@ pub(crate) struct Presence {
 /// follower is done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Install {
-    /// The term that the sender leads.
+    /// The sending leader's term.
     pub(crate) term: u64,
     /// The applied state of the snapshot.
     pub(crate) place: Place,
@@ -98,7 +98,7 @@ pub(crate) struct Install {
     pub(crate) bytes: u64,
 }
 
-/// Asks for the snapshot's chunks from this position on.
+/// Requests snapshot chunks starting at the given position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fetch {
     pub(crate) snapshot: u64,
@@ -298,7 +298,7 @@ impl Message {
                 while !bytes.is_empty() {
                     let length = get_u32(&mut bytes, "entry length")? as usize;
                     need(&bytes, length, "entry")?;
-                    // The largest number is not a valid index, because no entry could follow it.
+                    // `u64::MAX` is not a valid index, because no entry could follow it.
                     let index = next.filter(|index| *index < u64::MAX).ok_or_else(|| malformed("index"))?;
                     entries.push(LogEntry::decode(index, bytes.split_to(length))?);
                     next = Some(index + 1);
@@ -353,7 +353,7 @@ fn put_numbers(out: &mut BytesMut, numbers: &[u64]) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
 
-/// A message that begins with these numbers.
+/// Starts encoding a message whose first fields are `numbers`.
 fn numbers(kind: u8, endpoints: Endpoints, numbers: &[u64]) -> BytesMut {
     let mut out = begin_between(kind, endpoints, 64);
     put_numbers(&mut out, numbers);
@@ -478,8 +478,7 @@ impl Piece {
         out.freeze()
     }
 
-    /// Writes the correct checksum into bytes that have the layout of a chunk. For tests that
-    /// modify the rest.
+    /// Recomputes the checksum of an encoded chunk, for tests that modify its contents.
     pub(crate) fn put_checksum(piece: &mut [u8], snapshot: u64, position: &[u8]) {
         const AT: usize = 2;
         let Some((head, rest)) = piece.split_at_mut_checked(AT + 12) else { return };

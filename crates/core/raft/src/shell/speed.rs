@@ -11,21 +11,20 @@ const READINGS_MAX: usize = 16;
 /// Readings that span less than this are too noisy to give a rate.
 const SPAN_MIN: Duration = Duration::from_millis(200);
 
-/// The last readings of a counter that normally only grows.
+/// Recent samples of a counter that is normally monotonic.
 #[derive(Debug, Default)]
 pub struct Speed {
     readings: VecDeque<(Instant, u64)>,
 }
 
 impl Speed {
-    /// Adds a reading. A lower value than the last one discards the earlier readings, because the
-    /// count has started again.
+    /// Adds a sample. A decrease indicates a counter reset and discards the earlier samples.
     pub fn note(&mut self, now: Instant, count: u64) {
         if self.readings.back().is_some_and(|(_, last)| count < *last) {
             self.readings.clear();
         }
         self.readings.push_back((now, count));
-        // The newest reading before the window stays, so that one reading a minute still gives a
+        // Keep the newest sample before the window, so that even one sample per minute yields a
         // rate.
         while READINGS_MAX < self.readings.len()
             || self.readings.get(1).is_some_and(|(at, _)| WINDOW < now.duration_since(*at))
@@ -34,8 +33,8 @@ impl Speed {
         }
     }
 
-    /// The increase per second; `None` with too few readings. The result falls while no readings
-    /// arrive.
+    /// The rate per second, or `None` if there are too few samples. The rate decays while no
+    /// samples arrive.
     pub fn per_second(&self, now: Instant) -> Option<u64> {
         let (first, last) = (self.readings.front()?, self.readings.back()?);
         let over = now.saturating_duration_since(first.0);
@@ -84,7 +83,7 @@ mod tests {
             speed.note(after(start, 2) + Duration::from_millis(millis), 10 + millis);
         }
         assert!(speed.readings.len() <= READINGS_MAX);
-        // Sixteen readings of one millisecond each span too short a time.
+        // Sixteen samples taken one millisecond apart span too short an interval.
         assert_eq!(speed.per_second(after(start, 3)), None);
     }
 }

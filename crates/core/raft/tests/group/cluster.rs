@@ -1,7 +1,7 @@
-//! Replicas that can be started, killed and waited for, with checks that apply at all times.
+//! A test cluster that starts, kills and waits for replicas while continuously checking invariants.
 //!
-//! Time is virtual: it stands still while any task or disk has work to do, and then jumps to the
-//! next timer. System load therefore does not influence the result.
+//! Time is virtual: it is paused while any task or disk has work to do, and then jumps to the next
+//! timer. Results are therefore independent of system load.
 
 use crate::machine::{ListMachine, Store};
 use crate::net::Net;
@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 pub const GROUP: RaftGroupId = RaftGroupId(1);
 const STEP: Duration = Duration::from_millis(5);
 
-/// Random numbers from one seed (SplitMix64).
+/// A seeded pseudorandom number generator (SplitMix64).
 #[derive(Default, Clone)]
 pub struct Rng(u64);
 
@@ -40,7 +40,7 @@ impl Rng {
     }
 }
 
-/// The parts of a host that survive its process.
+/// The host state that survives a process restart.
 struct Host {
     replica: ReplicaAddr,
     replica_id: ReplicaId,
@@ -51,7 +51,7 @@ struct Host {
     running: Option<Running>,
 }
 
-/// A process.
+/// A running replica process.
 struct Running {
     group: Group<ListMachine>,
     /// Writes and syncs the log.
@@ -74,8 +74,8 @@ pub struct Cluster {
     next_command: u64,
     stores: u64,
     pub checkpoint_log_bytes: u64,
-    /// Whether followers collect entries before they apply them. The seed decides, so that both
-    /// cases are tested.
+    /// Whether followers batch entries before applying them. Derived from the seed, so that both
+    /// modes are tested.
     lagging: bool,
     /// The observed leader of each term.
     led: BTreeMap<u64, StoreId>,
@@ -195,7 +195,7 @@ impl Cluster {
         driver.abort();
     }
 
-    /// Makes the syncs of a host's disk hang, or lets them continue.
+    /// Blocks or unblocks syncs on a host's disk.
     pub fn hang(&self, host: HostId, on: bool) {
         self.hosts[&host].hangs.store(on, Ordering::SeqCst);
     }
@@ -310,7 +310,8 @@ impl Cluster {
         self.leader_now().unwrap()
     }
 
-    /// Proposes a command to a replica if it believes that it leads. The result is recorded later.
+    /// Proposes a command to a replica if it believes that it is the leader. The result is recorded
+    /// later.
     pub async fn propose_to(&mut self, host: HostId) -> u64 {
         let command = self.next_command;
         self.next_command += 1;
@@ -366,7 +367,7 @@ impl Cluster {
         assert!(ghosts.is_empty(), "said not to be written, and is there: {ghosts:?}");
     }
 
-    /// Calls `reconcile` on the current leader until these are the members.
+    /// Calls `reconcile` on the current leader until the membership equals `hosts`.
     pub async fn reconcile(&mut self, hosts: impl IntoIterator<Item = u64>) {
         let wanted = self.replicas(hosts);
         for _ in 0..200 {
@@ -378,7 +379,8 @@ impl Cluster {
         panic!("the members were not brought to {wanted:?}");
     }
 
-    /// Calls `reconcile` on the current leader once. Returns whether these are the members.
+    /// Calls `reconcile` on the current leader once. Returns whether the membership equals
+    /// `wanted`.
     pub async fn reconcile_once(&mut self, wanted: &BTreeSet<ReplicaAddr>) -> bool {
         let host = self.leader().await;
         let group = self.group(host).clone();

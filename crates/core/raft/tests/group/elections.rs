@@ -35,9 +35,9 @@ fn a_leader_cut_off_has_lost_its_lease_before_another_leads() {
             let term = cluster.group(old).role().borrow().term;
             let others: Vec<HostId> = cluster.up().into_iter().filter(|host| *host != old).collect();
             cluster.net.part(&[old], &others);
-            // The old leader cannot commit what it accepts from now on.
+            // The old leader can no longer commit the proposals that it accepts.
             let orphan = cluster.propose_to(old).await;
-            // `step` checks the whole time that no two replicas have a lease.
+            // `step` continuously checks that at most one replica holds a lease.
             cluster
                 .until("another leads", |c| others.iter().any(|h| c.group(*h).role().borrow().leading))
                 .await;

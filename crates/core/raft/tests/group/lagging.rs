@@ -1,14 +1,14 @@
-//! Followers that collect entries before they apply them.
+//! Followers that batch entries before applying them.
 
 use crate::cluster::{Cluster, story};
 use skein_model::HostId;
 use std::time::Duration;
 
-/// With this seed, followers collect entries.
+/// A seed that enables follower batching.
 const SEED: u64 = 1;
 const FEW: Duration = Duration::from_millis(40);
 
-/// A cluster whose followers have applied everything, its leader, and the others.
+/// Returns a fully caught-up cluster, its leader and its followers.
 async fn settled() -> (Cluster, HostId, Vec<HostId>) {
     let mut cluster = Cluster::founded(3, SEED).await;
     cluster.converge(&[HostId(1), HostId(2), HostId(3)]).await;

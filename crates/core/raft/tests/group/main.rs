@@ -1,5 +1,5 @@
-//! Groups of several replicas in virtual time, with a network that loses and delays messages and is
-//! partitioned, and with disks that crash.
+//! Multi-replica group tests in virtual time, with message loss, delays, network partitions and
+//! disk crashes.
 //!
 //! Reading order: `machine` (the replicated state: a list of all commands), `net` (the network),
 //! `cluster` (starting, killing, waiting, and the checks that always apply), then the scenarios.

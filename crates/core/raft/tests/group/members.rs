@@ -84,8 +84,8 @@ fn a_host_whose_disk_was_lost_is_replaced_by_its_new_store() {
             cluster.write(30).await;
             let lost = cluster.replica(2).store;
             cluster.wipe(HostId(2)).await;
-            // The old replica neither votes nor acknowledges any more, and two of three members
-            // continue.
+            // The old replica no longer votes or acknowledges entries. The group continues with two
+            // of its three members.
             cluster.write(30).await;
             cluster.reconcile(1..=3).await;
             cluster.converge(&hosts(&[1, 2, 3])).await;
@@ -108,7 +108,8 @@ fn a_replica_that_begins_again_in_its_directory_is_another_member_and_hears_noth
             cluster.write(30).await;
             let over = cluster.group(HostId(2)).replica_id();
             cluster.begin_again(HostId(2)).await;
-            // The group still counts the deleted replica as a member, and two of three continue.
+            // The deleted replica is still a member, so the group continues with two of its three
+            // members.
             cluster.write(30).await;
             cluster.run(Duration::from_secs(2)).await;
             assert_eq!(cluster.group(HostId(2)).status().log_end, 0, "nothing comes to it");
@@ -153,7 +154,7 @@ fn who_retires_is_not_made_a_member_and_gets_leave_to_end_only_where_it_is_none(
         let leave = ask(&cluster, 2);
         assert!(!cluster.while_stepping(leave).await, "it is a member");
         cluster.group(HostId(2)).retire(false);
-        // The replica may still decide to stay until it is deleted.
+        // Retirement can be cancelled until the replica is deleted.
         cluster.group(HostId(4)).retire(false);
         cluster.reconcile(1..=4).await;
         let leave = ask(&cluster, 4);

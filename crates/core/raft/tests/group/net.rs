@@ -1,4 +1,4 @@
-//! The network between replicas, and its faults.
+//! A simulated network with fault injection.
 
 use crate::cluster::Rng;
 use crate::machine::ListMachine;
@@ -17,12 +17,12 @@ use tokio::time::Instant;
 #[derive(Default)]
 struct State {
     up: BTreeMap<ReplicaAddr, Group<ListMachine>>,
-    /// Directed links that drop everything without an error.
+    /// Directed links that silently drop all messages.
     cut: BTreeSet<(HostId, HostId)>,
     /// Lost messages per thousand.
     loss: u64,
     delay_max: Duration,
-    /// The next streams break after these numbers of chunks.
+    /// For each upcoming stream, the number of chunks after which it breaks.
     stream_pieces: Vec<usize>,
     pieces_sent: u64,
     rng: Rng,
@@ -59,7 +59,7 @@ impl Net {
         self.with(|state| state.cut.insert((from, to)));
     }
 
-    /// Separates the hosts of the two sides.
+    /// Partitions the network between two sets of hosts.
     pub fn part(&self, one: &[HostId], other: &[HostId]) {
         for a in one {
             for b in other {

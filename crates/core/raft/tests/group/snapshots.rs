@@ -47,8 +47,8 @@ fn a_follower_far_behind_takes_a_snapshot_and_goes_on_where_it_was_cut() {
             // Writes continue meanwhile.
             cluster.write(20).await;
             cluster.converge(&[HostId(1), HostId(2), HostId(3)]).await;
-            // With seven commands each, 360 commands make 52 chunks. A restart of the transfer
-            // after each break would have taken many more.
+            // At seven commands per chunk, 360 commands need 52 chunks. Restarting the transfer
+            // after each interruption would have needed many more.
             let pieces = cluster.net.pieces_sent();
             assert!((52..80).contains(&pieces), "seed {seed}: {pieces} pieces");
             // The replica can restart from the installed snapshot, even before any other data was

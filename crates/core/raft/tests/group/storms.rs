@@ -1,5 +1,5 @@
-//! All kinds of faults at once, from one seed. Acknowledged commands remain, refused ones never
-//! appear, and at most one replica has a lease.
+//! Seeded tests that combine all fault types. Acknowledged commands must persist, rejected commands
+//! must never appear, and at most one replica may hold a lease.
 
 use crate::cluster::{Cluster, seeds, story};
 use skein_model::HostId;
@@ -19,7 +19,7 @@ fn writes_survive_kills_partitions_losses_handovers_and_moves() {
                 if 40 <= round && 50 < cluster.fates.lock().unwrap().applied.len() {
                     break;
                 }
-                // Proposes to every replica that believes it leads.
+                // Propose to every replica that believes it is the leader.
                 for host in cluster.up() {
                     if cluster.group(host).role().borrow().leading {
                         for _ in 0..5 {
@@ -30,8 +30,8 @@ fn writes_survive_kills_partitions_losses_handovers_and_moves() {
                 match cluster.rng.below(10) {
                     0 => {
                         let host = HostId(1 + cluster.rng.below(5));
-                        // Whichever three replicas are the members, two of them are up in the end,
-                        // so that writes succeed.
+                        // In the final rounds, keep at least two of any three members up so that
+                        // writes succeed.
                         let down_max = if round < 40 { 2 } else { 1 };
                         if !cluster.is_up(host) {
                             cluster.start(host).await;

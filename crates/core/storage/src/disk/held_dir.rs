@@ -1,4 +1,4 @@
-//! A directory held open, and files identified by device and inode instead of by name.
+//! Open directory handles, and file identity by device and inode rather than by name.
 
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
@@ -6,10 +6,10 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Where the system lists the open files of this process.
+/// The directory that lists this process's open file descriptors.
 const OPEN_FILES: &str = "/proc/self/fd";
 
-/// Identifies a file or directory of this machine independently of its name.
+/// Identifies a local file or directory independently of its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileId {
     device: u64,
@@ -21,7 +21,7 @@ impl FileId {
         FileId { device: found.dev(), inode: found.ino() }
     }
 
-    /// Whether a path resolves to this file. After an error, this is unknown.
+    /// Whether `path` resolves to this file. An error is inconclusive.
     pub(super) fn is_at(self, path: &Path) -> io::Result<bool> {
         use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
         match fs::metadata(path) {
@@ -51,7 +51,7 @@ impl HeldDir {
         HeldDir::open_as(name.to_owned(), name)
     }
 
-    /// Opens a directory inside this one; creates it if it is missing.
+    /// Opens a subdirectory, creating it if necessary.
     pub fn enter(&self, name: &str) -> io::Result<HeldDir> {
         let path = self.path.join(name);
         match fs::create_dir(&path) {
@@ -80,22 +80,22 @@ impl HeldDir {
         Ok(HeldDir { name, path, id, handle })
     }
 
-    /// The name by which it was opened, for messages.
+    /// The path used to open the directory, for display.
     pub fn name(&self) -> &Path {
         &self.name
     }
 
-    /// The path to its files, valid for as long as this value lives.
+    /// The path for accessing files in the directory. Valid for the lifetime of this handle.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether the directory's name still resolves to it. After an error, this is unknown.
+    /// Whether the original path still resolves to this directory. An error is inconclusive.
     pub fn is_in_place(&self) -> io::Result<bool> {
         self.id.is_at(&self.name)
     }
 
-    /// Makes the names of its files durable.
+    /// Makes the directory entries durable.
     pub fn sync(&self) -> io::Result<()> {
         self.handle.sync_all()
     }

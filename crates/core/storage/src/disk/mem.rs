@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use super::{Disk, DiskFile};
 
-/// Bytes that a disk writes atomically.
+/// The atomic write unit, in bytes.
 const SECTOR: usize = 512;
 
 type SyncHook = Arc<dyn Fn(&MemDisk) + Send + Sync>;
@@ -63,7 +63,7 @@ fn missing(name: &str) -> io::Error {
 }
 
 impl MemDisk {
-    /// An empty disk without a limit.
+    /// Creates an empty disk with unlimited capacity.
     pub fn new() -> MemDisk {
         MemDisk::default()
     }
@@ -80,7 +80,7 @@ impl MemDisk {
         self.image(|| false)
     }
 
-    /// The disk as another process finds it after this one is killed: every write survives.
+    /// Returns the disk as it would be after the process is killed. All writes survive.
     pub fn killed(&self) -> MemDisk {
         self.image(|| true)
     }
@@ -123,7 +123,7 @@ impl MemDisk {
         lock(&self.state).on_sync = Some(Arc::new(hook));
     }
 
-    /// Syncs so far, failed ones included.
+    /// The number of syncs so far, including failures.
     pub fn sync_count(&self) -> u64 {
         lock(&self.state).syncs
     }
@@ -139,8 +139,7 @@ impl MemDisk {
         lock(&self.state).is_displaced = true;
     }
 
-    /// Inverts one bit, counted from the start of the file, both in what readers see and on the
-    /// disk.
+    /// Flips the bit at offset `bit` in both the visible and the durable file contents.
     pub fn flip_bit(&self, name: &str, bit: u64) -> io::Result<()> {
         let file = self.file(name)?;
         let mut contents = lock(&file);
@@ -156,7 +155,7 @@ impl MemDisk {
         Ok(())
     }
 
-    /// Truncates the file to `len` bytes, both in what readers see and on the disk.
+    /// Truncates both the visible and the durable file contents to `len` bytes.
     pub fn truncate(&self, name: &str, len: u64) -> io::Result<()> {
         let file = self.file(name)?;
         let mut contents = lock(&file);

@@ -22,7 +22,7 @@ pub struct MemDrives {
     stores: Arc<Mutex<BTreeMap<RaftGroupId, MemStores>>>,
     /// The stores reject all writes.
     full: Arc<AtomicBool>,
-    /// The additional drives of the same machine, which crash together with these.
+    /// Additional drives on the same machine. A crash affects all the drives together.
     additional: Arc<Mutex<BTreeMap<PathBuf, MemDrives>>>,
 }
 
@@ -34,7 +34,7 @@ struct MemStores {
 }
 
 impl MemDrives {
-    /// Empty drives.
+    /// Creates empty drives.
     pub fn new() -> MemDrives {
         MemDrives::default()
     }
@@ -86,8 +86,8 @@ impl MemDrives {
             .with_further(self, |it| it.crash(seed.rotate_left(7)))
     }
 
-    /// The drives as another process finds them after this one is killed. All writes to the disks
-    /// survive, stores are as their last checkpoint left them, and staged stores are gone.
+    /// Returns the drives as they would be after the process is killed. All disk writes survive,
+    /// stores revert to their last checkpoint, and staged stores are discarded.
     pub fn killed(&self) -> MemDrives {
         self.image(0, || (self.log.killed(), self.files.killed())).with_further(self, MemDrives::killed)
     }
@@ -115,8 +115,8 @@ impl MemDrives {
             // log.
             let stores = self.lock().iter().map(survives).collect();
             let (log, files) = disks();
-            // If a checkpoint ended in between, the log may have discarded entries that the copied
-            // store still lacks. Then try again.
+            // Retry if a checkpoint completed in the meantime, because the log may have discarded
+            // entries that the copied store lacks.
             if self.durable() == before {
                 let image =
                     MemDrives { log, files, stores: Arc::new(Mutex::new(stores)), ..MemDrives::default() };

@@ -1,4 +1,4 @@
-//! The additional drives of a peer, which it finds by their paths.
+//! A peer's additional drives, identified by path.
 
 use super::{Drives, RealDrives};
 use crate::disk::{Disk, HeldDir, RealDisk};
@@ -15,25 +15,26 @@ pub const LABEL_FILE: &str = "skein.drive";
 pub const IDENTITY_FILE: &str = "skein.id";
 const FOLDERS: [&str; 2] = ["cohorts", "log"];
 
-/// The directories of a machine. All methods may block.
+/// Access to a machine's drive directories. All methods may block.
 pub trait Mounts: Send + Sync + 'static {
-    /// The small files of an existing directory. Changes nothing.
+    /// Opens the small files in an existing directory without modifying it.
     fn files(&self, path: &Path) -> io::Result<Arc<dyn Disk>>;
 
     /// Checks that the directory is empty and writable, or can be created. Changes nothing.
     fn check_empty(&self, path: &Path) -> io::Result<()>;
 
-    /// The total and the free bytes of the file system that has, or would have, this directory.
+    /// The total and free space, in bytes, on the file system that contains (or would contain) this
+    /// directory.
     fn capacity(&self, path: &Path) -> io::Result<(u64, u64)>;
 
-    /// Locks and opens a drive. Creates its directory if that is missing.
+    /// Locks and opens a drive, creating its directory if necessary.
     fn mount(&self, path: &Path) -> io::Result<Arc<dyn Drives>>;
 
-    /// Deletes the stores, the log and the label of a drive. The directory stays.
+    /// Deletes a drive's stores, log and label, but not the directory itself.
     fn erase(&self, path: &Path) -> io::Result<()>;
 }
 
-/// Directories of this machine, whose stores share one pool of memory and threads.
+/// Local directories whose stores share a memory and thread pool.
 pub(super) struct RealMounts(pub(super) EnginePool);
 
 /// The directory or, if it is missing, its parent.
@@ -41,7 +42,7 @@ fn existing(path: &Path) -> &Path {
     path.parent().filter(|_| !path.exists()).unwrap_or(path)
 }
 
-/// The form in which the path of a drive is recorded and compared. Links are not followed.
+/// Normalises a drive path for storage and comparison. Does not follow symbolic links.
 pub fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).components().collect()
 }
@@ -64,7 +65,7 @@ impl Mounts for RealMounts {
         };
         for entry in entries {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            // An interrupted attempt may have left these.
+            // These files may be left over from an interrupted attempt.
             let is_left = name.strip_suffix(".new") == Some(LABEL_FILE)
                 || FOLDERS.contains(&&*name) && fs::read_dir(path.join(&name))?.next().is_none();
             if !is_left && name != "lost+found" {

@@ -42,15 +42,16 @@ const ENDED: &str = "ended";
 /// A local directory, whose lock the caller holds. All its stores share one pool of memory and
 /// threads.
 ///
-/// All files are reached through open directories. So if another server's directory takes this
-/// one's name, it is never touched.
+/// All files are accessed through open directory handles, so another server's directory is never
+/// modified, even if it is moved to the same path.
 pub struct RealDrives {
     cohorts: Arc<HeldDir>,
     log: Arc<RealDisk>,
     files: Arc<RealDisk>,
     pool: EnginePool,
-    /// Each group has its own lock: creating a store takes many syncs, and stores of several groups
-    /// are created in parallel in little more time than one.
+    /// Each group has its own lock so that stores can be created in parallel. Creating a store
+    /// requires many syncs, and creating several concurrently takes little longer than creating
+    /// one.
     stores: Mutex<BTreeMap<RaftGroupId, Arc<Mutex<Stores>>>>,
 }
 
@@ -59,16 +60,16 @@ pub struct RealDrives {
 struct Stores {
     current: Option<Store>,
     staged: Option<Store>,
-    /// The highest generation found at the start or created since.
+    /// The highest generation found at startup or created since.
     newest: u64,
     replica_record: Option<ReplicaRecord>,
 }
 
 struct Store {
     generation: u64,
-    /// Its directory, if the store was opened since the start.
+    /// The store's directory, if the store has been opened since startup.
     dir: Option<HeldDir>,
-    /// Finds the open engine, if there still is one.
+    /// A weak reference to the engine, if it is still open.
     open: StoreRef,
 }
 
@@ -78,7 +79,7 @@ fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Drive
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each change of the guarded state is a single step, so it is valid even after a panic.
+    // Every update to the guarded state is a single step, so the state remains valid after a panic.
     locked(mutex)
 }
 
@@ -162,7 +163,7 @@ impl StoreFiles {
         let mut found = StoreFiles::default();
         for entry in fs::read_dir(dir).map_err(io_error("list", dir))? {
             let name = entry.map_err(io_error("list", dir))?.file_name();
-            // Other names are not ours.
+            // Ignore files that Skein did not create.
             let Some(name) = name.to_str() else { continue };
             let (number, kind) = name.split_once('.').map_or((name, None), |(n, kind)| (n, Some(kind)));
             if let (EXISTS | ENDED, Some(replica_id)) = (number, kind) {
@@ -206,8 +207,8 @@ impl StoreFiles {
 }
 
 impl RealDrives {
-    /// Opens the drives in `dir`, or creates them. Deletes what a crash left unfinished. Each store
-    /// is opened on first use.
+    /// Opens or creates the drives in `dir`, and cleans up after any crash. Stores are opened
+    /// lazily.
     pub fn open(dir: &Path, options: EngineOptions) -> Result<RealDrives, DrivesError> {
         make_dir(dir)?;
         let held = HeldDir::open(dir).map_err(io_error("open", dir))?;
@@ -231,7 +232,7 @@ impl RealDrives {
         for entry in fs::read_dir(cohorts).map_err(io_error("list", cohorts))? {
             let name = entry.map_err(io_error("list", cohorts))?.file_name();
             let group = name.to_str().and_then(|name| u64::from_str_radix(name, 16).ok()).map(RaftGroupId);
-            // Directories whose names this version would not write are foreign.
+            // Ignore directories with names that this version would not generate.
             let Some(group) = group.filter(|group| group_dir(cohorts, *group) == cohorts.join(&name)) else {
                 continue;
             };
@@ -247,8 +248,8 @@ impl RealDrives {
         })
     }
 
-    /// The directory of each group's current store in the directory of a stopped peer. Changes
-    /// nothing there.
+    /// Lists each group's current store directory in a stopped peer's data directory, without
+    /// modifying it.
     pub fn store_dirs(dir: &Path) -> Result<Vec<(RaftGroupId, PathBuf)>, DrivesError> {
         let mut dirs = Vec::new();
         let cohorts = dir.join("cohorts");
@@ -282,7 +283,7 @@ impl RealDrives {
     /// are deleted once it is no longer in use.
     fn open_store(&self, dir: &Path, generation: u64) -> Result<(Arc<dyn Engine>, Store), DrivesError> {
         let group = dir.to_owned();
-        // The engine's paths lead through the held directory, so it must stay open as long as the
+        // The engine's paths resolve through the directory handle, which must therefore outlive the
         // engine.
         let held = self.cohorts.clone();
         let delete = Box::new(move || {
@@ -316,8 +317,9 @@ impl Stores {
         Ok(Stores { current, newest, replica_record: found.replica_record(dir)?, ..Stores::default() })
     }
 
-    /// Deletes a store as soon as it is no longer in use. It must be marked, or older than the
-    /// current one, so that the next start deletes it if this does not.
+    /// Deletes a store once it is no longer in use. The store must have a marker or be older than
+    /// the current store, so that it is cleaned up at the next startup if this deletion does not
+    /// complete.
     fn give_up(dir: &Path, generation: u64, open: &StoreRef) {
         if open.delete_when_unused() {
             return;
@@ -386,7 +388,7 @@ impl Drives for RealDrives {
         let mut stores = lock(&stores);
         let stores = &mut *stores;
         let staged = stores.staged.as_ref().ok_or(DrivesError::NotStaged { group })?;
-        // The directory's name must be durable before its marker is removed.
+        // The directory entry must be durable before the marker is removed.
         sync_dir(&dir)?;
         let mark = mark(&dir, staged.generation, INCOMING);
         match fs::remove_file(&mark) {
@@ -434,7 +436,7 @@ impl Drives for RealDrives {
                     _ => sync_dir(&dir)?,
                 }
             }
-            // The replica predates the recording of IDs. Only the fact that there was one matters.
+            // The replica was created before IDs were recorded, so only its existence matters.
             None => {
                 make_dir(&dir)?;
                 put_record(&dir, ENDED, ReplicaId(0))?;

@@ -17,7 +17,7 @@ fn value(engine: &dyn Engine) -> Option<String> {
     Some(String::from_utf8(value.to_vec()).unwrap())
 }
 
-/// A test for every implementation of drives.
+/// A test shared by all `Drives` implementations.
 fn a_staged_store_takes_the_place_of_the_current_one_when_promoted(drives: &dyn Drives) {
     assert_eq!(drives.groups().unwrap(), []);
     assert!(matches!(drives.promote(GROUP), Err(DrivesError::NotStaged { group: GROUP })));
@@ -46,7 +46,7 @@ fn a_staged_store_takes_the_place_of_the_current_one_when_promoted(drives: &dyn 
     assert_eq!(value(&*drives.open(GROUP).unwrap()), None, "the next one is empty");
 }
 
-/// A test for every implementation of drives; `again` reopens them after a power loss.
+/// A test shared by all `Drives` implementations. `again` reopens the drives after a power loss.
 fn a_life_is_kept_and_its_end_outlives_the_store<D: Drives>(drives: D, again: impl Fn(D) -> D) {
     assert_eq!(drives.replica_record(GROUP).unwrap(), None);
     drives.record_replica(GROUP, ReplicaId(0xAB)).unwrap();

@@ -52,11 +52,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use view::LsmView;
 
-/// A write waits for at most this many rounds. A round ends early when a flush or compaction does.
+/// The maximum number of rounds for which a write stalls. A round ends early when a flush or
+/// compaction completes.
 const ROUNDS_MAX: u32 = 25;
 const ROUND: Duration = Duration::from_millis(200);
 
-/// Writes wait at this many runs, as counted by [`LsmShared::note_runs`].
+/// The number of runs at which writes stall, as counted by [`LsmShared::note_runs`].
 const L0_RUNS_MAX: u64 = 24;
 
 /// Key of the position in [`Keyspace::Meta`]; starts with [`super::ENGINE_KEY`].
@@ -71,8 +72,8 @@ pub struct EngineOptions {
     /// The total size of all write buffers, in bytes. A checkpoint starts when half of it is in
     /// use; writes wait when all of it is.
     pub write_buffer_bytes: u64,
-    /// Threads for compactions. With none, only [`Engine::compact`] compacts. Checkpoints have
-    /// their own threads.
+    /// The number of compaction threads. If zero, compaction runs only through [`Engine::compact`].
+    /// Checkpoints use separate threads.
     pub compaction_threads: usize,
     /// The maximum number of open table files.
     pub open_files_max: usize,
@@ -101,23 +102,24 @@ struct LsmShared {
     /// Identifies the engine within its pool.
     number: u64,
     core: Arc<Core>,
-    /// The number of [`LsmEngine`]s. The pool's threads serve this store while there is one.
+    /// The number of [`LsmEngine`] handles. The pool's threads serve this store while the count is
+    /// non-zero.
     handles: AtomicUsize,
-    /// The last handle is gone, so background work on this store should end.
+    /// Set when the last handle is dropped, to stop background work on this store.
     closed: AtomicBool,
-    /// By [`Keyspace::slot`].
+    /// Indexed by [`Keyspace::slot`].
     trees: [Tree; 4],
-    /// By [`Keyspace::slot`].
+    /// Indexed by [`Keyspace::slot`].
     images: [Image; 4],
     /// Assigns sequence numbers to batches and to the trees' own version changes.
     sequence: SequenceNumberCounter,
-    /// Views see what was written with a lower sequence number.
+    /// Writes with a sequence number below this value are visible to views.
     ///
-    /// This is not the counter that the trees are opened with: they raise theirs whenever a flush
-    /// or compaction ends, which may be in the middle of a batch.
+    /// This is separate from the trees' own counter, which advances whenever a flush or compaction
+    /// completes, possibly in the middle of a batch.
     visible: AtomicU64,
-    /// The number of views. Locked while buffers are frozen, so that a view sees all keyspaces from
-    /// before or all from after.
+    /// The number of views. Locked while buffers are being frozen, so that a view sees all
+    /// keyspaces either before or after the freeze.
     views: Mutex<usize>,
     /// Locked while a batch is written and while buffers are frozen.
     writer: Mutex<LsmWriter>,
@@ -126,7 +128,7 @@ struct LsmShared {
     /// Read-locked by each running compaction.
     compacting: RwLock<()>,
     seen: sweep::SeenTables,
-    /// Running compactions of whole keyspaces, by [`Keyspace::slot`].
+    /// The number of full compactions in progress, indexed by [`Keyspace::slot`].
     rewritten: [AtomicUsize; 4],
     durable: AtomicU64,
     /// Bytes written since the buffers were last frozen. Changes only under the `writer` lock, or
@@ -146,11 +148,11 @@ struct LsmShared {
     trouble: Mutex<Option<(String, bool)>>,
     /// Why the last compaction of a keyspace failed, by [`Keyspace::slot`].
     unmerged: Mutex<[Option<String>; 4]>,
-    /// The sizes within the files that have been examined, by [`Keyspace::slot`] and file ID.
+    /// Cached per-prefix sizes for the files examined so far, by [`Keyspace::slot`] and file ID.
     prefix_sizes: Mutex<[std::collections::BTreeMap<u64, prefix_sizes::PrefixSizes>; 4]>,
     /// The first corruption found by a compaction.
     damage: OnceLock<String>,
-    /// Consecutive failures of background work: first of checkpoints, then of compactions by
+    /// Consecutive background failure counts: checkpoints first, then compactions by
     /// [`Keyspace::slot`].
     failures: [AtomicU32; 5],
     /// Declared last, so that the trees are dropped before it deletes their directory.
@@ -158,7 +160,7 @@ struct LsmShared {
 }
 
 struct LsmWriter {
-    /// The last position written; 0 at first.
+    /// The last position written; initially 0.
     position: u64,
 }
 
@@ -173,12 +175,12 @@ struct DirGuard {
 }
 
 impl DirGuard {
-    /// For a directory that is never deleted.
+    /// Creates a guard that never deletes the directory.
     fn keeping(dir: &Path) -> DirGuard {
         DirGuard { dir: dir.to_owned(), delete: None, is_given_up: AtomicBool::new(false) }
     }
 
-    /// For a directory that `delete` deletes if the engine is discarded.
+    /// Creates a guard that calls `delete` if the engine is discarded.
     fn deleting(dir: &Path, delete: Delete) -> DirGuard {
         DirGuard { dir: dir.to_owned(), delete: Some(delete), is_given_up: AtomicBool::new(false) }
     }
@@ -208,12 +210,12 @@ impl LsmEngine {
         EnginePool::new(options)?.open(dir)
     }
 
-    /// Whether `dir` has a store whose creation was completed. Changes nothing. An incomplete store
-    /// is empty, and opening it creates it again.
+    /// Whether `dir` contains a fully created store. Does not modify the directory. A partially
+    /// created store is empty and is recreated when opened.
     ///
     /// # Errors
     ///
-    /// As [`LsmEngine::open`], for corruption in the table manifests.
+    /// Fails like [`LsmEngine::open`] if the table manifests are corrupt.
     pub fn is_there(dir: &Path) -> Result<bool, EngineError> {
         check::before_open(dir)
     }
@@ -320,8 +322,7 @@ impl std::ops::Drop for LsmShared {
     }
 }
 
-/// Bytes of a block before compression: small blocks for lookups of single rows, larger ones for
-/// reads of ranges.
+/// The uncompressed block size in bytes: small for point lookups, larger for range reads.
 fn block_bytes(keyspace: Keyspace) -> u32 {
     match keyspace {
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => 4 << 10,
@@ -329,7 +330,7 @@ fn block_bytes(keyspace: Keyspace) -> u32 {
     }
 }
 
-/// Whether the buffers need an index for lookups of single keys.
+/// Whether the buffers need an index for point lookups.
 fn is_indexed(keyspace: Keyspace) -> bool {
     match keyspace {
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => true,
@@ -404,8 +405,8 @@ impl LsmShared {
 
     /// Whether flushes or compactions are so far behind that writes must wait.
     fn is_behind(&self) -> bool {
-        // Compares with the full size. While memory is short, the write buffer shrinks and is
-        // flushed earlier, but writes do not wait earlier.
+        // Compare against the full buffer size. Under memory pressure, the write buffer shrinks and
+        // is flushed sooner, but the write stall threshold is unchanged.
         self.core.write_buffer_full() <= self.core.unflushed()
             || L0_RUNS_MAX <= self.l0_runs.load(Ordering::Relaxed)
     }
@@ -442,8 +443,7 @@ impl LsmShared {
         }
     }
 
-    /// Waits until there is space, or for the longest time that a write may wait. Blocks the
-    /// thread.
+    /// Blocks the thread until there is space or the maximum write stall time has elapsed.
     fn wait_for_room(&self) -> Result<(), EngineError> {
         if self.has_room()? || self.waited.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -509,8 +509,8 @@ impl LsmShared {
         }
     }
 
-    /// Like [`LsmShared::read_error`], and remembers corruption, because a background task has no
-    /// caller to report it to.
+    /// Like [`LsmShared::read_error`], but also records corruption, because a background task has
+    /// no caller to report it to.
     fn compaction_error(&self, keyspace: Keyspace, error: lsm_tree::Error) -> EngineError {
         let error = self.read_error(keyspace, error);
         if let EngineError::Damaged { .. } = error {

@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The four maps by [`Keyspace::slot`]. Views share them; a write while a view exists copies the
-/// map.
+/// The four maps, indexed by [`Keyspace::slot`]. They are shared with views and copied on write.
 type MemImage = [Arc<BTreeMap<Bytes, Bytes>>; 4];
 
 /// A fault to inject once.
@@ -39,7 +38,7 @@ impl Fault {
 /// An [`Engine`] in memory. It holds two images: everything written, and the state that the last
 /// checkpoint made durable.
 ///
-/// A write while a view exists copies the map that it changes, so this is for tests and
+/// Writing while a view exists copies the affected map, so this engine is intended for tests and
 /// simulations.
 #[derive(Default)]
 pub struct MemEngine {
@@ -188,8 +187,8 @@ impl Engine for MemEngine {
         let mut state = self.lock();
         let Some(rule) = state.rule.clone() else { return Ok(()) };
         let drop: DropFilter = rule(keyspace, state.durable_position);
-        // As on disk, a compaction sees only flushed entries, and what it drops is gone
-        // immediately, even after a crash.
+        // As on disk, a compaction sees only flushed entries, and dropping them takes effect
+        // immediately and durably.
         let doomed: Vec<(Bytes, Bytes)> = state.durable[keyspace.slot()]
             .iter()
             .filter(|(key, value)| {

@@ -20,7 +20,7 @@ use crate::log::record::COUNT_MAX;
 
 /// The control file's name.
 pub(super) const CONTROL_NAME: &str = "log.control";
-/// The version of the control file that this release writes, and the newest that it reads.
+/// The control file format version that this release writes, and the newest that it can read.
 pub(super) const CONTROL_VERSION: u32 = 2;
 const SLOT_BYTES: u64 = 4096;
 const USED_BYTES: usize = 72;
@@ -31,7 +31,7 @@ const MAGIC: [u8; 8] = *b"SKEINCTL";
 pub(super) struct Control {
     /// The oldest generation that is still needed.
     pub first: u64,
-    /// The newest prepared generation. All from `first` to here must exist.
+    /// The newest prepared generation. All generations in `first..=last` must exist.
     pub last: u64,
     /// The sequence number of the first record in the segment `first`.
     pub first_sequence: u64,
@@ -181,7 +181,7 @@ pub(super) fn read(disk: &dyn Disk) -> Result<ControlRead, LogError> {
 }
 
 impl ControlFile {
-    /// Creates an empty control file, or takes one that has only zeros.
+    /// Creates an empty control file, or reuses an all-zero file.
     pub fn create(disk: &dyn Disk) -> Result<ControlFile, LogError> {
         let path = disk.describe(CONTROL_NAME);
         let names = disk.list().map_err(LogError::io("list the directory of", path.clone()))?;
@@ -200,7 +200,7 @@ impl ControlFile {
         Ok(ControlFile { file, path, counter })
     }
 
-    /// Whether the next start will find the file as it was last written.
+    /// Whether the file is still in place for the next startup, and unchanged since the last write.
     pub fn is_in_place(&self) -> io::Result<bool> {
         let mut slot = [0; USED_BYTES];
         let read = self.file.read_at(&mut slot, self.counter % 2 * SLOT_BYTES)?;

@@ -1,4 +1,4 @@
-//! Errors of the log, and the state in which each leaves it.
+//! Log errors, and the state of the log after each.
 
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub enum LogError {
     /// A file that the log needs is missing. The log cannot be opened.
     #[error("{file} is missing: {why}")]
     Missing {
-        /// The file that should be there.
+        /// The missing file.
         file: String,
         /// Why the file must exist.
         why: String,
@@ -44,9 +44,9 @@ pub enum LogError {
     /// A later version of Skein wrote this file. The log cannot be opened, and nothing was changed.
     #[error("{file} has format version {found}; this release supports versions up to {supported}")]
     NewerFormat {
-        /// The file.
+        /// The file with the unsupported format.
         file: String,
-        /// Its version.
+        /// The file's format version.
         found: u32,
         /// The newest version that this release reads.
         supported: u32,
@@ -55,7 +55,7 @@ pub enum LogError {
     /// there is space.
     #[error("the log's drive is full: the next log segment needs {needed} bytes, but only {free} are free")]
     Full {
-        /// Bytes the next segment needs.
+        /// The space required for the next segment, in bytes.
         needed: u64,
         /// The free space on the drive, in bytes.
         free: u64,
@@ -64,7 +64,7 @@ pub enum LogError {
     /// log accepts appends again once the disk responds.
     #[error("the log's drive has not responded for {waited:.1?}, so no log segment can be prepared")]
     Stalled {
-        /// How long the log has waited, at least.
+        /// A lower bound on how long the log has been waiting.
         waited: Duration,
     },
     /// One record would not fit in a segment. Nothing was written.
@@ -80,7 +80,7 @@ pub enum LogError {
     OutOfOrder {
         /// The Raft group.
         group: u64,
-        /// The index given.
+        /// The index that the caller supplied.
         index: u64,
         /// The expected index.
         expected: u64,
@@ -116,9 +116,9 @@ pub enum LogError {
     /// An option is invalid. Nothing was opened.
     #[error("{option} {problem}")]
     Options {
-        /// The option.
+        /// The option name.
         option: &'static str,
-        /// What is wrong with it, and a valid value.
+        /// A description of the problem, including a valid value.
         problem: String,
     },
 }
@@ -133,12 +133,12 @@ impl LogError {
         matches!(self, LogError::Corrupt { .. } | LogError::Missing { .. })
     }
 
-    /// Whether the same append may work later, without a restart.
+    /// Whether the error is transient, so that retrying the append may succeed without a restart.
     pub fn is_passing(&self) -> bool {
         matches!(self, LogError::Full { .. } | LogError::Stalled { .. })
     }
 
-    /// The same error as an [`io::Error`], with the kind that fits best and this error inside.
+    /// Wraps this error in an [`io::Error`] with the closest matching kind.
     pub fn into_io(self) -> io::Error {
         let kind = match &self {
             LogError::Io { source, .. } | LogError::Failed { source, .. } => source.kind(),

@@ -35,10 +35,10 @@ pub(super) struct GroupMemory {
     /// being read, these are the entries of deleted segments. They are only counted, because the
     /// span was read from disk and has not been verified.
     missing: u64,
-    /// The other entries of `summary.span`, in order.
+    /// The remaining entries in `summary.span`, in order.
     slots: VecDeque<Slot>,
-    /// Record bytes of all entries ever appended and not truncated. Each slot remembers the value
-    /// after it, so that sums take one subtraction.
+    /// The cumulative record size of all entries appended and not truncated, in bytes. Each slot
+    /// stores this running total, so that a range sum is a single subtraction.
     bytes_ever: u64,
     /// `summary.committed` has changed since it was last queued.
     pub hint_unwritten: bool,
@@ -46,24 +46,25 @@ pub(super) struct GroupMemory {
     pub counted: bool,
 }
 
-/// One entry.
+/// The in-memory metadata for one entry.
 #[derive(Clone)]
 pub(super) struct Slot {
-    /// The append that wrote it. A late completion for an overwritten entry is thereby ignored.
+    /// The ID of the append that wrote the entry. Used to ignore late completions for overwritten
+    /// entries.
     pub op: u64,
-    /// The group's `bytes_ever` after it.
+    /// The group's `bytes_ever` after this entry was appended.
     bytes_through: u64,
-    /// The segment with its record; `None` until it has been written.
+    /// The segment that contains the record, or `None` until the record is written.
     pub segment: Option<Arc<Segment>>,
     /// Offset in the segment, in units of the record alignment.
     pub offset: u32,
-    /// Bytes of the record, without padding.
+    /// The record length in bytes, excluding padding.
     pub length: u32,
     pub payload: Option<Bytes>,
 }
 
 impl GroupMemory {
-    /// For a group found on disk, which already has space for its state.
+    /// Marks a recovered group as already having space reserved for its state.
     pub fn counted(mut self) -> GroupMemory {
         self.counted = true;
         self
@@ -74,7 +75,7 @@ impl GroupMemory {
         self.slots.push_back(slot);
     }
 
-    /// Appends an entry that waits to be written.
+    /// Appends an entry that has not been written yet.
     pub fn append_unwritten(&mut self, index: u64, op: u64, length: u32, payload: Bytes) {
         self.bytes_ever += u64::from(length);
         let bytes_through = self.bytes_ever;
@@ -125,7 +126,7 @@ impl GroupMemory {
         self.summary.span.map_or(0, |(first, last)| last - first + 1)
     }
 
-    /// Where in `slots` an entry is.
+    /// The position of an entry in `slots`.
     fn slot_at(&self, index: u64) -> Option<usize> {
         let (first, _) = self.summary.span?;
         usize::try_from(index.checked_sub(first)?.checked_sub(self.missing)?).ok()
@@ -140,7 +141,7 @@ impl GroupMemory {
         self.slots.get_mut(at)
     }
 
-    /// The first entry whose record is in no existing segment, once recovery is over.
+    /// The first entry whose record is missing from all segments after recovery.
     pub fn first_missing(&self) -> Option<u64> {
         let (first, _) = self.summary.span?;
         (self.missing > 0).then_some(first)
@@ -148,12 +149,11 @@ impl GroupMemory {
 
     /// The oldest generation that holds one of the entries. Unwritten entries do not count.
     pub fn oldest_generation(&self) -> Option<u64> {
-        // Entries are written in the order of their indexes, so the first one is in the oldest
-        // segment.
+        // Entries are written in index order, so the first entry is in the oldest segment.
         self.slots.front()?.segment.as_ref().map(|segment| segment.generation)
     }
 
-    /// Record bytes of the entries after `index`.
+    /// The total record size of the entries after `index`, in bytes.
     pub fn bytes_since(&self, index: u64) -> u64 {
         let Some((first, last)) = self.summary.span else { return 0 };
         if index < first {
@@ -165,7 +165,7 @@ impl GroupMemory {
         }
     }
 
-    /// Record bytes of all existing entries.
+    /// The total record size of all existing entries, in bytes.
     pub fn bytes_live(&self) -> u64 {
         self.slots
             .front()
@@ -173,7 +173,7 @@ impl GroupMemory {
     }
 }
 
-/// The payloads kept in memory, oldest first, so that the oldest can be dropped.
+/// A FIFO cache of entry payloads.
 #[derive(Default)]
 pub(super) struct Cache {
     order: VecDeque<(Arc<Group>, u64, u64, u32)>,
@@ -190,7 +190,7 @@ impl Cache {
         self.order.push_back((group, index, op, payload_bytes));
     }
 
-    /// Drops the oldest payloads beyond `bytes_max`.
+    /// Evicts the oldest payloads until the cache fits in `bytes_max`.
     pub fn trim(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max {
             let Some((group, index, op, payload_bytes)) = self.order.pop_front() else { return };

@@ -1,7 +1,7 @@
 //! A fast path that runs one round of the writer (a write and a sync) in the caller's thread.
 //!
-//! A caller that is the log's only user, and has nothing else to do until its entry is durable,
-//! saves two thread switches this way: to the writer and back.
+//! This saves two context switches (to the writer and back) for a caller that is the log's only
+//! user and has nothing else to do until its entry is durable.
 
 use std::sync::MutexGuard;
 
@@ -32,8 +32,8 @@ impl<'a> InlineWrite<'a> {
         Some(InlineWrite { handle, writer, was_marked })
     }
 
-    /// Writes and syncs everything queued since, and calls the callbacks. Blocks for as long as the
-    /// disk takes.
+    /// Writes and syncs everything queued since the permit was acquired, and runs the callbacks.
+    /// Blocks until the disk I/O completes.
     pub fn take(mut self) {
         let mut ops = Vec::new();
         if let Next::Work = self.writer.take(&mut ops) {
@@ -52,8 +52,8 @@ impl Drop for InlineWrite<'_> {
         shared.fail_if_panicking();
         let mut queue = lock(&shared.queue);
         queue.turn_taken = false;
-        // The writer thread writes what arrived meanwhile, and later records that all this is
-        // durable.
+        // The writer thread handles operations queued in the meantime, and writes the durability
+        // mark later.
         let wakes = !queue.ops.is_empty() || (self.was_marked && queue.unmarked);
         drop(queue);
         if wakes {

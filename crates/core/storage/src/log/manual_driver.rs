@@ -1,9 +1,8 @@
-//! The log without threads: its owner runs the writer and the segment recycler.
+//! A manually driven log, which has no threads: its owner runs the writer and the segment recycler.
 //!
-//! Writer and recycler are the same as in a log with threads. Instead of waiting in a thread, they
-//! announce work through [`ManualDriver::on_work`]. A caller that needs a segment immediately
-//! prepares it itself. So no call waits for another thread, and the order of all events is the
-//! order of calls.
+//! The writer and recycler are the same as in a threaded log, but signal pending work through
+//! [`ManualDriver::on_work`] instead of waiting on a thread. A caller that needs a segment
+//! immediately prepares it inline. No call waits for another thread, so events occur in call order.
 
 use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 
@@ -15,10 +14,10 @@ use super::writer::{Next, Writer};
 /// Informs the owner that there is work.
 type Wake = Box<dyn Fn() + Send + Sync>;
 
-/// State that only a log without threads has.
+/// State specific to a manually driven log.
 #[derive(Default)]
 pub(super) struct ManuallyDriven {
-    /// Locked while a segment is prepared or reclaimed, which callers do too.
+    /// Held while a segment is prepared or reclaimed, because callers may also do this work.
     pub keeping: Mutex<()>,
     wake: OnceLock<Wake>,
 }
@@ -34,9 +33,9 @@ impl ManuallyDriven {
 /// Runs a log that was opened with [`super::Log::open_with_manual_driver`]. Only these methods, and
 /// closing the log, write anything or call callbacks.
 ///
-/// Between [`ManualDriver::write`] and [`ManualDriver::sync`], the owner of a simulated disk lets
-/// the duration of a sync pass. A crash in that time finds written bytes that are not durable, as
-/// on a real machine.
+/// A simulation advances time by the sync latency between [`ManualDriver::write`] and
+/// [`ManualDriver::sync`]. A crash in that window occurs while bytes are written but not durable,
+/// as on a real machine.
 pub struct ManualDriver {
     turns: Arc<Mutex<Turns>>,
     shared: Arc<Shared>,
@@ -45,7 +44,7 @@ pub struct ManualDriver {
 /// The state of the writer and the segment recycler.
 pub(super) struct Turns {
     writer: Writer,
-    /// Operations of the current round, written and not yet synced.
+    /// Operations in the current round that are written but not yet synced.
     ops: Vec<Op>,
     is_written: bool,
     found: Option<Found>,
@@ -112,9 +111,9 @@ impl ManualDriver {
         ManualDriver { turns, shared }
     }
 
-    /// Registers `wake`, which is called whenever there may be work, by the caller that caused it.
-    /// It must not call the driver itself. Only the first registration counts. It is also called
-    /// now, for earlier work.
+    /// Registers a callback that is invoked whenever there may be work, by the caller that created
+    /// the work. `wake` must not call the driver. Only the first registration takes effect. The
+    /// callback is also invoked immediately, in case work is already pending.
     pub fn on_work(&self, wake: impl Fn() + Send + Sync + 'static) {
         if let Some(manual) = &self.shared.manual {
             let _ = manual.wake.set(Box::new(wake));
@@ -134,8 +133,8 @@ impl ManualDriver {
         lock(&self.turns).sync(&self.shared);
     }
 
-    /// [`ManualDriver::write`] and [`ManualDriver::sync`] in one. Returns true if there was
-    /// something to write.
+    /// Calls [`ManualDriver::write`] and then [`ManualDriver::sync`]. Returns true if there was
+    /// anything to write.
     pub fn round(&self) -> bool {
         let mut turns = lock(&self.turns);
         let wrote = turns.write(&self.shared);

@@ -33,8 +33,7 @@ pub(super) fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<Log, LogE
     spawn(shared, start)
 }
 
-/// Opens a log that its owner runs. It has no random numbers, so that a repeated run writes the
-/// same bytes.
+/// Opens a manually driven log. It uses no randomness, so that every run writes the same bytes.
 pub(super) fn open_with_manual_driver(
     disk: Arc<dyn Disk>,
     options: LogOptions,
@@ -83,7 +82,7 @@ fn begin(disk: &dyn Disk, salt: u32, store: u64) -> Result<Scan, LogError> {
     })
 }
 
-/// Rejects the log of another directory: its entries belong to other replicas.
+/// Rejects a log from another directory, because its entries belong to other replicas.
 fn check_store(disk: &dyn Disk, found: u64, expected: u64) -> Result<(), LogError> {
     if found == expected || found == 0 || expected == 0 {
         return Ok(());
@@ -98,9 +97,10 @@ fn check_store(disk: &dyn Disk, found: u64, expected: u64) -> Result<(), LogErro
 
 /// Ensures that recovered records persist, and that truncated records never reappear.
 ///
-/// Records that no mark covers may be in the machine's memory only. A sync that failed before a
-/// restart may have left them looking clean, so they are written again. Valid records after the cut
-/// are overwritten; otherwise they could later look like the continuation of new records.
+/// Records not covered by a durability mark may exist only in the page cache. A failed sync before
+/// the restart may have left their pages marked clean, so they are rewritten. Valid records after
+/// the truncation point are overwritten, so that they cannot later be mistaken for the continuation
+/// of new records.
 fn make_tail_safe(disk: &dyn Disk, found: &Scan, tail: Tail) -> Result<(), LogError> {
     let (first, from) = tail.uncovered;
     let mut buffer = Vec::new();
@@ -171,8 +171,8 @@ fn start(
     manual: Option<ManuallyDriven>,
 ) -> Result<(Arc<Shared>, Start), LogError> {
     let options = with_room_for(found.groups.len(), options);
-    // Prepared segments of another size are useless. Those after them are dropped too, to leave no
-    // gap.
+    // Prepared segments with a different size are unusable. Subsequent segments are also dropped,
+    // to avoid a gap.
     let after_tail = found.tail.map_or(0, |tail| tail.segment + 1);
     let usable = found.segments[after_tail..]
         .iter()

@@ -1,5 +1,5 @@
-//! Space reservation in the log: plans where queued records will go, before they are accepted. So
-//! an append that does not fit is rejected while nothing has been written.
+//! Log space reservation. Plans the placement of records before accepting them, so that an append
+//! that does not fit is rejected before anything is written.
 //!
 //! The plan uses the writer's own rule (next fit), but assumes the largest possible state at the
 //! start of each segment. The writer is therefore never ahead of the plan, so any record that fits
@@ -12,26 +12,26 @@ use super::segment::{SEGMENT_HEADER, Segment};
 
 /// The planned placement of queued records.
 pub(super) struct Placement {
-    /// Where the next record goes in the segment that the plan has reached.
+    /// The offset of the next record in the plan's current segment.
     at: u64,
-    /// Where records end in that segment.
+    /// The end of the record area in the plan's current segment.
     end: u64,
-    /// Segments that the plan has filled at least in part, and that the writer has not begun.
+    /// Segments with planned records that the writer has not started yet.
     taken: VecDeque<Arc<Segment>>,
-    /// Prepared and empty segments after those.
+    /// Empty, prepared segments that follow `taken`.
     ready: VecDeque<Arc<Segment>>,
     /// The maximum size of all groups' states at the start of a segment, in bytes.
     pub state_bytes_max: u64,
 }
 
-/// There are too few segments. With this many prepared ones the records would fit.
+/// A segment shortage. Holds the number of prepared segments needed for the records to fit.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Short {
     pub segments: usize,
 }
 
 impl Placement {
-    /// Placement in `current` from byte `at` on, and in `ready`.
+    /// Creates a plan that starts at byte offset `at` in `current` and continues into `ready`.
     pub fn new(current: &Segment, at: u64, ready: VecDeque<Arc<Segment>>, state_bytes_max: u64) -> Placement {
         Placement { at, end: current.records_end(), taken: VecDeque::new(), ready, state_bytes_max }
     }
@@ -46,7 +46,7 @@ impl Placement {
         self.ready.push_back(segment);
     }
 
-    /// Places records of these sizes (padding included), either all or none.
+    /// Places records with the given padded sizes. Either all records are placed or none are.
     pub fn place(&mut self, sizes: impl Iterator<Item = u64>) -> Result<(), Short> {
         let (mut at, mut end, mut used) = (self.at, self.end, 0);
         let spare = self.ready.back().map_or(end, |segment| segment.records_end());
@@ -96,7 +96,7 @@ impl Placement {
         segment.records_end().saturating_sub(SEGMENT_HEADER + self.state_bytes_max)
     }
 
-    /// Call when the writer continues in the next segment.
+    /// Call when the writer advances to the next segment.
     pub fn begin_next(&mut self) -> Option<Arc<Segment>> {
         self.taken.pop_front()
     }

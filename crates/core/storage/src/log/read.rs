@@ -26,8 +26,8 @@ enum ReadSource {
     Disk { segment: Arc<Segment>, at: u64 },
 }
 
-/// Reads the existing entries of `range` until their payloads have `bytes_max` bytes, but at least
-/// one.
+/// Reads the existing entries in `range` until their payloads total `bytes_max` bytes. The limit
+/// never excludes the first entry.
 pub(super) fn read(
     disk: &dyn Disk,
     group: &Group,
@@ -79,7 +79,7 @@ fn choose(group: &Group, range: Range<u64>, bytes_max: usize) -> Vec<ReadWanted>
     wanted
 }
 
-/// How many of `wanted`, from the first on, are close together in `segment`.
+/// The number of leading entries in `wanted` that are stored close together in `segment`.
 fn run_length(wanted: &[ReadWanted], segment: &Arc<Segment>, start: u64) -> usize {
     let inside = wanted.iter().position(|wanted| match &wanted.source {
         ReadSource::Disk { segment: other, at } => {
@@ -90,7 +90,7 @@ fn run_length(wanted: &[ReadWanted], segment: &Arc<Segment>, start: u64) -> usiz
     inside.unwrap_or(wanted.len()).max(1)
 }
 
-/// Reads one run and appends its entries; false when an entry was removed during the read.
+/// Reads one run and appends its entries. Returns false if an entry was removed during the read.
 fn read_run(
     disk: &dyn Disk,
     group: &Group,

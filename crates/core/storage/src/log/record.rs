@@ -1,4 +1,4 @@
-//! The encoding of the write-ahead log's checksummed records, of which segments consist.
+//! Encoding of the checksummed records in write-ahead log segments.
 //!
 //! ```text
 //! | crc32c: u32 | length: u32 | sequence: u64 | mark: u64 | group: u64 | kind: u8 | zero: 7 bytes | body | pad |
@@ -13,26 +13,25 @@
 use bytes::Bytes;
 use std::ops::Range;
 
-/// Bytes before a record's body.
+/// The record header size in bytes.
 pub(super) const RECORD_HEADER: usize = 40;
-/// Records start at multiples of this.
+/// The record alignment in bytes.
 pub(super) const ALIGN: u64 = 8;
 /// The maximum size of a vote, a log ID or a commit hint, in bytes.
 pub(super) const BLOB_BYTES_MAX: usize = 512;
 
 const _: () = assert!(BLOB_BYTES_MAX <= u16::MAX as usize, "their lengths are written as u16");
 
-/// Upper limit of the numbers of records, segments and updates, which count from 1. A log never
-/// reaches it, so a file with a larger number was not written by a log, even if its checksum is
-/// right.
+/// The upper bound for record, segment and update numbers, which start at 1. A log never reaches
+/// this bound, so a file with a larger number is invalid even if its checksum matches.
 pub(super) const COUNT_MAX: u64 = 1 << 62;
 
-/// Bytes the record takes in the segment, padding included.
+/// The record's size in the segment in bytes, including padding.
 pub(super) fn padded(length: u64) -> u64 {
     length.next_multiple_of(ALIGN)
 }
 
-/// Bytes a record with a body of `body` bytes takes in the segment.
+/// The on-disk size of a record with a body of `body` bytes.
 pub(super) fn record_bytes(body: u64) -> u64 {
     padded(RECORD_HEADER as u64 + body)
 }
@@ -51,7 +50,7 @@ pub(super) fn seed(salt: u32, generation: u64) -> u32 {
 /// The fixed part of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHead {
-    /// Header and body, in bytes, without the padding.
+    /// The combined header and body length in bytes, excluding padding.
     pub length: u32,
     pub sequence: u64,
     pub mark: u64,
@@ -70,15 +69,15 @@ pub(super) enum Body<'a> {
     Truncate { after: Option<u64> },
     /// Entries up to `index` are no longer needed: `| index: u64 | log ID |`
     Purge { index: u64, log_id: &'a [u8] },
-    /// A hint of how far the group had committed.
+    /// A hint of the group's commit position.
     Committed(&'a [u8]),
-    /// At the start of each segment, one for each group: its whole state but the entries.
+    /// A group's full state, excluding entries. Each segment starts with one such record per group.
     State(Summary),
     /// Carries only its `mark`: written when the log goes idle, and at close.
     Mark,
     /// The log continues in the next segment.
     End,
-    /// Everything about the group is deleted.
+    /// Deletes all of the group's state.
     Forget,
 }
 
@@ -205,7 +204,7 @@ fn take_blob(rest: &mut &[u8]) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(rest.split_off(..usize::from(len))?))
 }
 
-/// Why bytes are not a valid record.
+/// The reason that a record is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RecordDamage {
     #[error("no record (length {0})")]
@@ -289,9 +288,8 @@ pub(super) fn peek_length(bytes: &[u8]) -> u32 {
     u32::from_le_bytes(length)
 }
 
-/// Whether `bytes`, a record's header or anything else, may belong to a record with one of these
-/// sequence numbers. Only the checksum is conclusive, but verifying it requires all bytes that the
-/// header claims.
+/// Whether `bytes` could be the header of a record with a sequence number in `sequences`. Only the
+/// checksum is conclusive, but verifying it requires reading the full length stated in the header.
 pub(super) fn may_begin(bytes: &[u8], sequences: &Range<u64>) -> bool {
     let mut sequence = [0; 8];
     sequence.copy_from_slice(&bytes[8..16]);

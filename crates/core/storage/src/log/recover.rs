@@ -1,11 +1,11 @@
 //! Crash recovery of the write-ahead log: reads a stopped log, finds its end, and distinguishes a
 //! torn write from corruption.
 //!
-//! The records are walked in sequence, from segment to segment. The place where the walk stops is
-//! the end of the log, or a torn tail (the last writes before a crash, of which the disk kept any
-//! part), or corruption. Durability marks distinguish these cases. If any valid record after that
-//! place, or the control file, states that the missing record was durable, it is corruption, and
-//! the log cannot be opened. Otherwise the missing records were never acknowledged.
+//! Recovery scans the records in sequence across segments. The scan stops at the end of the log, at
+//! a torn tail (writes that were only partly persisted before a crash), or at corruption.
+//! Durability marks distinguish these cases. If the control file or any later valid record shows
+//! that the missing record was durable, the log is corrupt and cannot be opened. Otherwise the
+//! missing records were never acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -28,17 +28,16 @@ pub(super) struct Scan {
     pub counter: u64,
     /// Corruption in one slot of the control file; the other slot was sufficient.
     pub control_damage: Option<LogError>,
-    /// The segments in use, generations without gaps, oldest first.
+    /// The segments in use, oldest first. Their generations are consecutive.
     pub segments: Vec<Walked>,
     /// Unused segment files.
     pub unused: Vec<String>,
     pub groups: BTreeMap<u64, GroupMemory>,
-    /// The last record of the log; 0 when there is none.
+    /// The sequence number of the last record, or 0 if the log is empty.
     pub last_sequence: u64,
-    /// Whether that record is a mark that covers all others.
+    /// Whether the last record is a durability mark that covers all other records.
     pub ends_in_mark: bool,
-    /// Which of `segments` the next record goes to, and where. `None` only while there is no
-    /// segment.
+    /// The segment and offset for the next record. `None` only if there are no segments.
     pub tail: Option<Tail>,
     /// Valid records after the tail, none of which was acknowledged. They are erased before the log
     /// continues.
@@ -47,17 +46,17 @@ pub(super) struct Scan {
     pub recent: VecDeque<(u64, u64, u64, Bytes)>,
 }
 
-/// One segment, and what the walk found in it.
+/// The scan results for one segment.
 pub(super) struct Walked {
     pub segment: Arc<Segment>,
-    /// The sequence number of its first record; `None` when it has none.
+    /// The sequence number of the segment's first record, or `None` if it is empty.
     pub first_sequence: Option<u64>,
     pub records: u64,
-    /// Where its records end, in bytes.
+    /// The byte offset at which the records end.
     pub end: u64,
 }
 
-/// Where the log continues.
+/// The position at which writing resumes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tail {
     pub segment: usize,
@@ -74,8 +73,8 @@ pub(super) struct Stale {
     pub mark: u64,
 }
 
-/// Walks the log on `disk` without changing anything; `None` when there is none. Payloads of the
-/// newest entries are kept, up to `cache_bytes`.
+/// Scans the log on `disk` without modifying it, and returns `None` if there is no log. Caches up
+/// to `cache_bytes` of the most recent payloads.
 pub(super) fn scan(disk: &dyn Disk, cache_bytes: usize) -> Result<Option<Scan>, LogError> {
     let generations = generations(disk)?;
     let (control, counter, control_damage) = match control::read(disk)? {
@@ -92,7 +91,7 @@ pub(super) fn scan(disk: &dyn Disk, cache_bytes: usize) -> Result<Option<Scan>, 
     let used: BTreeSet<u64> = segments.iter().map(|segment| segment.generation).collect();
     let unused = generations.difference(&used).copied().map(segment_name).collect();
     let expected = match segments.first() {
-        // An old slot of the control file may name a segment that was dropped since.
+        // A stale control file slot may refer to a segment that has since been dropped.
         Some(segment) if segment.generation != control.first => None,
         _ => Some(control.first_sequence),
     };
@@ -155,7 +154,7 @@ fn open_segments(
         }
         match Segment::open(disk, control.salt, generation) {
             Ok(segment) => segments.push(Arc::new(segment)),
-            // Its preparation was interrupted, so nothing was ever written to it.
+            // The segment's preparation was interrupted, so nothing was ever written to it.
             Err(LogError::Corrupt { .. }) => break,
             Err(error) => return Err(error),
         }
@@ -184,17 +183,17 @@ struct LogWalk<'a> {
     groups: BTreeMap<u64, GroupMemory>,
     recent: VecDeque<(u64, u64, u64, Bytes)>,
     recent_bytes: usize,
-    /// Sequence, segment and offset of the records that are not covered so far. They can be in
-    /// several segments, because the sync at the end of one may have failed.
+    /// The sequence number, segment and offset of each record not yet covered by a durability mark.
+    /// The records can span segments, because the final sync of a segment may have failed.
     uncovered: VecDeque<(u64, usize, u64)>,
     ends_in_mark: bool,
 }
 
-/// How the walk through one segment ended.
+/// The reason that a segment scan stopped.
 enum Stop {
-    /// At the record that leads to the next segment.
+    /// The scan reached the end-of-segment record.
     End,
-    /// At something that is not the next record.
+    /// The scan found something other than the expected record.
     Hole { at: u64, found: String },
 }
 
@@ -279,9 +278,9 @@ impl LogWalk<'_> {
             };
             break Stop::Hole { at, found };
         };
-        // A crash in the very first write to a segment can leave part of its opening states.
-        // Continuing after them would lose the others once the older segments are dropped. The
-        // segment is therefore restarted.
+        // A crash during the first write to a segment can leave its initial state records
+        // incomplete. Appending after them would lose the missing states once older segments are
+        // dropped, so the segment is rewritten from the start.
         let torn_opening = number > 0 && only_states && states.len() < known.len();
         if let Stop::Hole { at, .. } = stop
             && torn_opening
@@ -383,7 +382,7 @@ impl LogWalk<'_> {
         Ok(())
     }
 
-    /// Decides whether the place where the walk stopped is the end, a torn tail or corruption.
+    /// Determines whether the scan stopped at the end of the log, at a torn tail or at corruption.
     fn judge(&mut self, number: usize, at: u64, found: String) -> Result<(Tail, Vec<Stale>), LogError> {
         let mut stale = Vec::new();
         // After a clean close, no records can follow.
@@ -415,7 +414,7 @@ impl LogWalk<'_> {
     fn search(&self, number: usize, from: u64, stale: &mut Vec<Stale>) -> Result<(), LogError> {
         let segment = &self.segments[number].segment;
         let mut window = Window::new(segment, self.path(number));
-        // The segments have no space for later sequence numbers.
+        // The total segment size bounds the possible sequence numbers.
         let bytes: u64 = self.segments.iter().map(|walked| walked.segment.bytes).sum();
         let sequences = self.expected..self.expected + 1 + bytes / RECORD_HEADER as u64;
         let mut at = from;
@@ -477,7 +476,7 @@ impl<'a> Window<'a> {
         Window { segment, path, start: 0, buffer: Vec::new() }
     }
 
-    /// `len` bytes from `at` on, fewer at the end of the segment.
+    /// Returns `len` bytes starting at `at`, or fewer at the end of the segment.
     fn bytes(&mut self, at: u64, len: usize) -> Result<&[u8], LogError> {
         let len = len.min(usize::try_from(self.segment.bytes.saturating_sub(at)).unwrap_or(usize::MAX));
         let inside = self.start <= at && at + len as u64 <= self.start + self.buffer.len() as u64;

@@ -13,13 +13,13 @@ use crate::disk::Disk;
 /// The contents of a stopped log. Empty if there is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogReport {
-    /// The segments in use and prepared, oldest first.
+    /// The in-use and prepared segments, oldest first.
     pub segments: Vec<LogSegmentReport>,
     /// The groups in the log, by ID.
     pub groups: Vec<LogGroupReport>,
     /// The directory that the log was created in; 0 if that is unknown.
     pub store: u64,
-    /// Records in all segments.
+    /// The total number of records in all segments.
     pub records: u64,
     /// The sequence number of the last record; 0 when there is none.
     pub last_sequence: u64,
@@ -38,15 +38,15 @@ pub struct LogReport {
 pub struct LogSegmentReport {
     /// The file's display path.
     pub file: String,
-    /// Its generation. Each use of a segment file has a new one, counted from 1.
+    /// The segment generation, starting at 1. A file gets a new generation each time it is reused.
     pub generation: u64,
     /// The size of the file, in bytes.
     pub bytes: u64,
     /// Bytes up to the end of the last record.
     pub used: u64,
-    /// Records in it.
+    /// The number of records in the segment.
     pub records: u64,
-    /// The sequence number of its first record.
+    /// The sequence number of the segment's first record.
     pub first_sequence: Option<u64>,
 }
 
@@ -55,13 +55,13 @@ pub struct LogSegmentReport {
 pub struct LogGroupReport {
     /// The group's ID.
     pub id: u64,
-    /// Index of its first entry.
+    /// The index of the group's first entry.
     pub first: Option<u64>,
-    /// Index of its last entry.
+    /// The index of the group's last entry.
     pub last: Option<u64>,
     /// The last index that was purged.
     pub purged: Option<u64>,
-    /// Whether it has voted.
+    /// Whether the group has a saved vote.
     pub has_vote: bool,
     /// The size of the group's entry records, in bytes.
     pub bytes: u64,
@@ -77,7 +77,7 @@ pub struct LogCut {
     pub file: String,
     /// The byte offset in the file at which the log ends.
     pub offset: u64,
-    /// The number of complete records after that offset, none of which was ever acknowledged.
+    /// The number of complete records after `offset`. None of them was acknowledged.
     pub records: usize,
 }
 

@@ -1,22 +1,22 @@
-//! Segment files: their names, their header, and their creation.
+//! Segment file naming, headers and creation.
 //!
 //! ```text
 //! | magic "SKEINLOG": 8 bytes | version: u32 | crc32c: u32 | generation: u64 | bytes: u64
 //! | salt: u32 | zero: u32 | zeros to 4096 | records |
 //! ```
 //!
-//! The checksum covers the other 36 bytes. `generation` numbers the segments of this log from 1 and
-//! is also in the file's name; a recycled file gets a new one. `salt` is the log's own.
+//! The checksum covers the other 36 bytes. `generation` numbers the log's segments from 1 and also
+//! appears in the file name; a recycled file gets a new generation. `salt` is the per-log salt.
 
 use crate::disk::{Disk, DiskFile};
 use crate::log::error::LogError;
 use crate::log::record::{RECORD_HEADER, seed};
 
-/// Records start here.
+/// The byte offset of the first record.
 pub(super) const SEGMENT_HEADER: u64 = 4096;
-/// The version of the segments that this release writes, and the newest that it reads.
+/// The segment format version that this release writes, and the newest that it can read.
 pub(super) const SEGMENT_VERSION: u32 = 2;
-/// Space after the records for the record that ends a segment and the closing mark.
+/// Bytes reserved for the end-of-segment record and the closing mark.
 pub(super) const SEGMENT_TRAILER: u64 = 2 * RECORD_HEADER as u64;
 
 const MAGIC: [u8; 8] = *b"SKEINLOG";
@@ -34,11 +34,11 @@ pub(super) fn parse_segment_name(name: &str) -> Option<u64> {
     (segment_name(generation) == name).then_some(generation)
 }
 
-/// A segment file in its current use.
+/// One generation of a segment file.
 pub(super) struct Segment {
     pub generation: u64,
     pub bytes: u64,
-    /// The seed for its records' checksums.
+    /// The seed for record checksums.
     pub seed: u32,
     pub file: Box<dyn DiskFile>,
     /// Whether some blocks may be allocated but never written.
@@ -50,7 +50,7 @@ impl Segment {
         segment_name(self.generation)
     }
 
-    /// The end of the space for records, except for the last ones.
+    /// The end offset of the record area, excluding the trailer.
     pub fn records_end(&self) -> u64 {
         self.bytes - SEGMENT_TRAILER
     }
@@ -143,7 +143,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(number)
 }
 
-/// Salt, generation and size from a header, which may have been cut short.
+/// Decodes the salt, generation and size from a possibly truncated header.
 fn decode_header(bytes: &[u8], path: &str) -> Result<(u32, u64, u64), LogError> {
     let corrupt = |offset: u64, expected: &str, found: String| LogError::Corrupt {
         file: path.to_owned(),

@@ -12,10 +12,10 @@ use super::shared::{Kept, LastRecord, Queue, Shared};
 use super::{LogOptions, lock};
 use crate::disk::Disk;
 
-/// Unused segment files kept for reuse; more are deleted.
+/// The maximum number of unused segment files kept for reuse. Any others are deleted.
 pub(super) const SPARES_MAX: usize = 2;
 
-/// Segments that can be freed once enough work is durable.
+/// Segments that can be freed once the preceding operations are durable.
 pub(super) struct Found {
     /// The oldest generation that is still needed.
     oldest: u64,
@@ -42,7 +42,7 @@ pub(super) fn run(shared: &Shared) {
     note_close(shared);
 }
 
-/// For a log without threads: completes all waiting tasks.
+/// Runs all pending tasks for a manually driven log.
 pub(super) fn catch_up(shared: &Shared, found: &mut Option<Found>) {
     let Some(manual) = &shared.manual else { return };
     loop {
@@ -97,27 +97,27 @@ pub(super) fn try_prepare(shared: &Shared) -> Result<(), LogError> {
     outcome
 }
 
-/// Checks that the control file is the one that this log wrote last. It is not if another process
-/// has created a log here, or a copy was put over it.
+/// Checks that the control file is the one that this log last wrote. The check fails if another
+/// process has created a log here, or if the file was overwritten with a copy.
 fn check_control(shared: &Shared) -> Result<(), LogError> {
     match lock(&shared.control).is_in_place() {
         Ok(false) => Err(LogError::Displaced {
             why: format!("{} is missing or was replaced", shared.disk.describe(CONTROL_NAME)),
         }),
-        // A failed read proves nothing.
+        // A failed read is inconclusive.
         Ok(true) | Err(_) => Ok(()),
     }
 }
 
-/// Checks that a segment was not overwritten, as when a copy of the directory is put over it.
-/// `last` was the newest record.
+/// Checks that a segment has not been overwritten, for example with a copy of the directory. `last`
+/// identifies the most recent record.
 pub(super) fn check_last_record(shared: &Shared, last: &LastRecord) -> Result<(), LogError> {
     let checked = shared.check_record(&last.segment, last.at, last.sequence);
     // The log itself overwrites segments that are no longer needed.
     if lock(&shared.queue).kept.contains_key(&last.segment.generation) { checked } else { Ok(()) }
 }
 
-/// Checks that the next start will find all files that it needs.
+/// Checks that all files needed for the next startup are in place.
 pub(super) fn check_files(shared: &Shared) -> Result<(), LogError> {
     check_control(shared)?;
     let last = lock(&shared.queue).last_record.clone();
@@ -141,7 +141,7 @@ pub(super) fn note_close(shared: &Shared) {
         let control = control(shared, &queue, true);
         drop(queue);
         if let Err(error) = lock(&shared.control).write(&control) {
-            // Without this record, the next opening examines the log.
+            // Without this record, the log is scanned the next time it is opened.
             tracing::warn!(%error, "cannot record that the log was closed cleanly; the next start checks the log");
         }
     }
@@ -267,18 +267,18 @@ fn look(shared: &Shared) -> Option<Found> {
             oldest = oldest.min(generation);
         }
     }
-    // The groups' memory already reflects queued truncations and purges, so these must be durable
-    // first.
+    // The groups' in-memory state already reflects queued truncations and purges, so those
+    // operations must become durable first.
     let op = lock(&shared.queue).next_op;
     first.filter(|first| *first < oldest).map(|_| Found { oldest, op })
 }
 
-/// Takes the segments before `found.oldest` out of use.
+/// Retires the segments before `found.oldest`.
 fn free(shared: &Shared, found: &Found) -> Result<(), LogError> {
     let control = {
         let queue = lock(&shared.queue);
         let Some(first_sequence) = queue.kept.get(&found.oldest).and_then(|kept| kept.first_sequence) else {
-            // Its first records are still being written; the next search will find it.
+            // The segment's first records are still being written; the next search will pick it up.
             return Ok(());
         };
         Control { first: found.oldest, first_sequence, ..control(shared, &queue, false) }

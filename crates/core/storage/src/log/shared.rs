@@ -26,7 +26,7 @@ const RETRY: Duration = Duration::from_millis(20);
 /// hangs must not block them for longer.
 const ROOM_WITHIN: Duration = Duration::from_secs(1);
 
-/// One operation.
+/// A log operation.
 pub(super) enum Work {
     Entries(Vec<(u64, Bytes)>),
     Vote(Bytes),
@@ -41,7 +41,7 @@ impl Work {
         matches!(self, Work::Truncate(_) | Work::Purge { .. } | Work::Forget)
     }
 
-    /// Bytes of a record that is not an entry.
+    /// The record size in bytes, for operations other than entry appends.
     fn single_record_bytes(&self) -> Option<u64> {
         let body = match self {
             Work::Entries(_) => return None,
@@ -71,7 +71,7 @@ pub(super) struct Shared {
     pub groups: Mutex<BTreeMap<u64, Arc<Group>>>,
     pub control: Mutex<ControlFile>,
     pub queue: Mutex<Queue>,
-    /// Only for a log without threads.
+    /// Set only for a manually driven log.
     pub manual: Option<ManuallyDriven>,
     /// The writer waits here for work.
     pub writer_wakes: Condvar,
@@ -79,7 +79,7 @@ pub(super) struct Shared {
     pub keeper_wakes: Condvar,
     /// Callers wait here for a segment.
     pub room_changes: Condvar,
-    /// Payload bytes that reservations hold.
+    /// The total payload bytes held by reservations.
     pub held: AtomicU64,
     pub appends: Count,
     pub syncs: Count,
@@ -89,11 +89,11 @@ pub(super) struct Shared {
 /// A segment in use or prepared.
 pub(super) struct Kept {
     pub segment: Arc<Segment>,
-    /// The sequence number of its first record, once it has one.
+    /// The sequence number of the segment's first record, if any.
     pub first_sequence: Option<u64>,
 }
 
-/// Where a durable record is.
+/// The location of a durable record.
 #[derive(Clone)]
 pub(super) struct LastRecord {
     pub segment: Arc<Segment>,
@@ -101,14 +101,14 @@ pub(super) struct LastRecord {
     pub sequence: u64,
 }
 
-/// The queue and the plan of where its records will go, behind one lock.
+/// The operation queue and its placement plan, protected by a single lock.
 pub(super) struct Queue {
     pub ops: Vec<Op>,
     /// The ID of the next operation.
     pub next_op: u64,
     /// All operations with smaller IDs are durable.
     pub durable_op: u64,
-    /// All records up to this are durable.
+    /// All records up to this sequence number are durable.
     pub durable_sequence: u64,
     /// The generation in which the last finished round ended.
     pub generation: u64,
@@ -123,27 +123,27 @@ pub(super) struct Queue {
     /// The error that stopped the log from accepting operations.
     pub fault: Option<LogError>,
     pub closing: bool,
-    /// The writer has ended; the segment recycler may too.
+    /// Whether the writer has exited, which allows the segment recycler to exit.
     pub writer_ended: bool,
     pub writer_waits: bool,
-    /// A caller writes the next round; see [`super::inline_write`].
+    /// Whether a caller is running the next round inline; see [`super::inline_write`].
     pub turn_taken: bool,
     /// The last record is not a mark that declares all others durable.
     pub unmarked: bool,
-    /// The number of prepared segments that callers wait for.
+    /// The number of prepared segments that callers are waiting for.
     pub demand: usize,
     /// How many times the segment recycler has tried to prepare a segment.
     pub attempts: u64,
-    /// The error of its last attempt, and when that was; `None` after a success.
+    /// The error and time of the recycler's last attempt, or `None` if it succeeded.
     pub refusal: Option<(LogError, Instant)>,
     /// Entries were removed, so segments may be free.
     pub look_for_free: bool,
-    /// The segment recycler waits for more operations to become durable.
+    /// Whether the segment recycler is waiting for more operations to become durable.
     pub keeper_wants_durable: bool,
 }
 
 impl Queue {
-    /// Whether work is accepted.
+    /// Checks that the log is accepting operations.
     pub fn check(&self) -> Result<(), LogError> {
         match &self.fault {
             Some(fault) => Err(fault.clone()),
@@ -152,7 +152,7 @@ impl Queue {
         }
     }
 
-    /// Whether the segment recycler should prepare a segment although no caller waits for it.
+    /// Whether the segment recycler should prepare a segment ahead of demand.
     pub fn wants_segment(&self) -> bool {
         self.room.ready() == 0 && self.refusal.is_none()
     }
@@ -163,12 +163,12 @@ impl Queue {
 }
 
 impl Shared {
-    /// Whether work is accepted.
+    /// Checks that the log is accepting operations.
     pub fn check(&self) -> Result<(), LogError> {
         lock(&self.queue).check()
     }
 
-    /// Queues an operation of a group. The group's in-memory state reflects it immediately.
+    /// Queues an operation for a group. The group's in-memory state is updated immediately.
     pub fn submit(&self, group: &Arc<Group>, work: Work, mut done: Option<Done>) -> Result<(), LogError> {
         loop {
             let mut memory = group.lock();
@@ -198,8 +198,7 @@ impl Shared {
             }
             apply(&mut memory, &work, queue.next_op);
             if matches!(work, Work::Forget) {
-                // Later segments begin after the record of this operation, and without the group's
-                // state.
+                // Segments started after this operation's record do not include the group's state.
                 queue.groups -= 1;
                 queue.room.state_bytes_max = Summary::bytes_max(queue.groups);
             }
@@ -265,8 +264,8 @@ impl Shared {
         queue.demand = queue.demand.max(segments);
         let seen = queue.attempts;
         self.keeper_wakes.notify_one();
-        // All callers share one time limit, so a later one does not wait just as long for a disk
-        // that hangs.
+        // All callers share one deadline, so that later callers do not wait the full timeout for a
+        // hung disk.
         let waited = queue.times.wants_room(Instant::now());
         let (mut queue, timeout) = self
             .room_changes
@@ -280,7 +279,7 @@ impl Shared {
         }
         queue.times.has_room();
         match &queue.refusal {
-            // The writer too may have made space, by returning planned segments that it did not
+            // The writer may also have freed space by returning planned segments that it did not
             // need.
             _ if segments <= queue.room.ready() => Ok(queue),
             Some((refusal, _)) => Err(refusal.clone()),
@@ -312,26 +311,26 @@ impl Shared {
         }
     }
 
-    /// Checks that the next start will find a file that is being written.
+    /// Checks that a file being written is still in place for the next startup.
     pub fn check_place(&self, file: &dyn DiskFile, name: impl Fn() -> String) -> Result<(), LogError> {
         match file.is_in_place() {
             Ok(false) => Err(LogError::Displaced {
                 why: format!("{} is missing or was replaced", self.disk.describe(&name())),
             }),
-            // A path that cannot be looked up proves nothing.
+            // A failed path lookup is inconclusive.
             Ok(true) | Err(_) => Ok(()),
         }
     }
 
-    /// Checks that a record is where it was written. It is not if a copy of the directory was put
-    /// over the segment.
+    /// Checks that a record is still where it was written. This detects a segment that was
+    /// overwritten with a copy of the directory.
     pub fn check_record(&self, segment: &Segment, at: u64, sequence: u64) -> Result<(), LogError> {
         let mut header = [0; RECORD_HEADER];
         match segment.file.read_at(&mut header, at) {
             Ok(_) if peek_sequence(&header) != sequence => Err(LogError::Displaced {
                 why: format!("{} was overwritten", self.disk.describe(&segment.name())),
             }),
-            // A failed read proves nothing.
+            // A failed read is inconclusive.
             _ => Ok(()),
         }
     }
@@ -344,8 +343,8 @@ impl Shared {
         self.wake_all();
     }
 
-    /// Queues the group's commit hint if it has changed. Does not wait: without space in the
-    /// current segment, the hint stays for the group's next record.
+    /// Queues the group's commit hint if it has changed. Never blocks: if the current segment is
+    /// full, the hint is deferred until the group's next record.
     pub fn queue_hint(&self, group: &Arc<Group>) {
         let mut memory = group.lock();
         let Some(hint) = memory.summary.committed.clone().filter(|_| memory.hint_unwritten) else { return };
@@ -410,7 +409,7 @@ impl Queue {
         self.ops.push(op);
     }
 
-    /// Records after a round how far the log is durable, and where the writer is.
+    /// Updates the durable position and the writer's position after a round.
     pub fn round_is_durable(&mut self, ops: &[Op], sequence: u64, segment: &Segment, at: u64) {
         if let Some(last) = ops.last() {
             self.durable_op = last.id + 1;
@@ -522,7 +521,7 @@ pub(super) fn queue(
     }
 }
 
-/// Prepared segments, as [`Placement::new`] takes them.
+/// Prepared segments, in the form expected by [`Placement::new`].
 pub(super) type Ready = VecDeque<Arc<Segment>>;
 
 impl Queue {

@@ -1,25 +1,27 @@
-//! Measures the log's sync latency: how long it waits for its disk. Pure: the time is an argument.
+//! Tracks the log's sync latency. Performs no I/O; the caller passes in the current time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of rounds remembered.
+/// The maximum number of rounds in the sample window.
 const ROUNDS_MAX: usize = 15;
-/// Rounds that ended longer ago than this are forgotten.
+/// The maximum age of a sample, measured from the end of its round.
 const KEPT_FOR: Duration = Duration::from_secs(5);
 
-/// The performance of the disk under a log.
+/// Performance statistics for the log's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskPace {
-    /// How long the oldest write that is not durable has waited; zero if none waits.
+    /// How long the oldest pending write has been waiting to become durable, or zero if none is
+    /// pending.
     pub waiting: Duration,
-    /// How long a write with its sync takes: half of the disk's recent busy time went into writes
-    /// that took at least this long. `None` if there were none in the last few seconds.
+    /// The time-weighted median latency of a write and its sync: half of the disk's recent busy
+    /// time was spent on writes that took at least this long. `None` if there were no writes in the
+    /// last few seconds.
     pub typical: Option<Duration>,
 }
 
-/// Collects the times of recent rounds.
+/// Tracks the latency of recent write rounds.
 #[derive(Debug, Default)]
 pub(super) struct SyncTimes {
     /// When the oldest operation that is not durable was queued, or the last round ended if that
@@ -27,19 +29,19 @@ pub(super) struct SyncTimes {
     queued: Option<Instant>,
     /// When the current round began.
     began: Option<Instant>,
-    /// Since when a caller has waited for a new segment.
+    /// When callers started waiting for a new segment.
     wants_room: Option<Instant>,
-    /// When the latest rounds ended, and how long they took.
+    /// The end time and duration of each recent round.
     rounds: VecDeque<(Instant, Duration)>,
 }
 
 impl SyncTimes {
-    /// Call when something is queued.
+    /// Call when an operation is queued.
     pub fn queued(&mut self) {
         self.queued.get_or_insert_with(Instant::now);
     }
 
-    /// Call when the writer takes what is queued.
+    /// Call when the writer drains the queue.
     pub fn round_begins(&mut self) {
         self.began = Some(Instant::now());
     }
@@ -124,7 +126,7 @@ mod tests {
             times.round_ends(false, Instant::now());
         }
         assert_eq!(times.pace(Instant::now()).typical, Some(3 * MS));
-        // The current round counts before it has ended.
+        // A round that is still in progress also counts.
         times.round_begins();
         tokio::time::advance(100 * MS).await;
         assert_eq!(times.pace(Instant::now()).typical, Some(100 * MS));

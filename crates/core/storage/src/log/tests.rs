@@ -1,4 +1,4 @@
-//! Tests the log through its public interface, on a disk with faults.
+//! Tests the log through its public interface, with disk fault injection.
 
 mod behaviour;
 mod crash;
@@ -17,7 +17,7 @@ use std::time::Instant;
 use super::*;
 use crate::disk::MemDisk;
 
-/// Small segments, so that a test sees many of them.
+/// A small segment size, so that tests span many segments.
 pub(super) const SEGMENT: u64 = 32 << 10;
 
 /// Far longer than any operation here takes, even on a slow machine.
@@ -40,7 +40,7 @@ fn try_open(disk: &MemDisk) -> Result<Log, LogError> {
     Log::open(Arc::new(disk.clone()), small())
 }
 
-/// A `Done`, and a receiver of its result.
+/// Creates a `Done` callback and a receiver for its result.
 fn done_channel() -> (Done, mpsc::Receiver<Result<(), LogError>>) {
     let (sender, receiver) = mpsc::channel();
     (Box::new(move |result| sender.send(result).unwrap()), receiver)
@@ -57,7 +57,7 @@ fn ignore() -> Done {
     Box::new(|_| ())
 }
 
-/// Waits, within a time limit, until the segment recycler has done something.
+/// Waits, with a timeout, for the segment recycler to make a condition true.
 fn eventually(what: &str, mut check: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !check() {
@@ -107,7 +107,7 @@ impl Random {
     }
 }
 
-/// A random action on a group and on a model of it.
+/// A random action, applied to both a group and its model.
 #[derive(Clone, Debug)]
 enum Action {
     Append(u64, Bytes),

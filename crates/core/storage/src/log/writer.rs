@@ -13,38 +13,37 @@ use super::record::{ALIGN, Body, ENTRY_PREFIX, RECORD_HEADER, Summary, encode, r
 use super::segment::{SEGMENT_HEADER, Segment};
 use super::shared::{LastRecord, Op, Queue, Shared, Work};
 
-/// A larger write buffer is released after use.
+/// A write buffer larger than this many bytes is freed after use.
 const BUFFER_KEPT: usize = 4 << 20;
-/// How far a segment's blocks are written ahead of the records. A file system records in its
-/// journal when an allocated block is written for the first time, and a sync that has to wait for
-/// that takes up to twice as long.
+/// The number of bytes zero-filled ahead of the records. The first write to an allocated block
+/// requires a file system journal update, which can make a sync take up to twice as long.
 const AHEAD: usize = 256 << 10;
 static ZEROS: [u8; 2 * AHEAD] = [0; 2 * AHEAD];
 
-/// Writes to segments; nothing else does once the log is open.
+/// The only component that writes to segments once the log is open.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     segment: Arc<Segment>,
     /// The segment is empty, so the states of the groups must be written first.
     opening: bool,
-    /// Records of this round that are not written yet.
+    /// Records from the current round that have not been written yet.
     buffer: Vec<u8>,
     /// The offset in the segment at which the buffer will be written.
     buffer_at: u64,
     /// The offset of the last record.
     last_at: u64,
-    /// Offset and sequence number of the last record of this segment that is in its file.
+    /// The offset and sequence number of the last record written to this segment's file.
     last_written: Option<(u64, u64)>,
-    /// The segment's blocks have been written up to here, with records or zeros.
+    /// The offset up to which the segment has been filled with records or zeros.
     written: u64,
     next_sequence: u64,
     durable: u64,
     ends_in_mark: bool,
-    /// The groups as the records so far describe them. [`super::group::GroupMemory`], which callers
-    /// see, is ahead of this.
+    /// Each group's state according to the records written so far. Callers see
+    /// [`super::group::GroupMemory`], which is ahead of this state.
     groups: BTreeMap<u64, Summary>,
     cache: Cache,
-    /// Where the entries of this round were written.
+    /// The locations of the entries written in this round.
     placed: Vec<Placed>,
     round: Round,
 }
@@ -57,7 +56,7 @@ struct Placed {
     offset: u32,
 }
 
-/// Statistics of one round, for the metrics.
+/// Per-round statistics, used for metrics.
 #[derive(Default)]
 struct Round {
     records: u64,
@@ -88,8 +87,8 @@ fn look_for_work(queue: &mut Queue, ops: &mut Vec<Op>) -> Next {
     Next::Nothing
 }
 
-/// Waits until there is something to write, or the log ends. Once nothing has been written for a
-/// while, records that everything is durable.
+/// Waits until there is something to write or the log shuts down. Writes a durability mark after an
+/// idle period.
 fn wait_for_work(writer: &Mutex<Writer>, shared: &Shared) {
     let is_idle = |queue: &mut Queue| {
         (queue.ops.is_empty() || queue.turn_taken) && !queue.closing && queue.fault.is_none()
@@ -114,8 +113,7 @@ fn wait_for_work(writer: &Mutex<Writer>, shared: &Shared) {
     }
 }
 
-/// The offset up to which the blocks of a segment were certainly written if its records end at
-/// `at`.
+/// The offset up to which a segment is known to be initialised, given that its records end at `at`.
 fn written(segment: &Segment, at: u64) -> u64 {
     if segment.fresh { at } else { segment.bytes }
 }
@@ -168,7 +166,7 @@ impl Writer {
         drop(guard);
     }
 
-    /// Writes and syncs what was taken, and runs the callbacks.
+    /// Writes and syncs the dequeued operations, and runs their callbacks.
     pub fn round(&mut self, ops: &mut Vec<Op>) {
         match self.write_ops(ops).and_then(|()| self.sync_written()) {
             Ok(()) => self.finish_round(ops),
@@ -189,7 +187,7 @@ impl Writer {
         }
     }
 
-    /// Takes everything queued.
+    /// Drains the queue.
     pub fn take(&mut self, ops: &mut Vec<Op>) -> Next {
         look_for_work(&mut lock(&self.shared.queue), ops)
     }
@@ -212,12 +210,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Where the next record goes.
+    /// The offset of the next record.
     fn at(&self) -> u64 {
         self.buffer_at + self.buffer.len() as u64
     }
 
-    /// The first half of a round.
+    /// The write phase of a round.
     pub fn write_ops(&mut self, ops: &[Op]) -> Result<(), LogError> {
         for (number, op) in ops.iter().enumerate() {
             self.encode_op(number, op)?;
@@ -225,7 +223,7 @@ impl Writer {
         if self.buffer.is_empty() { Ok(()) } else { self.write_buffer() }
     }
 
-    /// The second half of a round. Callbacks may run after it.
+    /// The sync phase of a round. Callbacks may run once it completes.
     pub fn sync_written(&mut self) -> Result<(), LogError> {
         if self.durable + 1 < self.next_sequence { self.sync() } else { Ok(()) }
     }
@@ -289,8 +287,8 @@ impl Writer {
         self.ends_in_mark = matches!(body, Body::Mark);
     }
 
-    /// Adds the first records of a segment: the groups' states without their entries. They make the
-    /// earlier segments dispensable.
+    /// Adds the group state records, which exclude entries, at the start of a segment. They allow
+    /// earlier segments to be dropped.
     fn put_states(&mut self) {
         self.opening = false;
         let groups = std::mem::take(&mut self.groups);
@@ -320,7 +318,7 @@ impl Writer {
     }
 
     fn write_buffer(&mut self) -> Result<(), LogError> {
-        // If an earlier record is gone, the next start would not find the records after it.
+        // If an earlier record has been lost, recovery would not find the records that follow it.
         if let Some((at, sequence)) = self.last_written {
             self.shared.check_record(&self.segment, at, sequence)?;
         }
@@ -339,7 +337,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes zeros after the records, to the end of the next full step.
+    /// Zero-fills from the end of the records to the end of the next full `AHEAD` interval.
     fn write_ahead(&mut self) -> Result<(), LogError> {
         let step = AHEAD as u64;
         let to = ((self.buffer_at / step + 2) * step).min(self.segment.bytes);
@@ -355,7 +353,7 @@ impl Writer {
         if !planted::is(Bug::AckBeforeSync) {
             self.segment.file.sync_data().map_err(|error| self.fault("sync", error))?;
         }
-        // Checked after the sync. From here on the next start finds these records, unless the
+        // Check after the sync. Recovery is then guaranteed to find these records, unless the
         // directory is replaced later.
         if !planted::is(Bug::LostDirectory) {
             self.shared.check_place(&*self.segment.file, || self.segment.name())?;
@@ -371,7 +369,7 @@ impl Writer {
         LogError::Failed { doing, file, source: Arc::new(error) }
     }
 
-    /// Runs the callbacks of a durable round.
+    /// Runs the callbacks once a round is durable.
     pub fn finish_round(&mut self, ops: &mut Vec<Op>) {
         for op in ops.iter_mut() {
             if let Some(done) = op.done.take() {
@@ -408,7 +406,7 @@ impl Writer {
         ops.clear();
     }
 
-    /// Updates where the entries are, and drops the oldest payloads from memory.
+    /// Records the entry locations, and evicts the oldest payloads from the cache.
     fn record_places(&mut self, ops: &[Op]) {
         for placed in self.placed.drain(..) {
             let op = &ops[placed.op];
@@ -425,7 +423,7 @@ impl Writer {
         self.cache.trim(self.shared.options.cache_bytes);
     }
 
-    /// Writes the last record of a log that is closed cleanly. It declares all others durable.
+    /// Writes the final record on a clean close, marking all earlier records as durable.
     fn write_closing_mark(&mut self) -> Result<(), LogError> {
         if self.next_sequence == 1 {
             return Ok(());
@@ -466,7 +464,7 @@ impl Shared {
     }
 }
 
-/// Lets the segment recycler end when the writer has ended, for whatever reason.
+/// A guard that lets the segment recycler exit when the writer exits for any reason.
 struct Ended {
     shared: Arc<Shared>,
 }

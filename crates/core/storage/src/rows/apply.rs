@@ -29,7 +29,7 @@ pub struct Write<'a> {
     pub table: TableId,
     /// The row's key.
     pub key: &'a [u8],
-    /// What to write.
+    /// The new value, or `None` for a tombstone.
     pub value: Option<&'a Value>,
     /// The version's metadata.
     pub info: VersionInfo,
@@ -38,17 +38,17 @@ pub struct Write<'a> {
 /// One committed transaction.
 #[derive(Debug, Clone)]
 pub struct Commit<'a> {
-    /// Its ID.
+    /// The transaction ID.
     pub id: &'a TxId,
-    /// The timestamp of all its versions.
+    /// The commit timestamp, shared by all versions that the transaction writes.
     pub time: TxClock,
-    /// Stored in its [`TxRecord`].
+    /// The request fingerprint, stored in the [`TxRecord`].
     pub fingerprint: u64,
     /// The transaction's versions, at most one per row.
     pub writes: Vec<Write<'a>>,
 }
 
-/// The extension of a sliding TTL. It changes a stored version and adds none.
+/// A sliding TTL extension. It updates a stored version in place instead of adding a version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TtlExtension {
     /// The row's table.
@@ -62,38 +62,40 @@ pub struct TtlExtension {
     pub time: TxClock,
 }
 
-/// The changes of one or several consecutive log entries, applied together.
+/// The changes from one or more consecutive log entries, applied together.
 #[derive(Debug, Clone)]
 pub struct Changes<'a> {
-    /// The log index of the last entry; higher than in all calls before.
+    /// The log index of the last entry. Must be higher than in all previous calls.
     pub position: u64,
-    /// The next [`super::MetaState::applied`].
+    /// The new value of [`super::MetaState::applied`].
     pub applied: Bytes,
-    /// Committed transactions, by ascending timestamp.
+    /// Committed transactions, in ascending timestamp order.
     pub commits: Vec<Commit<'a>>,
-    /// Transaction outcomes that wrote nothing.
+    /// The outcomes of transactions that wrote nothing.
     pub records: Vec<(&'a TxId, TxRecord)>,
-    /// New records of undecided transactions; `None` deletes a record.
+    /// Updated records for undecided transactions; `None` deletes a record.
     pub undecided: BTreeMap<TxId, Option<Bytes>>,
     /// A new ceiling, at or after every version that is readable. It may be lower than the current
     /// one.
     pub ceiling: Option<TxClock>,
-    /// New oldest readable timestamps: of one table, or with `None` the default, for tables without
-    /// their own and for transaction outcomes. Ignored if lower than the current ones. After a
-    /// horizon is raised, no version at or before it may be applied, except by a replay.
+    /// New horizons (oldest readable timestamps) by table. `None` selects the default horizon,
+    /// which applies to transaction outcomes and to tables without their own horizon. Values below
+    /// the current horizon are ignored. Once a horizon has advanced, versions at or before it may
+    /// be applied only during replay.
     pub horizons: Vec<(Option<TableId>, TxClock)>,
-    /// Versions of transactions that are recorded separately, if at all. Applied after `commits`.
+    /// Versions from transactions whose outcomes are recorded separately, if at all. Applied after
+    /// `commits`.
     pub versions: Vec<(TxClock, Write<'a>)>,
-    /// Extensions of TTLs. Applied after all versions.
+    /// TTL extensions, applied after all versions.
     pub extensions: Vec<TtlExtension>,
-    /// Entries of another store, as returned by [`super::raw_entries`]; see [`Rows::apply`].
+    /// Entries from another store, as returned by [`super::raw_entries`]; see [`Rows::apply`].
     pub raw: Vec<RawEntry>,
-    /// The next [`super::MetaState::ownership`], if it changes.
+    /// The new value of [`super::MetaState::ownership`], if it changes.
     pub ownership: Option<Bytes>,
 }
 
 impl Changes<'_> {
-    /// Changes only the position.
+    /// Creates an empty change set that only advances the position.
     pub fn at(position: u64, applied: Bytes) -> Changes<'static> {
         Changes {
             position,
@@ -111,14 +113,14 @@ impl Changes<'_> {
     }
 }
 
-/// A row while a batch is assembled. Keys and versions are encoded.
+/// A row's working state while a batch is being built. Keys and versions are encoded.
 struct Row {
     key: Bytes,
-    /// Size of its head before the batch.
+    /// The size of the row's head before the batch, in bytes.
     bytes: usize,
-    /// When the value that it had before the batch expires.
+    /// The expiry time of the row's value before the batch.
     end: Option<TxClock>,
-    /// The timestamp of that value, if it had one.
+    /// The timestamp of the row's value before the batch, if any.
     live_since: Option<TxClock>,
     head: Option<(TxClock, Bytes)>,
     head_changed: bool,
@@ -128,16 +130,15 @@ struct Row {
 }
 
 impl Rows {
-    /// Applies changes in one engine batch; one caller at a time.
+    /// Applies changes as a single engine batch. Must not be called concurrently.
     ///
-    /// Versions that are already there change nothing, and the order of versions does not matter.
-    /// So a log can be replayed over a store that already has some of its entries. After an error
-    /// nothing was applied.
+    /// Applying versions is idempotent and order-independent, so a log can be replayed onto a store
+    /// that already contains some of its entries. On error, nothing is applied.
     ///
-    /// Raw entries are merged into the store in their order, before the commits. A head that is
-    /// older than the current one is skipped, and so is the record of a transaction that is less
-    /// final than the current one. Superseded versions replace the current ones, whose successor
-    /// may not be the right one yet. Raw entries and commits of the same changes must concern
+    /// Raw entries are merged into the store in order, before the commits. A head is skipped if it
+    /// is older than the stored head, and a transaction record is skipped if it is less final than
+    /// the stored record. Superseded versions overwrite the stored copies, whose successor
+    /// timestamps may not be correct yet. Within one call, raw entries and commits must affect
     /// different rows.
     pub fn apply(&self, changes: Changes<'_>) -> Result<(), RowsError> {
         let inner = &*self.inner;
@@ -249,8 +250,8 @@ impl Rows {
         let mut raises: Vec<Raise> = Vec::new();
         let ceiling = {
             let mut meta = write_locked(&inner.meta);
-            // Raised before the write. As soon as the write is durable, compactions drop entries by
-            // these horizons, and readers must know them by then.
+            // Advance the horizons before the write. Compactions use them as soon as the write is
+            // durable, so readers must already see them by then.
             for (table, to) in &changes.horizons {
                 meta.horizons.raise(*table, *to);
                 raises.push((
@@ -272,7 +273,7 @@ impl Rows {
         }
         inner.retention.note(changes.position, &raises);
         if replays || changes.ownership.is_some() || !changes.raw.is_empty() {
-            // Imported versions lie below the ceiling by the time at which their slice opens.
+            // Imported versions are below the ceiling by the time their slice opens.
             let ceiling = ceiling.unwrap_or_else(|| self.meta_read().ceiling);
             let heads = changes.raw.iter().filter(|entry| entry.keyspace == Keyspace::Head);
             let times = heads.filter_map(|head| codec::decode_time(&head.value)).chain(latest);
@@ -418,7 +419,7 @@ impl Rows {
     }
 }
 
-/// Records the expiry time of a new head, and removes that of the old head.
+/// Adds the expiry index entry for a new head, and removes the entry for the old head.
 fn put_end(
     batch: &mut WriteBatch,
     key: &[u8],
@@ -436,9 +437,8 @@ fn put_end(
     Ok(())
 }
 
-/// Whether a record of a transaction replaces an existing one. An outcome replaces a record of
-/// abandoned attempts, a record of more such attempts replaces one of fewer, and an outcome is
-/// never replaced.
+/// Whether a new transaction record replaces the existing record. A record of abandoned attempts is
+/// replaced by an outcome or by a record with more attempts. An outcome is never replaced.
 fn says_more(new: &[u8], old: &[u8]) -> bool {
     match (TxRecord::decode(new).map(|it| it.outcome), TxRecord::decode(old).map(|it| it.outcome)) {
         (Ok(TxOutcome::GivenUp { attempt: new }), Ok(TxOutcome::GivenUp { attempt: old })) => old < new,
@@ -488,8 +488,8 @@ impl Row {
         Ok(())
     }
 
-    /// Extends the TTL of a version. It may be superseded already, by a later entry of the same
-    /// batch or because the log is replayed.
+    /// Extends a version's TTL. The version may already be superseded, either by a later entry in
+    /// the same batch or because the log is being replayed.
     fn extend(
         &mut self,
         extension: &TtlExtension,
@@ -553,7 +553,7 @@ impl Row {
     }
 }
 
-/// The stored superseded versions of rows. Opens a view only when first used.
+/// Looks up superseded versions in the store. The view is opened lazily.
 struct PastLookup<'a> {
     rows: &'a Rows,
     view: Option<Box<dyn View>>,

@@ -1,5 +1,5 @@
-//! Row counting: a full count in the background, kept up to date by the insertions and deletions
-//! that follow it. A new count is needed after a start, a table event or an import of a slice.
+//! Row counting. A full count runs in the background and is then maintained incrementally on each
+//! insertion and deletion. A recount is needed after startup, a table event or a slice import.
 
 use super::garbage::lock;
 use super::{Rows, RowsError, ScanPosition, ScanSpec};
@@ -19,10 +19,10 @@ pub(super) struct Census {
 /// A count in progress.
 struct Count {
     at: TxClock,
-    /// The tables that are left. The count continues in the last one, at `position`.
+    /// The remaining tables. Counting resumes at `position` in the last table.
     tables: Vec<TableId>,
     position: ScanPosition,
-    /// The rows so far, minus the growth at the beginning.
+    /// The rows counted so far, minus the value of `growth` when the count started.
     base: i64,
 }
 
@@ -55,7 +55,8 @@ impl Rows {
         census.is_stale || census.counting.is_some()
     }
 
-    /// Continues the count until a table needs another chunk. Blocks; one caller at a time.
+    /// Advances the count, stopping at the first table that cannot be finished in one chunk.
+    /// Blocks, and must not be called concurrently.
     pub fn count_some(&self) -> Result<(), RowsError> {
         let (counting, growth) = {
             let mut census = lock(&self.inner.census);

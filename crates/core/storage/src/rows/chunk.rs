@@ -1,5 +1,5 @@
-//! The format of the chunks in which a store's entries are transferred to another store. Snapshots
-//! and resharding send the same chunks, which are also suitable for files.
+//! The chunk format for transferring entries between stores. Snapshots and resharding use the same
+//! format, which is also suitable for files.
 //!
 //! Entries are sent as they are stored, in ascending key order. A chunk contains the entries of one
 //! keyspace, in little-endian order:
@@ -22,14 +22,14 @@ use super::codec::{self, TxRecord};
 use crate::engine::{ENGINE_KEY, Keyspace};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// The format version of the chunks that this release writes, and the newest that it reads.
+/// The chunk format version that this release writes, and the newest that it can read.
 const VERSION: u16 = 1;
 const MAGIC: [u8; 4] = *b"SkRw";
 pub(super) const HEADER: usize = 40;
-/// The bytes of an entry besides its key and value.
+/// The per-entry overhead in bytes.
 pub(super) const ENTRY_PREFIX: usize = 6;
 
-/// The keyspaces in the order of their numbers in a chunk, in which they are also sent.
+/// The keyspaces, indexed by their number in the chunk format. They are also sent in this order.
 pub(super) const KEYSPACES: [Keyspace; 4] = [Keyspace::Head, Keyspace::Past, Keyspace::Tx, Keyspace::Meta];
 
 /// The bytes are not a valid chunk of rows. None of its entries was used.
@@ -44,10 +44,10 @@ pub enum ChunkError {
         /// What was expected and found.
         detail: String,
     },
-    /// The chunk was made by a newer release; upgrade this peer first.
+    /// The chunk was created by a newer release; upgrade this peer first.
     #[error("it has format {found}; this release supports formats up to {supported}")]
     NewerFormat {
-        /// Its format.
+        /// The chunk's format version.
         found: u16,
         /// The newest format that this release reads.
         supported: u16,
@@ -65,8 +65,7 @@ impl ChunkError {
 pub(super) struct ChunkHeader {
     pub(super) keyspace: Keyspace,
     pub(super) last: bool,
-    /// Identifies the series that the chunk belongs to; 0 if the order of chunks is known
-    /// otherwise.
+    /// The series that the chunk belongs to, or 0 if chunks are ordered by other means.
     pub(super) series: u64,
     pub(super) number: u64,
 }
@@ -85,12 +84,12 @@ impl ChunkWriter {
         ChunkWriter { out, entries: 0 }
     }
 
-    /// The bytes of its entries.
+    /// The total size of the entries in bytes.
     pub(super) fn len(&self) -> usize {
         self.out.len() - HEADER
     }
 
-    /// Adds an entry. Its key must be above the last one.
+    /// Adds an entry. Its key must be greater than the previous key.
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
         // No cast overflows: engines accept keys of at most 65,535 bytes, and values are limited to
         // far less than 4 GiB.
@@ -150,7 +149,7 @@ pub(super) fn decode(chunk: &Bytes) -> Result<(ChunkHeader, Vec<(Bytes, Bytes)>)
     };
     let (series, number, count) = (head.get_u64_le(), head.get_u64_le(), head.get_u32_le());
     let mut rest = chunk.slice(HEADER..);
-    // The count is not verified yet, so it reserves memory only for what the bytes can hold.
+    // The count is not yet verified, so limit the allocation to what the input could contain.
     let mut entries: Vec<(Bytes, Bytes)> =
         Vec::with_capacity((count as usize).min(rest.len() / ENTRY_PREFIX));
     while !rest.is_empty() {
@@ -215,7 +214,7 @@ mod tests {
         let (header, entries) = decode(&chunk(&[b"a", b"b"])).unwrap();
         assert_eq!((header, entries.len()), (HEADER_OF_HEADS, 2));
         assert_eq!(decode(&chunk(&[])).unwrap().1, []);
-        // Each entry has a prefix of 6 bytes, a key of 9 and a value of 9.
+        // Each entry has a 6-byte prefix, a 9-byte key and a 9-byte value.
         let refused = decode(&chunk(&[b"a", b"c", b"b"])).unwrap_err().to_string();
         assert!(refused.contains("at byte 88") && refused.contains("of head"), "{refused}");
     }

@@ -1,5 +1,5 @@
-//! Encodes rows, versions and outcomes as keys and values of the engine. `docs/format/store.md` has
-//! the same diagrams.
+//! Encodes rows, versions and outcomes as engine keys and values. The diagrams also appear in
+//! `docs/format/store.md`.
 
 use super::header::{self, VersionHeader, header_bytes, put_header};
 use super::origins::IndexEntry;
@@ -7,19 +7,19 @@ use super::{Version, compression};
 use bytes::{BufMut, Bytes, BytesMut};
 use skein_model::{Origin, PatchFault, TableId, Ttl, TxClock, TxId, Value, VersionInfo};
 
-/// Format of all keys and values here, stored in `Meta`.
+/// The format version of the key and value encodings, stored in `Meta`.
 ///
 /// Format 2 added undecided transactions to `Meta`, and abandoned attempts to `Tx`. Format 3 added
-/// the rows that the cohort owns. Format 4 added authors and values that expire. Format 5 added the
-/// states of tables, format 6 origins, format 7 compressed and large values, and format 8 the
-/// deadlines of TTLs. Stores of earlier formats are valid as they are.
+/// row ownership. Format 4 added authors and expiring values. Format 5 added table states, format 6
+/// origins, format 7 compressed and large values, and format 8 TTL deadlines. Stores in earlier
+/// formats remain valid without migration.
 pub const ROWS_FORMAT: u32 = 8;
 
 const STAMP_BYTES: usize = 8;
 /// The first byte of an [`end_key`].
 pub(super) const ENDS: u8 = 2;
 
-/// The bytes are invalid, although their checksums are right.
+/// The data is malformed even though its checksums are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input is truncated.
@@ -28,7 +28,7 @@ pub enum DecodeError {
     /// The input has trailing bytes.
     #[error("it has extra bytes at its end")]
     Long,
-    /// A flag or kind that this version does not know.
+    /// A flag or kind that this release does not recognise.
     #[error("it has an unknown flag or type")]
     Unknown,
     /// A media type that is not UTF-8.
@@ -39,14 +39,14 @@ pub enum DecodeError {
     Compressed,
 }
 
-/// A decoded value of `Head` or `Past`, without the bytes it was decoded from.
+/// A decoded `Head` or `Past` value. Does not retain the encoded bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// In `Head` the version's own timestamp, in `Past` the timestamp of the version that
     /// superseded it.
     pub stamp: TxClock,
     header: VersionHeader,
-    /// Where the value starts.
+    /// The byte offset of the value.
     value_at: usize,
     /// The value, if it is stored compressed.
     decompressed: Option<Bytes>,
@@ -68,7 +68,7 @@ impl Entry {
     }
 }
 
-/// Decodes a value of `Head`: the newest version of a row.
+/// Decodes a `Head` value, which holds the newest version of a row.
 pub fn decode_head(encoded: &[u8]) -> Result<Entry, DecodeError> {
     let (stamp, rest) = split_stamp(encoded)?;
     let (header, bytes) = VersionHeader::decode_stored(rest)?;
@@ -104,7 +104,8 @@ pub(super) fn plain(encoded: Bytes) -> Result<Bytes, DecodeError> {
     Ok(out.into())
 }
 
-/// Decodes a value of `Past`: a superseded version. Its own timestamp is in its key.
+/// Decodes a `Past` value, which holds a superseded version. The version's own timestamp is in the
+/// key.
 pub fn decode_past(encoded: &[u8]) -> Result<Entry, DecodeError> {
     decode_head(encoded)
 }
@@ -158,7 +159,8 @@ pub(super) fn decode_origin(head: &[u8]) -> Result<Option<Origin>, DecodeError> 
     Ok(decode_info_if(header::ORIGIN, head)?.and_then(|(_, info)| info.origin))
 }
 
-/// Decodes a header only if it has a flag. Few tables have these, so that saves much work.
+/// Decodes a header only if the given flag is set. Few tables use these flags, so this usually
+/// avoids decoding.
 fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)>, DecodeError> {
     if head.get(STAMP_BYTES).is_none_or(|flags| flags & flag == 0) {
         return Ok(None);
@@ -167,8 +169,8 @@ fn decode_info_if(flag: u8, head: &[u8]) -> Result<Option<(TxClock, VersionInfo)
     Ok(Some((time, VersionHeader::decode_stored(rest)?.0.info)))
 }
 
-/// When an entry of the keyspace `Tx` was created. It is kept until the default horizon passes that
-/// time. `None` for the entries that are kept indefinitely.
+/// The creation timestamp of a `Tx` entry, which is retained until the default horizon passes that
+/// timestamp. `None` for entries that are retained indefinitely.
 pub(super) fn made_at(key: &[u8], value: &[u8]) -> Option<TxClock> {
     match IndexEntry::of_stored(key) {
         Some(entry) => Some(entry.time),
@@ -192,8 +194,8 @@ pub(super) fn take(out: &mut BytesMut) -> Bytes {
     out.split().freeze()
 }
 
-/// Encodes a version with its timestamp, allocating from `out`, which is empty before and
-/// afterwards.
+/// Encodes a version with its timestamp, allocating from `out`, which is empty before and after the
+/// call.
 pub(super) fn encode_version(
     stamp: TxClock,
     value: Option<&Value>,
@@ -209,7 +211,7 @@ pub(super) fn encode_version(
     take(out)
 }
 
-/// The same version with another timestamp, allocated from `out`.
+/// Copies a version with a different timestamp, allocating from `out`.
 pub(super) fn restamp(encoded: &[u8], stamp: TxClock, out: &mut BytesMut) -> Bytes {
     out.reserve(encoded.len());
     out.put_u64_le(stamp.0);
@@ -230,7 +232,7 @@ pub(super) fn put_head_key(table: TableId, key: &[u8], out: &mut BytesMut) -> By
     take(out)
 }
 
-/// Table and key of a head key; `None` if it is too short.
+/// Splits a head key into the table ID and row key. Returns `None` if it is too short.
 pub(super) fn split_head_key(encoded: &[u8]) -> Option<(TableId, &[u8])> {
     let (table, key) = encoded.split_first_chunk::<8>()?;
     Some((TableId(u64::from_be_bytes(*table)), key))
@@ -245,8 +247,8 @@ pub(super) fn past_prefix(table: TableId, key: &[u8], out: &mut Vec<u8>) {
     escape(key, out);
 }
 
-/// Appends `key`, encoded so that the bytes sort as keys do and no key is a prefix of another: 00
-/// becomes 00 FF, and 00 00 marks the end.
+/// Appends `key` in an order-preserving, prefix-free encoding: 00 becomes 00 FF, and 00 00 is the
+/// terminator.
 pub(super) fn escape(key: &[u8], out: &mut Vec<u8>) {
     for part in key.split_inclusive(|byte| *byte == 0) {
         out.extend_from_slice(part);
@@ -276,7 +278,7 @@ pub(super) fn split_past_key(encoded: &[u8]) -> Option<(&[u8], TxClock)> {
     (8 + 2 <= prefix.len()).then(|| (prefix, TxClock(!u64::from_be_bytes(*time))))
 }
 
-/// Table and key of the row with this [`past_prefix`]; `None` if it is malformed.
+/// Splits a [`past_prefix`] into the table ID and row key. Returns `None` if it is malformed.
 pub(super) fn split_past_prefix(prefix: &[u8]) -> Option<(TableId, Vec<u8>)> {
     let (table, escaped) = prefix.split_first_chunk::<8>()?;
     let mut rest = escaped.strip_suffix(&[0, 0])?.iter();
@@ -307,7 +309,7 @@ pub(super) fn split_tx_key(encoded: &[u8]) -> Option<TxId> {
     Some(TxId::from_be_bytes(encoded.strip_prefix(&[1])?))
 }
 
-/// `| 01 | ID |`; the first byte keeps the key of the ID zero from being empty.
+/// `| 01 | ID |`. The leading byte ensures that the key is non-empty for ID zero.
 pub(super) fn tx_key(id: &TxId) -> Bytes {
     put_tx_key(id, &mut BytesMut::new())
 }
@@ -320,8 +322,8 @@ pub(super) fn put_tx_key(id: &TxId, out: &mut BytesMut) -> Bytes {
     take(out)
 }
 
-/// `| 02 | end: u64 be | table: u64 be | key |`, in the keyspace `Tx`: the row has a value that
-/// expires then. The entry's value is the timestamp of that version.
+/// An expiry index key in the `Tx` keyspace: `| 02 | end: u64 be | table: u64 be | key |`. The
+/// row's value expires at `end`. The entry's value is the timestamp of the expiring version.
 pub(super) fn end_key(end: TxClock, head_key: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(9 + head_key.len());
     out.put_u8(ENDS);
@@ -351,7 +353,7 @@ pub enum TxOutcome {
     Stale {
         /// Position of the operation in the transaction.
         op: u32,
-        /// The timestamp of the latest version among all rows of the transaction.
+        /// The latest version timestamp among all rows in the transaction.
         latest: TxClock,
     },
     /// Rejected: a patch could not be applied to a row's value.
@@ -379,17 +381,18 @@ pub enum TxOutcome {
 /// index is the reason, `| index: u32 le |`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxRecord {
-    /// How it ended.
+    /// The transaction's outcome.
     pub outcome: TxOutcome,
     /// A hash of the request, which distinguishes a retry from a different request that reuses the
     /// ID.
     pub fingerprint: u64,
-    /// When it was decided. The record is kept until the default horizon passes this time.
+    /// When the transaction was decided. The record is retained until the default horizon passes
+    /// this timestamp.
     pub decided_at: TxClock,
 }
 
 impl TxRecord {
-    /// The record as it is stored.
+    /// Encodes the record for storage.
     pub fn encode(&self) -> Bytes {
         self.put(&mut BytesMut::new())
     }

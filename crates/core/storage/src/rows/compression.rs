@@ -1,4 +1,4 @@
-//! Compresses single stored versions with zstd, for tables that ask for it.
+//! Compresses individual row versions with zstd, for tables that have compression enabled.
 //!
 //! ```text
 //! | stamp u64 | header, with flag 32 | a zstd frame that states the size of the value |
@@ -23,7 +23,7 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
-/// The compressed bytes, unless they save less than an eighth.
+/// Compresses `bytes`. Returns `None` if that reduces the size by less than an eighth.
 pub(super) fn compress(bytes: &[u8]) -> Option<Vec<u8>> {
     let frame = COMPRESSOR.with_borrow_mut(|compressor| compressor.as_mut()?.compress(bytes).ok())?;
     (frame.len() <= bytes.len() / 8 * 7).then_some(frame)

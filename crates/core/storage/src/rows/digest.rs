@@ -9,12 +9,13 @@ use std::fmt;
 use std::ops::Bound;
 use xxhash_rust::xxh3::Xxh3;
 
-/// A hash of everything that replicas share after applying the same entries: heads, past,
-/// transaction outcomes, undecided ones, ceiling and horizons. Entries that the horizons have
-/// passed do not count, because each replica drops them at a different time.
+/// A hash of the state that is identical on replicas that have applied the same entries: current
+/// and superseded versions, transaction outcomes, undecided transactions, the ceiling and the
+/// horizons. Entries behind the horizons are excluded, because each replica drops them at a
+/// different time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// The sum of a hash of each entry.
+    /// The sum of the per-entry hashes.
     pub hash: u128,
     /// The number of entries.
     pub entries: u64,
@@ -27,7 +28,7 @@ impl fmt::Display for Digest {
 }
 
 impl Rows {
-    /// The digest of everything applied so far. Reads the whole store and blocks meanwhile.
+    /// Computes the digest of everything applied so far. Blocks while reading the entire store.
     pub fn digest(&self) -> Result<Digest, RowsError> {
         let view = self.engine().view()?;
         let (meta, _) = meta::load(&*view)?;
@@ -39,11 +40,11 @@ impl Rows {
 /// too early or too late.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Misdated {
-    /// Its row's table and key.
+    /// The row's table and key.
     pub row: (TableId, Bytes),
-    /// Its timestamp.
+    /// The version's timestamp.
     pub time: TxClock,
-    /// The recorded timestamp of its successor, and the actual one.
+    /// The recorded and actual successor timestamps.
     pub superseded: (TxClock, TxClock),
 }
 
@@ -55,12 +56,12 @@ impl fmt::Display for Misdated {
 }
 
 impl Rows {
-    /// The first superseded version that records the wrong timestamp for its successor, if there is
-    /// one. Reads the whole history and blocks meanwhile.
+    /// Finds the first superseded version with an incorrect successor timestamp, if any. Blocks
+    /// while reading the entire history.
     pub fn misdated(&self) -> Result<Option<Misdated>, RowsError> {
         let view = self.engine().view()?;
         let (meta, _) = meta::load(&*view)?;
-        // The version that follows in time. Versions of a row are read newest first.
+        // The successor version. A row's versions are read newest first.
         let mut after: Option<(Bytes, TxClock)> = None;
         for entry in view.range(Keyspace::Past, Bound::Unbounded, Bound::Unbounded) {
             let (past_key, value) = entry?;
@@ -120,7 +121,7 @@ pub(super) fn of(view: &dyn View, horizons: &Horizons) -> Result<Digest, RowsErr
     Ok(digest)
 }
 
-/// Adds an entry to a hash. The lengths make the bytes of different entries different.
+/// Adds an entry to a hash. Including the lengths makes the encoding unambiguous.
 pub(super) fn update(hash: &mut Xxh3, keyspace: Keyspace, key: &[u8], value: &[u8]) {
     hash.update(&[keyspace.slot() as u8]);
     hash.update(&(key.len() as u64).to_le_bytes());

@@ -1,5 +1,4 @@
-//! Extracts the rows of a slice for another cohort, with their history and the records of
-//! transactions.
+//! Extracts a slice's rows for another cohort, including their history and transaction records.
 //!
 //! Each chunk reads the current state of the store, so unlike an [`Export`](super::Export) a long
 //! copy keeps no view open. A chunk may or may not include concurrent changes. The importing cohort
@@ -7,10 +6,10 @@
 //! order. Heads are read before superseded versions, so a version that moves to `Past` between two
 //! chunks is in at least one of them. `rows/chunk.rs` has the format of a chunk.
 //!
-//! With [`Extract::since`], an extract has only versions that were written, extended or superseded
-//! after that timestamp, for a cohort that has the rest. It still has all records of transactions.
-//! They are not written in the order of their timestamps, because another cohort may have chosen
-//! the timestamp.
+//! With [`Extract::since`], an extract is incremental: it contains only versions that were written,
+//! extended or superseded after that timestamp, for a cohort that already has the rest. It still
+//! contains all transaction records. These are not written in timestamp order, because another
+//! cohort may have chosen the timestamp.
 
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
 use super::codec::{self, DecodeError, TxOutcome, TxRecord};
@@ -24,8 +23,7 @@ use std::ops::Bound;
 
 /// The keyspaces in the order in which they are read.
 const STEPS: [Keyspace; 3] = [Keyspace::Head, Keyspace::Past, Keyspace::Tx];
-/// The maximum number of entries that one chunk examines before it returns, however few of them it
-/// contains.
+/// The maximum number of entries examined per chunk, regardless of how many are selected.
 const EXAMINED_MAX: usize = 32 << 10;
 
 /// Which rows of a store to extract.
@@ -33,19 +31,20 @@ const EXAMINED_MAX: usize = 32 << 10;
 pub struct Extract {
     /// The slice to extract.
     pub slice: Slice,
-    /// All rows that the store has. If a transaction's anchor is another cohort, its record does
-    /// not show which rows here it wrote, so the record belongs to every slice.
+    /// The slice that the whole store covers. If a transaction is anchored in another cohort, its
+    /// record does not identify the local rows that it wrote, so the record is included in every
+    /// slice.
     pub of: Slice,
     /// Only versions that were written or superseded after this timestamp.
     pub since: TxClock,
 }
 
-/// Where an extract continues. The default is its beginning.
+/// The position at which an extract resumes. Defaults to the beginning.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExtractPosition {
     /// Position in [`STEPS`].
     step: u8,
-    /// The last key of that keyspace that was examined; empty for none.
+    /// The last key examined in the current keyspace, or empty if there is none.
     after: Bytes,
 }
 
@@ -77,13 +76,13 @@ impl ExtractPosition {
 pub struct Extracted {
     /// The entries, to be decoded with [`raw_entries`].
     pub bytes: Bytes,
-    /// The number of rows in it, counted by their heads.
+    /// The number of rows (`Head` entries) in the chunk.
     pub rows: u64,
     /// Where the next chunk begins; `None` after the last one.
     pub next: Option<ExtractPosition>,
 }
 
-/// An entry in the encoding of the store.
+/// An entry in its stored encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RawEntry {
     pub(super) keyspace: Keyspace,
@@ -92,12 +91,12 @@ pub struct RawEntry {
 }
 
 impl RawEntry {
-    /// Encodes the record of a transaction.
+    /// Encodes a transaction record.
     pub fn of_record(id: &skein_model::TxId, record: &TxRecord) -> RawEntry {
         RawEntry { keyspace: Keyspace::Tx, key: codec::tx_key(id), value: record.encode() }
     }
 
-    /// The transaction's ID and record, if this is one; `None` for a version.
+    /// Returns the transaction ID and record, or `None` if this entry is a row version.
     pub fn record(&self) -> Option<(skein_model::TxId, TxRecord)> {
         if self.keyspace != Keyspace::Tx {
             return None;
@@ -117,8 +116,9 @@ pub fn raw_entries(chunk: &Bytes) -> Result<Vec<RawEntry>, ChunkError> {
 }
 
 impl Rows {
-    /// Reads the chunk that begins at `from`. It has about `bytes_max` bytes, or more if a single
-    /// entry is larger. It may have no entries although more chunks follow. Blocks while it reads.
+    /// Reads the chunk that starts at `from`. Its size is about `bytes_max` bytes, or more if a
+    /// single entry is larger. A chunk may be empty even if more chunks follow. Blocks while
+    /// reading.
     pub fn extract(
         &self,
         extract: &Extract,
@@ -133,7 +133,7 @@ impl Rows {
             key => Bound::Excluded(key),
         };
         let mut chunk = ChunkWriter::new(bytes_max.min(1 << 20));
-        // The importer's log keeps the order of the chunks.
+        // The importer's log preserves the chunk order.
         let finish =
             |chunk: ChunkWriter, last| chunk.finish(ChunkHeader { keyspace, last, series: 0, number: 0 });
         let mut filter = SliceFilter { extract, horizons: &meta.horizons, row: Vec::new(), is_in: false };
@@ -162,7 +162,7 @@ impl Rows {
     }
 }
 
-/// Selects the entries of an extract.
+/// Selects the entries to include in an extract.
 struct SliceFilter<'a> {
     extract: &'a Extract,
     horizons: &'a Horizons,

@@ -13,7 +13,8 @@ use skein_model::locked;
 use skein_model::{TableId, TxClock};
 use std::sync::{Mutex, MutexGuard};
 
-/// Length of a span of time. The garbage of a span counts as freed when its last entry is.
+/// The width of a time bucket (span). A span's garbage counts as freed once its last entry is
+/// freed.
 const SPAN_MICROS: u64 = 10_000_000;
 /// The maximum number of spans per table and keyspace. Beyond it, neighbours with little garbage
 /// are merged.
@@ -26,14 +27,15 @@ pub(super) struct Superseded {
     pub(super) keyspace: Keyspace,
     /// Zero for transaction outcomes.
     pub(super) table: TableId,
-    /// The horizon that frees it.
+    /// The horizon at which the bytes become garbage.
     pub(super) at: TxClock,
     pub(super) bytes: u64,
 }
 
 impl Superseded {
-    /// The size of an entry that some horizon frees. `None` for the newest version of a row, unless
-    /// it is a tombstone, and for an undecodable entry, which no compaction drops.
+    /// The size of an entry that will be freed when the horizon advances. `None` for a row's newest
+    /// version (unless it is a tombstone) and for undecodable entries, which compactions never
+    /// drop.
     pub(super) fn of(keyspace: Keyspace, key: &[u8], value: &[u8]) -> Option<Superseded> {
         let bytes = (key.len() + value.len()) as u64;
         let (table, at) = match keyspace {
@@ -48,16 +50,16 @@ impl Superseded {
         Some(Superseded { keyspace, table, at, bytes })
     }
 
-    /// The record of a transaction, or an entry of the index by origin.
+    /// Accounts for a transaction record or an origin index entry.
     pub(super) fn outcome(key: &[u8], value: &[u8], decided_at: TxClock) -> Superseded {
         let bytes = (key.len() + value.len()) as u64;
         Superseded { keyspace: Keyspace::Tx, table: TableId(0), at: decided_at, bytes }
     }
 
-    /// The garbage that a new head causes: the bytes by which the value became shorter, and the
-    /// entry itself if it deletes the row. The old head stays in the tree until a compaction.
-    /// Compactions start automatically only in proportion to the bytes written, so the difference
-    /// waits for a reclaim.
+    /// The garbage created by a new head: the number of bytes by which the value shrank, plus the
+    /// entry itself if it is a tombstone. The old head stays in the tree until it is compacted.
+    /// Automatic compactions run only in proportion to the bytes written, so freeing the difference
+    /// requires a reclaim.
     pub(super) fn head(table: TableId, at: TxClock, key: &[u8], before: usize, now: &[u8]) -> Superseded {
         let deletes = decode_stamp(now).is_ok_and(|(_, live)| !live);
         let entry = if deletes { key.len() + now.len() } else { 0 };
@@ -66,19 +68,19 @@ impl Superseded {
     }
 }
 
-/// The garbage that one batch of changes causes. It is counted once the batch is written.
+/// The garbage created by one batch of changes. It is counted once the batch is written.
 #[derive(Debug, Default)]
 pub(super) struct Additions(Vec<Superseded>);
 
 impl Additions {
-    /// Adds an entry of the store.
+    /// Accounts for a stored entry.
     pub(super) fn add_entry(&mut self, keyspace: Keyspace, key: &[u8], value: &[u8]) {
         if let Some(new) = Superseded::of(keyspace, key, value) {
             self.add(new);
         }
     }
 
-    /// Most batches concern few tables, so a short look back finds the sum to add to.
+    /// Most batches touch few tables, so a short backward search finds the matching total.
     pub(super) fn add(&mut self, new: Superseded) {
         const LOOK_BACK: usize = 4;
         let joins = |it: &&mut Superseded| {
@@ -99,13 +101,13 @@ fn span(time: TxClock) -> u64 {
     time.0 / SPAN_MICROS
 }
 
-/// Bytes of one table in one keyspace, by the horizon that frees them, in ascending order.
+/// Byte counts for one table in one keyspace, in ascending order of the horizon that frees them.
 #[derive(Debug, Default)]
 struct Ledger(Vec<Span>);
 
 #[derive(Debug, Clone, Copy)]
 struct Span {
-    /// The latest timestamp in it.
+    /// The latest timestamp in the span.
     until: TxClock,
     bytes: u64,
 }
@@ -153,40 +155,42 @@ pub struct Reclaimable {
     pub freed: u64,
     /// Bytes that are superseded but can still be read. Newest versions do not count.
     pub kept: u64,
-    /// Whether these numbers are complete. After a restart, that takes one reclaim.
+    /// Whether the counts are complete. After a restart, they are incomplete until a reclaim has
+    /// run.
     pub counted: bool,
 }
 
-/// The space that the history of a table takes.
+/// The space used by a table's history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TableHistory {
     /// Bytes that the next reclaim frees, before compression.
     pub freed: u64,
     /// Bytes that are deleted or replaced, but can still be read.
     pub kept: u64,
-    /// When the latest of them was deleted or replaced.
+    /// The latest timestamp at which data counted in `kept` was deleted or replaced.
     pub kept_until: TxClock,
-    /// Whether these numbers are complete. After a restart, that takes one reclaim.
+    /// Whether the counts are complete. After a restart, they are incomplete until a reclaim has
+    /// run.
     pub counted: bool,
 }
 
-/// Locks counts, which are valid even if a holder panicked.
+/// Locks the counts, ignoring poisoning because they remain valid after a panic.
 pub(super) fn lock<T>(counts: &Mutex<T>) -> MutexGuard<'_, T> {
     locked(counts)
 }
 
-/// The counts of one store.
+/// The garbage statistics for one store.
 #[derive(Debug)]
 pub(super) struct Garbage {
     ledgers: HashMap<(Keyspace, TableId), Ledger>,
-    /// By [`Keyspace::slot`].
+    /// Indexed by [`Keyspace::slot`].
     counted: [bool; 4],
     /// The latest timestamp counted so far.
     latest: TxClock,
 }
 
 impl Garbage {
-    /// For a store that was just opened.
+    /// Creates the statistics for a newly opened store.
     pub(super) fn new(empty: bool) -> Garbage {
         Garbage { ledgers: HashMap::new(), counted: [empty; 4], latest: TxClock::ZERO }
     }
@@ -226,7 +230,7 @@ impl Garbage {
         sum
     }
 
-    /// Whether a horizon between `from` (exclusive) and `to` frees something of a table.
+    /// Whether a horizon between `from` (exclusive) and `to` would free any of the table's data.
     pub(super) fn frees_between(&self, table: TableId, from: TxClock, to: TxClock) -> bool {
         [Keyspace::Past, Keyspace::Head].into_iter().any(|keyspace| {
             let ledger = self.ledgers.get(&(keyspace, table));
@@ -242,8 +246,8 @@ impl Garbage {
         Recount { keyspace: Some(keyspace), until, before, kept: HashMap::new() }
     }
 
-    /// Adopts the counts of a successful compaction. After a failed one, restores the earlier
-    /// counts.
+    /// Adopts the counts from a successful compaction, or restores the previous counts after a
+    /// failure.
     pub(super) fn end(&mut self, keyspace: Keyspace, recount: Recount, done: bool) {
         self.counted[keyspace.slot()] |= done;
         let ledgers = if done { recount.kept } else { recount.before };
@@ -256,7 +260,7 @@ impl Garbage {
     }
 }
 
-/// Counts what a compaction of a whole keyspace keeps.
+/// Counts the entries retained by a full keyspace compaction.
 #[derive(Debug, Default)]
 pub(super) struct Recount {
     /// `None` once the compaction is over.

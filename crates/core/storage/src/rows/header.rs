@@ -19,7 +19,7 @@ use skein_model::{ContentType, Origin, SiteId, Ttl, TxClock, Value, VersionInfo}
 pub(super) const LIVE: u8 = 1;
 /// The value has a media type; otherwise it is JSON.
 pub(super) const MEDIA_TYPE: u8 = 2;
-/// The number of the user that wrote the version.
+/// The header contains the ID of the user that wrote the version.
 const AUTHOR: u8 = 4;
 /// The value expires; see [`Ttl::to_bits`].
 pub(super) const TTL: u8 = 8;
@@ -37,12 +37,12 @@ pub(super) const DEADLINE: u8 = 128;
 pub struct VersionHeader {
     /// The type of the value; `None` for a tombstone.
     pub content_type: Option<ContentType>,
-    /// The other fields.
+    /// The remaining version metadata.
     pub info: VersionInfo,
 }
 
 impl VersionHeader {
-    /// Decodes the header at the start of `encoded`, and returns its length, too.
+    /// Decodes the header at the start of `encoded`, and returns it with its length in bytes.
     pub fn decode(encoded: &[u8]) -> Result<(VersionHeader, usize), DecodeError> {
         if encoded.first().is_some_and(|flags| flags & COMPRESSED != 0) {
             return Err(DecodeError::Unknown);
@@ -103,7 +103,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], DecodeError> {
     Ok(*field)
 }
 
-/// The length of what [`put_header`] writes.
+/// The number of bytes that [`put_header`] writes.
 pub fn header_bytes(value: Option<&Value>, info: &VersionInfo) -> usize {
     let media_type = value.and_then(|value| other_type(&value.content_type));
     let ttl = value.and(info.ttl);

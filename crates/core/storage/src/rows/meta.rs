@@ -1,4 +1,4 @@
-//! The store's own state in `Meta`. The owner of the log defines the opaque values.
+//! Store metadata in the `Meta` keyspace. The opaque values are defined by the log's owner.
 //!
 //! ```text
 //! format       | u32 le |
@@ -32,8 +32,8 @@ const OWNERSHIP: &[u8] = b"share";
 const TABLE: &[u8] = b"table/";
 const UNDECIDED: &[u8] = b"undecided/";
 
-/// Reads all state in `Meta`. Also returns whether the next batch must write the format, because
-/// the store is empty or has an earlier one.
+/// Reads all state in `Meta`. Also returns whether the next batch must write the format version,
+/// because the store is empty or uses an earlier format.
 pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
     let mut meta =
         MetaState { applied: None, ceiling: TxClock::ZERO, horizons: Horizons::default(), ownership: None };
@@ -53,7 +53,7 @@ pub(super) fn load(view: &dyn View) -> Result<(MetaState, bool), RowsError> {
             }
             .into());
         }
-        // With the next batch, an older store gets the current format number.
+        // The next batch upgrades an older store to the current format version.
         fresh = found != ROWS_FORMAT;
     }
     for (key, value) in entries {
@@ -140,7 +140,8 @@ pub(super) fn undecided(view: &dyn View) -> Result<Vec<(TxId, Bytes)>, RowsError
     Ok(found)
 }
 
-/// Whether the entry with this key is equal in all replicas that applied the same log entries.
+/// Whether the entry with this key is identical on all replicas that have applied the same log
+/// entries.
 pub(super) fn is_replicated(key: &[u8]) -> bool {
     key == CEILING
         || key == OWNERSHIP

@@ -16,34 +16,33 @@ use std::ops::Bound;
 
 /// The first byte of the stored keys.
 pub(super) const INDEX: u8 = 3;
-/// The value of each entry. An empty one would be a deletion.
+/// The value stored in every entry. An empty value would represent a deletion.
 pub(super) const PRESENT: Bytes = Bytes::from_static(&[0]);
 
-/// The key of a row of [`ORIGINS`](skein_model::system_tables::ORIGINS). The rest of the row is the
-/// version that the entry names. If retention has dropped that version, the row's timestamp is
-/// zero.
+/// A row key in [`ORIGINS`](skein_model::system_tables::ORIGINS). The rest of the row comes from
+/// the referenced version. If that version has been garbage-collected, the row's timestamp is zero.
 ///
-/// A scan is ascending, and picks [`Between`](skein_model::Pick::Between). It fails if entries
-/// after the start of its window may be gone.
+/// Scans are ascending and use [`Between`](skein_model::Pick::Between). A scan fails if entries
+/// after the start of its window may have been garbage-collected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexEntry<'a> {
     /// The version's origin.
     pub origin: Origin,
-    /// Its timestamp in this cell.
+    /// The version's timestamp in this cell.
     pub time: TxClock,
-    /// Its table.
+    /// The row's table.
     pub table: TableId,
-    /// Its row's key.
+    /// The row's key.
     pub key: &'a [u8],
 }
 
 impl Rows {
-    /// Whether a row has had a version with this origin, as far as the index reaches back.
+    /// Whether the row has had a version with this origin within the period that the index covers.
     pub fn has_had(&self, table: TableId, key: &[u8], origin: Origin) -> Result<bool, RowsError> {
         let (view, mut out) = (self.engine().view()?, BytesMut::new());
         let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(&mut out);
         let (mut time, end) = (TxClock::ZERO, stored(TxClock::MAX, table, key));
-        // The rows of one origin may have arrived at several timestamps.
+        // Rows with the same origin may have arrived at different timestamps.
         loop {
             let wanted = stored(time, table, key);
             let mut entries = view.range(Keyspace::Tx, Bound::Included(&wanted), Bound::Excluded(&end));
@@ -57,7 +56,7 @@ impl Rows {
 }
 
 impl<'a> IndexEntry<'a> {
-    /// The key at which the versions of a site after a timestamp begin.
+    /// The start key for scanning a site's versions after the given timestamp.
     pub fn first_after(site: SiteId, time: TxClock) -> Bytes {
         [site.0, time.next().0].map(u64::to_be_bytes).concat().into()
     }
@@ -69,7 +68,7 @@ impl<'a> IndexEntry<'a> {
         Some(IndexEntry { origin, time: TxClock(number()?), table: TableId(number()?), key })
     }
 
-    /// Decodes a key of the keyspace `Tx`; `None` if it is of another kind.
+    /// Decodes a key from the `Tx` keyspace. Returns `None` if it is not an origin index key.
     pub(super) fn of_stored(key: &'a [u8]) -> Option<IndexEntry<'a>> {
         IndexEntry::decode(key.strip_prefix(&[INDEX])?)
     }

@@ -1,15 +1,15 @@
 //! The transaction outcomes that backups keep, exposed as a virtual table that only scans can read.
 //!
-//! These are the commits of transactions whose ID the client chose. A row's key is the ID, its
-//! timestamp that of the commit, and its value the fingerprint as a number. Each participant stores
-//! the record together with the versions. So a scan of all cohorts finds a commit if and only if it
-//! finds the versions, and may find it several times.
+//! The table contains committed transactions with client-chosen IDs. Each row has the transaction
+//! ID as its key, the commit timestamp as its timestamp, and the numeric fingerprint as its value.
+//! Each participant stores the record together with the versions, so a scan of all cohorts finds a
+//! commit if and only if it finds the versions. The same commit may appear more than once.
 
 use super::{TxOutcome, TxRecord, Version};
 use skein_model::{ContentType, TxClock, Value};
 
 impl TxRecord {
-    /// The timestamp of the commit, if backups keep this record.
+    /// The commit timestamp, if this record is included in backups.
     pub(super) fn backed_up_at(&self) -> Option<TxClock> {
         match self.outcome {
             TxOutcome::Committed(time) if self.fingerprint != 0 => Some(time),
@@ -17,7 +17,7 @@ impl TxRecord {
         }
     }
 
-    /// The version that represents this record, with that timestamp.
+    /// Converts this record to a version with the given timestamp.
     pub(super) fn version_at(&self, time: TxClock) -> Version {
         let value = Value { content_type: ContentType::Json, bytes: self.fingerprint.to_string().into() };
         Version { time, value: Some(value), info: Default::default() }

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// How many bytes of entries go to the engine at a time.
+/// The size in bytes of each batch of entries passed to the engine.
 const ENTRIES_BYTES: usize = 128 << 10;
 
-/// A store that is being filled: first with outcomes, then with the newest versions, then with
-/// superseded ones. Each kind comes in the order of a scan. Its methods block.
+/// Loads a store in three phases: outcomes, newest versions, then superseded versions. Within each
+/// phase, entries arrive in scan order. All methods block.
 pub struct Refill {
     engine: Arc<dyn Engine>,
     load: Box<dyn Load>,
@@ -28,8 +28,8 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Begins or continues to fill a [prepared](Refill::prepare) engine. Entries may be repeated.
-    /// `stores` is the number of stores that are filled concurrently and share memory.
+    /// Starts or resumes loading a [prepared](Refill::prepare) engine. Duplicate entries are
+    /// allowed. `stores` is the number of stores that are loaded concurrently and share memory.
     pub fn begin(engine: Arc<dyn Engine>, start: TxClock, stores: usize) -> Result<Refill, RowsError> {
         let (load, ends_max) = (engine.load_more()?, (1 << 20) / stores.max(1));
         Ok(Refill {
@@ -45,8 +45,8 @@ impl Refill {
         })
     }
 
-    /// Adds a row of [`OUTCOMES`](skein_model::system_tables::OUTCOMES). It is kept as long as an
-    /// outcome decided at the `start` timestamp.
+    /// Adds a row from [`OUTCOMES`](skein_model::system_tables::OUTCOMES). It is retained as if it
+    /// had been decided at the `start` timestamp.
     pub fn add_outcome(&mut self, row: &ScanRow) -> Result<(), RowsError> {
         self.turn_to(Keyspace::Tx)?;
         let key = codec::put_tx_key(&TxId::from_be_bytes(&row.key), &mut self.out);
@@ -68,7 +68,7 @@ impl Refill {
         self.push(key, version)
     }
 
-    /// Adds a version that another one superseded at the timestamp `successor`.
+    /// Adds a version that was superseded at the timestamp `successor`.
     pub fn add_past(&mut self, table: TableId, row: &ScanRow, successor: TxClock) -> Result<(), RowsError> {
         self.turn_to(Keyspace::Past)?;
         let mut prefix = Vec::new();
@@ -78,7 +78,7 @@ impl Refill {
         self.push(key, version)
     }
 
-    /// Prepares for an entry of this keyspace.
+    /// Prepares to add an entry to the given keyspace.
     fn turn_to(&mut self, keyspace: Keyspace) -> Result<(), RowsError> {
         if self.keyspace != keyspace {
             self.flush(self.ends_max)?;
@@ -116,8 +116,9 @@ impl Refill {
         Ok(self.engine.checkpoint().map(drop)?)
     }
 
-    /// Durably gives an empty engine the log position of the store that it replaces. Its history
-    /// begins at the `horizons`, and its clock at `start`, which is after all its versions.
+    /// Durably initialises an empty engine with the log position of the store that it replaces.
+    /// History starts at `horizons`, and the clock starts at `start`, which is later than all
+    /// versions in the store.
     pub fn prepare(
         engine: &dyn Engine,
         replaced: &Rows,

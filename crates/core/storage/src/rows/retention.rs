@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// The oldest readable timestamps. They only increase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Horizons {
-    /// For all tables that are not in `tables`. Transaction outcomes decided before this time are
-    /// forgotten.
+    /// The horizon for tables that are not in `tables`. Transaction outcomes decided before this
+    /// timestamp are discarded.
     pub default: TxClock,
-    /// For tables with their own horizon.
+    /// Per-table horizons.
     pub tables: HashMap<TableId, TxClock>,
     /// The tables that were ever emptied, dropped or purged.
     pub states: BTreeMap<TableId, Arc<TableState>>,
@@ -61,7 +61,8 @@ impl Horizons {
         }
     }
 
-    /// Raises the horizon of one table, which then has its own, or with `None` the default.
+    /// Advances the given table's own horizon, creating it if necessary, or the default horizon if
+    /// `table` is `None`.
     pub(super) fn raise(&mut self, table: Option<TableId>, to: TxClock) {
         match table {
             None => self.default = to.max(self.default),
@@ -72,7 +73,7 @@ impl Horizons {
         }
     }
 
-    /// Whether dropping this entry changes no read at a readable timestamp.
+    /// Whether this entry can be dropped without affecting reads at any readable timestamp.
     ///
     /// A superseded version can be dropped when its successor is at or before the horizon, and a
     /// tombstone when its own timestamp is. An undecodable entry is kept, so that a reader reports
@@ -105,10 +106,11 @@ pub(super) fn is_forgotten_tombstone(time: TxClock, live: bool, horizon: TxClock
     !live && time <= horizon
 }
 
-/// A horizon to raise: of one table, or with `None` the default.
+/// A horizon update for one table, or for the default horizon if the table is `None`.
 pub(super) type Raise = (Option<TableId>, TxClock);
 
-/// The horizons that compactions use: only durable ones, which no crash can undo.
+/// The horizons used by compactions. Only durable horizons are used, so a crash cannot roll them
+/// back.
 pub(super) struct Retention {
     state: Mutex<State>,
 }
@@ -117,9 +119,9 @@ struct State {
     durable: Arc<Horizons>,
     /// Horizon updates at positions that may not be durable yet, in order of position.
     pending: VecDeque<(u64, Raise)>,
-    /// The same for new states of tables.
+    /// Like `pending`, but for table state updates.
     pending_states: VecDeque<(u64, TableId, Arc<TableState>)>,
-    /// Counts what the next compaction of its keyspace keeps.
+    /// Counts the entries retained by the next compaction of the keyspace being recounted.
     recount: Option<Arc<Mutex<Recount>>>,
 }
 
@@ -139,16 +141,16 @@ impl Retention {
         self.lock().pending.extend(raises.iter().map(|raise| (position, *raise)));
     }
 
-    /// Records the state of a table that is written at `position`.
+    /// Records a table state that is written at `position`.
     pub(super) fn note_state(&self, position: u64, table: TableId, state: Arc<TableState>) {
         let pending = &mut self.lock().pending_states;
-        // Compactions may do without the earlier state until the new one is durable.
+        // Compactions can safely run without the earlier state until the new state is durable.
         pending.retain(|(_, other, _)| *other != table);
         pending.push_back((position, table, state));
     }
 
-    /// Makes compactions of one keyspace count what they keep. Each compaction restarts the count,
-    /// so the last one decides.
+    /// Makes compactions of one keyspace count the entries that they retain. Each compaction
+    /// restarts the count, so the last compaction determines the result.
     pub(super) fn count_with(&self, recount: Option<Arc<Mutex<Recount>>>) {
         self.lock().recount = recount;
     }

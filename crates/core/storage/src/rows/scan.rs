@@ -18,17 +18,16 @@ use skein_model::{
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The maximum number of entries that one chunk examines before it returns, however few of them it
-/// selects.
+/// The maximum number of entries examined per chunk, regardless of how many are selected.
 const EXAMINED_MAX: usize = 16 << 10;
-/// The same for a chunk that is only counted.
+/// Like `EXAMINED_MAX`, for count-only scans.
 const EXAMINED_MAX_COUNTED: usize = 256 << 10;
-/// The same for a chunk that is read on a thread that also serves other requests.
+/// Like `EXAMINED_MAX`, for scans on a thread that also serves other requests.
 const EXAMINED_MAX_IN_PASSING: usize = 512;
 /// The cost of looking up an older version, counted in examined entries.
 const LOOK_UP_COUNTS: usize = 8;
 
-/// What to scan.
+/// The parameters of a scan.
 #[derive(Debug, Clone)]
 pub struct ScanSpec {
     /// The table.
@@ -37,7 +36,7 @@ pub struct ScanSpec {
     pub window: Window,
     /// The slice of rows to scan.
     pub slice: Slice,
-    /// The order of keys. [`Order::Descending`] is for [`Pick::Latest`] only.
+    /// The key order. [`Order::Descending`] is supported only with [`Pick::Latest`].
     pub order: Order,
     /// The scan ends before this key; in descending order, after it.
     pub end: Option<Bytes>,
@@ -46,7 +45,7 @@ pub struct ScanSpec {
 }
 
 impl ScanSpec {
-    /// The keys that a scan has yet to read: the lowest one, and the one after the highest.
+    /// The remaining key range, as an inclusive lower bound and an exclusive upper bound.
     pub fn rest<'a>(&'a self, from: &'a ScanPosition) -> (&'a [u8], Option<&'a [u8]>) {
         match self.order {
             Order::Ascending => (&from.key, self.end.as_deref()),
@@ -64,7 +63,7 @@ impl ScanSpec {
 pub struct ScanPosition {
     /// The first key.
     pub key: Bytes,
-    /// Inclusive upper bound for the versions of that key alone.
+    /// An inclusive upper bound on version timestamps, which applies only to `key`.
     pub time: TxClock,
 }
 
@@ -73,24 +72,24 @@ impl ScanPosition {
     pub const START: ScanPosition = ScanPosition { key: Bytes::new(), time: TxClock::MAX };
 }
 
-/// The limits of a chunk, which ends when it reaches one of them. Each chunk makes some progress,
-/// even if both are zero.
+/// Size limits for a chunk, which ends when either limit is reached. Every chunk makes progress,
+/// even if both limits are zero.
 #[derive(Debug, Clone, Copy)]
 pub struct ChunkBudget {
     /// The maximum number of rows.
     pub rows: usize,
-    /// Bytes of keys and values, and [`ScanRow::OVERHEAD_BYTES`] for each row.
+    /// The size limit in bytes, counting keys, values and [`ScanRow::OVERHEAD_BYTES`] per row.
     pub bytes: usize,
 }
 
-/// One version that a scan selects.
+/// A row version returned by a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanRow {
     /// The row's key.
     pub key: Bytes,
     /// The version's timestamp.
     pub time: TxClock,
-    /// Its value; `None` for a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
     /// The version's metadata.
     pub info: VersionInfo,
@@ -190,7 +189,8 @@ impl Rows {
             Pick::Copied => chunk.copied(from),
             Pick::Between | Pick::Through | Pick::Incremental => chunk.versions(from),
         }?;
-        // Checked again: if the horizon rose meanwhile, the scan may have missed dropped versions.
+        // Check again: if the horizon advanced during the scan, versions may have been dropped and
+        // missed.
         self.check_horizon(spec.table, if spec.table == ORIGINS { since } else { spec.window.until })?;
         let next = next.map(|next| ScanPosition { key: Bytes::copy_from_slice(&next.key), ..next });
         Ok((chunk.rows as u64, next))
@@ -285,7 +285,7 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// For [`Pick::Copied`].
+    /// Implements [`Pick::Copied`] scans.
     fn copied(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let until = self.spec.window.until;
         for head in self.heads(from) {
@@ -314,7 +314,7 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// The rows of [`ORIGINS`].
+    /// Scans [`ORIGINS`].
     fn origins(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let first = [&[INDEX], &from.key[..]].concat();
         let end = self.spec.end.as_ref().map_or(vec![INDEX + 1], |end| [&[INDEX], &end[..]].concat());
@@ -337,7 +337,7 @@ impl<'a> ScanChunk<'a> {
         Ok(None)
     }
 
-    /// The rows of [`OUTCOMES`].
+    /// Scans [`OUTCOMES`].
     fn outcomes(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
         let (first, end) = (codec::tx_key(&TxId::from_be_bytes(&from.key)), [codec::ENDS]);
@@ -419,8 +419,8 @@ impl<'a> ScanChunk<'a> {
         self.state.as_ref()?.emptied_after(time).filter(|emptied| *emptied < superseded && *emptied <= at)
     }
 
-    /// Offers a stored version, unless the horizon has passed it. If it ended because its table was
-    /// emptied, a deletion comes first.
+    /// Passes a stored version to `offer`, unless it is behind the horizon. If the version was
+    /// removed by emptying the table, a tombstone is offered first.
     fn offer_stored(&mut self, key: &Bytes, version: Version, superseded: TxClock, at: TxClock) -> Offered {
         let live = version.value.is_some();
         let ended = self.emptied(version.time, superseded, TxClock::MAX).unwrap_or(superseded);
@@ -484,7 +484,8 @@ impl<'a> ScanChunk<'a> {
                 || self.examined_max <= self.examined)
     }
 
-    /// The timestamp of the position for its own key; no bound for other keys.
+    /// Returns the position's timestamp bound if `head_key` is the position's key. Other keys are
+    /// unbounded.
     fn time_bound(&self, from: &ScanPosition, head_key: &[u8]) -> TxClock {
         if head_key.get(8..) == Some(&from.key[..]) { from.time } else { TxClock::MAX }
     }
@@ -499,7 +500,7 @@ enum Offered {
     Spent(TxClock),
 }
 
-/// Reads superseded versions in order, beginning at some position.
+/// A cursor that reads superseded versions in order from a given position.
 struct PastCursor<'a> {
     view: &'a dyn View,
     entries: Range<'a>,
@@ -559,7 +560,8 @@ fn no_value() -> Value {
     Value { content_type: ContentType::Json, bytes: Bytes::new() }
 }
 
-/// The row's key within a head key. The range guarantees that it follows the table.
+/// Extracts the row key from a head key. The scan range guarantees that the table prefix is
+/// present.
 fn row_key(head_key: &Bytes) -> Bytes {
     head_key.slice(8.min(head_key.len())..)
 }

@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 const SMALL_TABLE_BYTES: u64 = 64 << 10;
 
 impl Rows {
-    /// The events of a table; `None` if it had none.
+    /// The table's event history, or `None` if it has no events.
     pub fn table_state(&self, table: TableId) -> Option<Arc<TableState>> {
         if !self.inner.has_states.load(Ordering::Acquire) {
             return None;
@@ -24,19 +24,19 @@ impl Rows {
         self.meta_read().horizons.states.get(&table).cloned()
     }
 
-    /// Whether the new values of a table are compressed. Chunks use their table's setting.
+    /// Whether new values written to a table are compressed. Chunks use their table's setting.
     pub(super) fn compresses(&self, table: TableId) -> bool {
         self.table_state(table.owner_of_chunks().unwrap_or(table))
             .is_some_and(|state| state.config().compresses)
     }
 
-    /// All tables that had events.
+    /// The states of all tables that have events.
     pub fn table_states(&self) -> BTreeMap<TableId, Arc<TableState>> {
         self.meta_read().horizons.states.clone()
     }
 
-    /// Like [`Rows::table_state`]. Fails with [`RowsError::Dropped`] if the table is dropped, and
-    /// already was at `at`.
+    /// Like [`Rows::table_state`], but fails with [`RowsError::Dropped`] if the table is dropped
+    /// both now and as of `at`.
     pub fn usable_table(&self, table: TableId, at: TxClock) -> Result<Option<Arc<TableState>>, RowsError> {
         let state = self.table_state(table);
         match state.as_ref().and_then(|state| state.dropped()) {
@@ -91,7 +91,7 @@ impl Rows {
         }
     }
 
-    /// A rough size of the newest versions of a table.
+    /// Estimates the total size of the newest row versions in a table, in bytes.
     fn bytes_of_heads(&self, table: TableId) -> u64 {
         let prefix = table.0.to_be_bytes();
         let files = self.engine().files(Keyspace::Head).into_iter();

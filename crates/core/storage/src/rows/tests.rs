@@ -18,7 +18,7 @@ use skein_model::{ContentType, Order, Pick, Slice, Window};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Keys that are prefixes of each other or have the bytes that escaping changes.
+/// Keys that are prefixes of each other or contain bytes that need escaping.
 const KEYS: [&[u8]; 7] = [b"", b"\0", b"\0\xFF", b"a", b"a\0", b"a\0b", b"\xFF\xFF"];
 const TABLES: [TableId; 3] = [TableId(0), TableId(7), TableId(u64::MAX)];
 

@@ -1,6 +1,6 @@
-//! A sparse index from timestamps to the engine's sequence numbers: for a timestamp, the lowest
-//! sequence number that a later version can have. With it, a scan of recent changes takes time in
-//! proportion to them, not to the table.
+//! A sparse index that maps a timestamp to the lowest engine sequence number that any later version
+//! can have. It makes the cost of scanning recent changes proportional to the number of changes
+//! rather than to the table size.
 //!
 //! The index is kept in memory only. A scan for changes since a timestamp before the store was
 //! opened reads everything.
@@ -17,19 +17,19 @@ pub(super) struct TimeIndex {
     /// All entries below the sequence number belong to versions at or before the timestamp. Both
     /// fields are in ascending order.
     points: Vec<(TxClock, u64)>,
-    /// No version in the store is later.
+    /// An upper bound on all version timestamps in the store.
     latest: TxClock,
     /// A version at or after this timestamp adds a new point.
     due: TxClock,
 }
 
 impl TimeIndex {
-    /// For a store without versions after `latest`.
+    /// Creates an index for a store that has no versions after `latest`.
     pub(super) fn new(latest: TxClock) -> TimeIndex {
         TimeIndex { points: Vec::new(), latest, due: TxClock::ZERO }
     }
 
-    /// Call before versions up to `time` are written from `sequence` on.
+    /// Call before writing versions with timestamps up to `time`, starting at `sequence`.
     pub(super) fn add(&mut self, time: TxClock, sequence: impl FnOnce() -> u64) {
         if self.due <= time {
             self.points.push((self.latest, sequence()));
@@ -47,7 +47,7 @@ impl TimeIndex {
         *self = TimeIndex::new(self.latest.max(time));
     }
 
-    /// No version after `since` lies below the returned sequence number.
+    /// Returns a lower bound on the sequence numbers of versions after `since`.
     pub(super) fn first_after(&self, since: TxClock) -> u64 {
         if self.latest <= since {
             return u64::MAX;

@@ -18,14 +18,14 @@ use super::chunk::KEYSPACES;
 use crate::engine::Keyspace;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Where an export continues. The default is its beginning.
+/// The position at which an export resumes. Defaults to the beginning.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExportPosition {
     /// The number of the next chunk.
     number: u64,
     /// Position in [`KEYSPACES`].
     step: u8,
-    /// The last key of that keyspace that was read; empty for none.
+    /// The last key read from the current keyspace, or empty if there is none.
     after: Bytes,
 }
 

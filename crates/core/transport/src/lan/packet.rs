@@ -1,6 +1,6 @@
-//! The packets of multicast peer discovery, and the rule for which requests get a response (HMAC
-//! authentication, replay protection and a rate limit). This module does no I/O.
-//! `docs/format/records.md` describes the layout.
+//! Multicast discovery packets, and the policy for responding to requests (HMAC authentication,
+//! replay protection and rate limiting). This module does no I/O. `docs/format/records.md`
+//! describes the layout.
 
 use crate::secret::{Nonce, Proof, Purpose, Secret};
 use skein_model::{CellId, HostId};
@@ -17,7 +17,7 @@ const MAGIC: [u8; 8] = *b"SKEINfd\n";
 const VERSION: u8 = 1;
 
 const ANSWERS_PER_SECOND: usize = 10;
-/// The number of requests that a peer recognises when they are replayed.
+/// The number of requests retained for replay detection.
 const REMEMBERED: usize = 4096;
 
 /// Asks the peers of a cell for their addresses.
@@ -34,7 +34,7 @@ pub struct Request {
 pub struct LanAnswer {
     /// The peer.
     pub host: HostId,
-    /// Its address.
+    /// The peer's address.
     pub addr: SocketAddr,
     /// The peer's own nonce.
     pub nonce: Nonce,
@@ -44,7 +44,7 @@ fn head(purpose: Purpose, cell: CellId) -> Vec<u8> {
     [&MAGIC[..], &[VERSION, purpose as u8], &cell.0.to_le_bytes()].concat()
 }
 
-/// Pads the fields, and appends the proof. It also covers `asked`, which is not sent.
+/// Pads the fields and appends the proof. The proof also covers `asked`, which is not transmitted.
 fn seal(secret: &Secret, purpose: Purpose, cell: CellId, fields: &[&[u8]], asked: &[u8]) -> Vec<u8> {
     let mut packet = [head(purpose, cell), fields.concat()].concat();
     packet.resize(BODY_BYTES, 0);
@@ -53,7 +53,7 @@ fn seal(secret: &Secret, purpose: Purpose, cell: CellId, fields: &[&[u8]], asked
     packet
 }
 
-/// The fields of a packet that [`seal`] made with the same arguments.
+/// Verifies a packet that [`seal`] created with the same arguments, and returns its fields.
 fn open<'a>(
     secret: &Secret,
     purpose: Purpose,
@@ -72,7 +72,8 @@ impl Request {
         seal(secret, Purpose::Request, self.cell, &[&self.nonce], &[])
     }
 
-    /// `None` unless the packet is a request for this cell, made with this secret.
+    /// Decodes a request. Returns `None` unless it is for this cell and authenticated with this
+    /// secret.
     pub fn decode(packet: &[u8], cell: CellId, secret: &Secret) -> Option<Request> {
         let fields = open(secret, Purpose::Request, cell, packet, &[])?;
         Some(Request { cell, nonce: *fields.first_chunk()? })
@@ -91,7 +92,8 @@ impl LanAnswer {
         seal(secret, Purpose::Answer, to.cell, &fields, &to.nonce)
     }
 
-    /// `None` unless the packet is a response to this exact request, and was made with this secret.
+    /// Decodes a response. Returns `None` unless it matches this exact request and is authenticated
+    /// with this secret.
     pub fn decode(packet: &[u8], to: &Request, secret: &Secret) -> Option<LanAnswer> {
         let fields = open(secret, Purpose::Answer, to.cell, packet, &to.nonce)?;
         let (nonce, fields) = fields.split_first_chunk()?;
@@ -103,7 +105,7 @@ impl LanAnswer {
     }
 }
 
-/// Decides which genuine requests get a response.
+/// Decides which authenticated requests receive a response.
 #[derive(Default)]
 pub(super) struct AnswerLimit {
     seen: VecDeque<Nonce>,
@@ -111,7 +113,7 @@ pub(super) struct AnswerLimit {
 }
 
 impl AnswerLimit {
-    /// Remembers a request. Returns whether it is new.
+    /// Records a request's nonce, and returns whether it is new.
     pub(super) fn note(&mut self, nonce: Nonce) -> bool {
         if self.seen.contains(&nonce) {
             return false;

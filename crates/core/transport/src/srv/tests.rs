@@ -4,7 +4,7 @@ use simple_dns::ResourceRecord;
 use simple_dns::rdata::SRV;
 use tokio::net::TcpListener;
 
-/// The response of a name server that knows two services.
+/// Builds the response from a mock name server with two services.
 fn reply(query: &[u8]) -> Vec<u8> {
     let mut reply = Packet::parse(query).unwrap().into_reply();
     let name = reply.questions[0].qname.clone();
@@ -23,8 +23,8 @@ fn reply(query: &[u8]) -> Vec<u8> {
     reply.build_bytes_vec_compressed().unwrap()
 }
 
-/// Starts that name server. Over UDP it first sends a response with a wrong ID, and truncates long
-/// responses.
+/// Starts the mock name server. Over UDP, it first sends a response with the wrong ID, and it
+/// truncates long responses.
 async fn name_server() -> SocketAddr {
     let mut sockets = None;
     for _ in 0..100 {

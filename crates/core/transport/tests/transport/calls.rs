@@ -129,7 +129,7 @@ async fn a_body_that_was_not_all_sent_was_not_sent() {
     let (a, b) = two(&network).await;
     assert!(a.ask(&b, ECHO, "").await.is_ok());
     network.silence(b.addr(), true);
-    // The request is larger than the pipe and one batch, so its end is never sent.
+    // The request exceeds the pipe capacity plus one batch, so it is never fully sent.
     let large = a.transport.request(b.host, ECHO, vec![0; 8 << 20].into(), soon());
     let small = a.transport.request(b.host, ECHO, Bytes::from("small"), soon());
     let (large, small) = tokio::join!(large, small);
@@ -146,7 +146,7 @@ async fn small_requests_pass_large_ones() {
     assert!(a.ask(&b, ECHO, "").await.is_ok());
     let large = a.ask(&b, ECHO, vec![1; 32 << 20]);
     let mut large = std::pin::pin!(large);
-    // Poll it once, so that it is queued before the small ones.
+    // Poll the large request once, so that it is queued before the small requests.
     assert!(timeout(Duration::ZERO, &mut large).await.is_err());
     for _ in 0..5 {
         tokio::select! {
@@ -205,7 +205,7 @@ async fn requests_beyond_what_the_callee_holds_are_not_taken_and_that_is_known()
         matches!(&too_much, Err(CallError::NotSent { why, .. }) if why.contains("already use")),
         "{too_much:?}"
     );
-    // The memory of the cancelled request is available again.
+    // The cancelled request's memory has been released.
     until("room", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
     assert!(a.ask(&b, ECHO, vec![0; 60 << 10]).await.is_ok());
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 2);

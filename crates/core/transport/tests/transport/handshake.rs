@@ -1,4 +1,4 @@
-//! Which connections are rejected, and how the transport treats invalid input.
+//! Tests for connection rejection and invalid input handling.
 
 use crate::support::*;
 use bytes::{Bytes, BytesMut};
@@ -120,7 +120,7 @@ async fn of_two_processes_with_one_host_id_the_newcomer_is_refused_while_the_oth
     // Neither of the two accepts the other as a different host.
     copy.transport.send_ordered(b.addr(), Bytes::from("?"));
     until("the refusal", || copy.notes.unreachable() == [(b.addr(), Unreachable::Refused)]).await;
-    // A successor is accepted.
+    // A replacement process is accepted.
     drop(b);
     until("the end", || a.connected().is_empty()).await;
     sleep(Duration::from_secs(5)).await;
@@ -182,7 +182,7 @@ fn hello() -> Hello {
     }
 }
 
-/// A connection on which the test plays the peer, after the handshake.
+/// Completes a handshake with the test acting as the peer, and returns the connection.
 async fn greeted(network: &MemoryNetwork, to: &Peer) -> Box<dyn Io> {
     let mut io = dial(network, to.addr()).await;
     io.write_all(&Greeting::Hello(hello()).encode()).await.unwrap();
@@ -446,7 +446,7 @@ async fn a_recorded_proof_opens_no_other_connection_and_is_no_proof_of_the_liste
     let network = MemoryNetwork::new();
     let (a, b) = (with_secret(&network, 1, Some(1)).await, with_secret(&network, 2, Some(1)).await);
     let is_refusal = |it: Greeting| matches!(it, Greeting::Refusal { reason: Reason::Secret, .. });
-    // The test sits between both peers, and records a proof that `b` accepts.
+    // The test acts as a man in the middle, and captures a proof that `b` accepts.
     let mut between = network.listen(addr(66)).await.unwrap();
     a.transport.send_ordered(addr(66), Bytes::from("?"));
     let (mut to_a, mut to_b) = (between.accept().await.unwrap().0, dial(&network, b.addr()).await);

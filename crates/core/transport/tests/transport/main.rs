@@ -1,4 +1,4 @@
-//! Tests of connections between peers.
+//! Tests for peer connections.
 #![allow(clippy::unwrap_used, reason = "helpers of tests are tests")]
 
 mod calls;

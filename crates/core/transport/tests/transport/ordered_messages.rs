@@ -1,5 +1,5 @@
-//! Ordered messages: delivered in order and at most once, with a report when delivery is
-//! impossible, even while connections open, close and cross.
+//! Tests that ordered messages are delivered in order and at most once, and that delivery failures
+//! are reported, even when connections open, close or are opened from both ends simultaneously.
 
 use crate::support::*;
 use bytes::Bytes;
@@ -197,7 +197,7 @@ async fn the_last_handle_ends_everything() {
         a.transport.request(b.host, ECHO, Bytes::new(), Instant::now() + Duration::from_secs(9)).await;
     assert!(matches!(asked, Err(CallError::NotSent { .. })), "{asked:?}");
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 1);
-    // A successor can use the address.
+    // A replacement process can reuse the address.
     let again = Peer::on(&network, 2).await;
     until("the successor", || a.transport.address(again.host) == Some(again.addr())).await;
 }

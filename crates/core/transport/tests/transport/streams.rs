@@ -1,4 +1,4 @@
-//! Streams: complete, in order, no faster than the reader, and ended by either side.
+//! Tests for streams: complete and ordered delivery, backpressure, and termination by either side.
 
 use crate::support::*;
 use bytes::Bytes;

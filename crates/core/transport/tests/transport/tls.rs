@@ -1,4 +1,4 @@
-//! Mutual TLS, and loopback TCP with and without it.
+//! Tests for mutual TLS, and for loopback TCP with and without TLS.
 
 use crate::support::*;
 use bytes::Bytes;
@@ -109,7 +109,8 @@ async fn a_certificate_has_to_name_the_host_that_shows_it() {
     assert_eq!(b.notes.events(), []);
 }
 
-/// Connects as a TLS client that is not a peer of Skein; without a certificate if `own` has none.
+/// Connects as a plain TLS client rather than a Skein peer. Presents no certificate if `own`
+/// contains none.
 async fn connect_tls(network: &MemoryNetwork, ca: &Pem, own: &Pem, to: SocketAddr) -> TlsStream<Box<dyn Io>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.certificate.as_bytes()).unwrap()).unwrap();

@@ -38,7 +38,7 @@ impl Tables {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<DroppedTable, TableError>> {
         Box::pin(async move {
-            // The name and the settings to keep must be the newest ones.
+            // Refresh the catalog, so that the saved name and settings are current.
             self.refresh(deadline).await?;
             let kept = self.record_of(table);
             let dropped = match self.commit_event(&kept, TableEvent::Dropped, deadline).await? {

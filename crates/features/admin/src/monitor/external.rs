@@ -1,5 +1,5 @@
-//! `/admin/stats/CATEGORY`: categories of statistics that other programs push to a peer. They are
-//! kept in its memory.
+//! `/admin/stats/CATEGORY`: custom statistics that external programs push to a peer. The peer keeps
+//! them in memory.
 
 use super::facts::plain_ttl;
 use http::StatusCode;
@@ -19,10 +19,10 @@ const BODY_BYTES_MAX: usize = 16 << 10;
 /// The maximum nesting depth. Peers relay the object inside other JSON, whose depth is limited.
 const DEPTH_MAX: usize = 16;
 
-/// The object of each category, and when it expires.
+/// Each category's JSON object and expiry time.
 type Categories = BTreeMap<String, (Value, Option<Instant>)>;
 
-/// The external categories of this peer. Clones share them.
+/// This peer's external statistics categories. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct ExternalStats(Arc<Mutex<Categories>>);
 

@@ -27,7 +27,7 @@ pub(crate) async fn put(
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-/// The duration in `Expires-In`.
+/// Parses the duration in the `Expires-In` header.
 pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> Answer<Option<Duration>> {
     let ttl = headers.ttl(None, false)?;
     if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
@@ -52,7 +52,7 @@ fn parse(body: &[u8]) -> Option<FactValue> {
     if text.is_empty() || text.starts_with(['{', '[', '"']) {
         return serde_json::from_str(text).ok();
     }
-    // This also reads `+41.5` and `.5`, as `sensors` and `bc` print them.
+    // Also accepts `+41.5` and `.5`, as printed by `sensors` and `bc`.
     let number = text.parse().map(FactValue::Int).or_else(|_| text.parse().map(FactValue::Float));
     Some(number.unwrap_or_else(|_| FactValue::Text(text.to_owned())))
 }

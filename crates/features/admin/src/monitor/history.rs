@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 use skein_api::load::Load;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The time that one point of the last hour covers.
+/// The resolution of the one-hour series, in seconds.
 pub(crate) const STEP_SECONDS: u64 = 10;
 /// The number of steps covered by one point of the 24-hour series.
 const STEPS_PER_COARSE: u64 = 12;
 const HOUR_POINTS: usize = 360;
 const DAY_POINTS: usize = 720;
-/// Only this many cohorts, counted from the first, have their own series.
+/// Per-cohort series are kept only for cohorts with an index below this limit.
 const COHORTS_MAX: usize = 32;
 /// The prefix of a cohort's series name. A dot and the cohort's index follow.
 pub(crate) const COHORT: &str = "cohort";
@@ -23,17 +23,17 @@ type Selects = fn(&Sample) -> bool;
 enum Source {
     /// The sum of a gauge's samples.
     Level(&'static str),
-    /// The growth of a counter per second.
+    /// A counter's per-second rate of increase.
     Rate(&'static str, Selects),
     /// A quantile of the values that a histogram recorded during the window.
     Quantile(&'static str, Selects, f64),
 }
 use Source::{Level, Quantile, Rate};
 
-/// How points are combined, over peers and over time.
+/// How data points are aggregated across peers and over time.
 #[derive(Debug, Clone, Copy)]
 enum Combine {
-    /// The sum over peers, and the mean over time.
+    /// Summed across peers and averaged over time.
     Sum,
     Max,
     Min,
@@ -69,7 +69,7 @@ fn reads(sample: &Sample) -> bool {
     matches!(sample.label("method"), "GET" | "HEAD")
 }
 
-/// Name, title, unit, source and combination of each series.
+/// The name, title, unit, source and aggregation method of each series.
 #[rustfmt::skip]
 const SERIES: [(&str, &str, &str, Source, Combine); 27] = [
     ("requests", "Requests for rows", "/s", Rate(REQUESTS, of_rows), Sum),
@@ -101,7 +101,7 @@ const SERIES: [(&str, &str, &str, Source, Combine); 27] = [
     ("backup.lag", "Age of the latest restorable moment", "s", Level("backup_restorable_lag_seconds"), Max),
 ];
 
-/// The names of all series but those of cohorts.
+/// The names of all series except the per-cohort series.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     SERIES.iter().map(|series| series.0)
 }
@@ -118,7 +118,7 @@ fn combination(name: &str) -> Combine {
     SERIES.iter().find(|series| series.0 == name).map_or(Sum, |series| series.4)
 }
 
-/// The point of each series for the time between two readings of the metrics.
+/// Computes one data point per series for the interval between two metric snapshots.
 pub(crate) fn points(before: &Samples, now: &Samples, seconds: f64) -> BTreeMap<String, f32> {
     let sum = |samples: &Samples, name: &str, selects: Selects| {
         samples.of(name).iter().filter(|it| selects(it)).fold(0.0, |sum, it| sum + it.value)
@@ -135,15 +135,15 @@ pub(crate) fn points(before: &Samples, now: &Samples, seconds: f64) -> BTreeMap<
     SERIES.iter().filter_map(|series| Some((series.0.to_owned(), point(&series.3)? as f32))).collect()
 }
 
-/// The points of the cohorts' series.
+/// Computes the data points for the per-cohort series.
 pub(crate) fn cohort_points(load: &Load, cohorts: usize) -> impl Iterator<Item = (String, f32)> {
     (0..cohorts.min(COHORTS_MAX)).map(|cohort| {
         (format!("{COHORT}.{cohort}"), load.cohorts.get(&cohort).map_or(0.0, |rates| rates.total() as f32))
     })
 }
 
-/// Series with the same times. Point `i` is that of slot `end - len + i`, and the number of a slot
-/// is its start in steps since 1970. NaN is a gap.
+/// Series that share a time axis. Point `i` belongs to slot `end - len + i`, where a slot number is
+/// the slot's start time in steps since the Unix epoch. NaN marks a gap.
 #[derive(Debug, Default)]
 struct Rings {
     end: u64,
@@ -174,7 +174,7 @@ impl Rings {
     }
 }
 
-/// The series of one server.
+/// One server's time series.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     hour: Rings,
@@ -182,7 +182,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds the points of a slot of [`STEP_SECONDS`].
+    /// Adds the data points for one [`STEP_SECONDS`] slot.
     pub(crate) fn push(&mut self, slot: u64, points: BTreeMap<String, f32>) {
         self.hour.push(slot, &points, HOUR_POINTS);
         let steps = (slot % STEPS_PER_COARSE + 1) as usize;
@@ -195,7 +195,7 @@ impl History {
         self.day.push(slot / STEPS_PER_COARSE, &coarse.collect(), DAY_POINTS);
     }
 
-    /// The selected series of the last hour or day.
+    /// Returns the selected series for the last hour or day.
     pub(crate) fn chart(&self, of_day: bool, selects: impl Fn(&str) -> bool) -> Chart {
         let rings = if of_day { &self.day } else { &self.hour };
         let series = rings.series.iter().filter(|(name, _)| selects(name)).map(|(name, values)| {
@@ -205,12 +205,12 @@ impl History {
     }
 }
 
-/// The time that one point covers, in seconds.
+/// The interval between data points, in seconds.
 pub(crate) fn step_seconds(of_day: bool) -> u64 {
     STEP_SECONDS * if of_day { STEPS_PER_COARSE } else { 1 }
 }
 
-/// Series with a point for each slot from `start` to before `end`.
+/// A set of series with one data point for each slot in `start..end`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Chart {
     pub(crate) start: u64,
@@ -219,7 +219,7 @@ pub(crate) struct Chart {
 }
 
 impl Chart {
-    /// Combines the charts of several peers.
+    /// Merges charts from several peers.
     pub(crate) fn merged(mut charts: Vec<Chart>) -> Chart {
         charts.retain(|chart| chart.start < chart.end);
         let Some(latest) = charts.iter().map(|chart| chart.end).max() else { return Chart::default() };

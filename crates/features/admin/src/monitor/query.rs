@@ -9,7 +9,7 @@ use skein_server::http::problem::{Answer, Problem};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use std::time::Duration;
 
-/// After this timeout, a query returns without the peers that have not responded.
+/// After this timeout, a query returns partial results that omit unresponsive peers.
 const WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) async fn post(
@@ -55,7 +55,7 @@ fn number(number: &Number) -> Value {
     }
 }
 
-/// The names of the columns, and the rows.
+/// Returns the column names and the rows.
 fn table(answer: &query::Answer) -> (Vec<&str>, Vec<Value>) {
     let aggregate = &answer.question.aggregate;
     let key = aggregate.key().unwrap_or_default();

@@ -18,11 +18,11 @@ impl Sample {
     }
 }
 
-/// All samples, by the name of their metric without `skein_`.
+/// All samples, keyed by metric name without the `skein_` prefix.
 #[derive(Debug, Default)]
 pub(crate) struct Samples(BTreeMap<String, Vec<Sample>>);
 
-/// Upper bounds of buckets, each with the number of values up to it.
+/// Histogram buckets, as pairs of upper bound and cumulative count.
 pub(crate) type Buckets = Vec<(f64, f64)>;
 
 impl Samples {
@@ -31,7 +31,7 @@ impl Samples {
         for (series, value) in text.lines().filter_map(|line| line.strip_prefix("skein_")?.rsplit_once(' ')) {
             let Ok(value) = value.parse() else { continue };
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-            // The values of the server's own labels have no quotes.
+            // The server's own label values never contain quotes.
             let labels = labels.trim_end_matches("\"}").split("\",").filter_map(|it| it.split_once("=\""));
             let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             samples.0.entry(name.to_owned()).or_default().push(Sample { labels, value });
@@ -55,8 +55,9 @@ impl Samples {
         buckets
     }
 
-    /// A metric as JSON: its value, or a list of labels and values. A histogram has its count, sum,
-    /// median and 99th percentile in the place of a value. `None` if it has no samples.
+    /// Converts a metric to JSON: either a single value or a list of labels and values. A histogram
+    /// is represented by its count, sum, median and 99th percentile. Returns `None` if the metric
+    /// has no samples.
     pub(crate) fn to_json(&self, name: &str) -> Option<Value> {
         let counts = self.of(&format!("{name}_count"));
         let is_histogram = !counts.is_empty();
@@ -90,7 +91,7 @@ pub(crate) fn number(value: f64) -> Value {
     if value.fract() == 0.0 && value.abs() < 9e15 { (value as i64).into() } else { value.into() }
 }
 
-/// Estimates a quantile by interpolation within its bucket. `None` without values.
+/// Estimates a quantile by interpolating within its bucket. Returns `None` for an empty histogram.
 pub(crate) fn quantile(buckets: &[(f64, f64)], share: f64) -> Option<f64> {
     let rank = buckets.last().filter(|(_, all)| 0.0 < *all)?.1 * share;
     let at = buckets.iter().position(|(_, count)| rank <= *count)?;

@@ -10,7 +10,7 @@ use skein_server::http::headers::clip;
 use skein_server::http::params::parameters;
 use skein_server::http::problem::{Answer, Problem};
 
-/// The series of this peer with these names.
+/// Collects the named series from this peer.
 pub(crate) fn collect(history: &SharedHistory, of_day: bool, names: &[String]) -> Chart {
     let selects = |series: &str| {
         names.iter().any(|name| name == series || (name == COHORT && series.starts_with(COHORT)))

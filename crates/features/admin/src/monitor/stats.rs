@@ -35,21 +35,21 @@ const CATEGORIES: [(&str, &str, &[&str]); 13] = [
     ("hot", "The rows that clients of this peer use most.", &[]),
     ("slow", "The latest slow requests for rows, with their phases.", &[]),
 ];
-/// The categories that can be added up over peers.
+/// The categories that can be aggregated across peers.
 const OF_ALL: [&str; 3] = ["cohorts", "hot", "slow"];
 
-/// The statistics of one peer, with the keys that a client may not see.
+/// One peer's statistics, including keys that the client may not be permitted to see.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct PeerStats {
-    /// The categories that need no further work.
+    /// The categories that need no post-processing.
     plain: Map<String, Value>,
-    /// The names of all its external categories.
+    /// The names of all the peer's external categories.
     external: Vec<String>,
     load: Load,
     slow: Vec<SlowRequest>,
 }
 
-/// The statistics of this peer in these categories.
+/// Collects this peer's statistics for the given categories.
 pub(crate) fn collect(
     view: &View<'_>,
     cell: &Cell,
@@ -165,7 +165,7 @@ fn table_name(view: &View<'_>, table: TableId) -> String {
     view.schema().name_of(table).map_or_else(|| table.to_string(), str::to_owned)
 }
 
-/// Adds the key of a row, if the user could find it by a scan.
+/// Adds a row's key if the user is permitted to see it in a scan.
 fn put_key(view: &View<'_>, item: &mut Value, row: &SeenRow) {
     let end = [&row.key[..], &[0]].concat();
     let read = Action::Read { table: TableRef::Table(row.table), start: &row.key, end: Some(&end[..]) };

@@ -43,7 +43,7 @@ fn shown(app: &App) -> Answer {
     Ok(response)
 }
 
-/// The resource that a request is about.
+/// The resource that a request targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     List,
@@ -124,7 +124,8 @@ async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &m
     let if_version = version_wanted(headers, "the app", known.map_or(0, |app| app.version.number))?;
     let limit = BodyLimit { what: "The code of an app", bytes_max: VALUE_BYTES_MAX };
     let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    // curl sends no useful content type, and no module begins with a brace.
+    // Detect JSON by its opening brace, because curl sends no useful content type. Code modules
+    // never start with a brace.
     let upload = if bytes.trim_ascii_start().starts_with(b"{") {
         Upload::Manifest(bytes)
     } else {

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The longest wait for a run that a client may ask for, in seconds.
+/// The maximum time that a client may ask to wait for a run, in seconds.
 const WAIT_SECONDS_MAX: u64 = 300;
 const NDJSON: &str = "application/x-ndjson";
 
@@ -102,7 +102,7 @@ fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode
     })
 }
 
-/// The duration in `Prefer: wait=5`.
+/// Parses the duration in `Prefer: wait=5`.
 fn preferred_wait(headers: &RequestHeaders<'_>) -> Answer<Option<Duration>> {
     let mut all = headers.prefer.iter().filter_map(|it| it.to_str().ok()).flat_map(|it| it.split(','));
     all.find_map(|it| it.trim().strip_prefix("wait=")).map(wait_of).transpose()
@@ -161,7 +161,7 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
     let wants_lines = headers.accept.iter().any(|it| it.to_str().is_ok_and(|it| it.contains(NDJSON)));
     let value = match &replies[..] {
         _ if wants_lines => {
-            // In JSON a line break is only white space.
+            // Line breaks in JSON are insignificant whitespace.
             let line = |reply| {
                 as_json(reply)
                     .into_iter()
@@ -194,7 +194,7 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
     Ok(response)
 }
 
-/// `/APP@`: a run, or the status of the app.
+/// Handles `/APP@`, which addresses either a run or the app's status.
 pub(super) async fn run(
     view: &View<'_>,
     verb: Verb,

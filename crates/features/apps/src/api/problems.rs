@@ -1,4 +1,4 @@
-//! Maps the errors of apps to RFC 9457 problem details.
+//! Maps app errors to RFC 9457 problem details.
 
 use crate::{AdminError, AppError};
 use http::StatusCode;

@@ -25,7 +25,7 @@ pub(super) async fn work(
     let apps = permissions::apps_for_worker(view, app)?;
     let limit = BodyLimit { what: "The report of a worker", bytes_max: REPORT_BYTES_MAX };
     let report = read_body(view.config(), body, limit, headers.expects_continue).await?;
-    // The user may have been revoked while the report arrived.
+    // The user's access may have been revoked while the report was being received.
     permissions::apps_for_worker(view, app)?;
     match headers.call.map(|id| id.to_str().ok().and_then(|id| CallId::from_str_radix(id, 16).ok())) {
         None => drop(report),
@@ -50,7 +50,7 @@ pub(super) async fn work(
     let Some((id, Call { handler, key, time, seed, data, .. })) = taken else {
         return Ok(empty(StatusCode::NO_CONTENT));
     };
-    // The user may have been revoked while it waited.
+    // The user's access may have been revoked during the wait.
     permissions::apps_for_worker(view, app)?;
     let mut response = empty(StatusCode::OK);
     put_value(&mut response, data);

@@ -1,8 +1,9 @@
-//! The outbound HTTP client of workflows, protected against server-side request forgery (SSRF) by
-//! the app's allowlist of hosts.
+//! The outbound HTTP client for workflows. The app's host allowlist protects against server-side
+//! request forgery (SSRF).
 //!
-//! The host name is resolved once, and the connection uses an address that has been checked. A name
-//! therefore cannot reach this machine or its network unless the app also lists that address.
+//! The hostname is resolved once, and the connection uses a validated address. A hostname therefore
+//! cannot be used to reach this machine or its network unless the app also lists the resolved
+//! address.
 
 use crate::{Fetch, Fetched};
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 const WITHIN: Duration = Duration::from_secs(10);
 const BODY_BYTES_MAX: usize = 8 << 20;
-/// These describe the connection or the framing, which the peer decides.
+/// Connection and framing headers, which the peer controls.
 const OWN_HEADERS: [&str; 5] = ["host", "content-length", "transfer-encoding", "connection", "upgrade"];
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -83,7 +84,7 @@ impl Fetcher {
     }
 }
 
-/// Whether a list has this host and port. An entry without a port stands for 443.
+/// Whether the allowlist contains this host and port. The port in an entry defaults to 443.
 fn is_named(allowed: &[String], host: &str, port: u16) -> bool {
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     let names = [Some(format!("{host}:{port}")), (port == 443).then_some(host)];
@@ -93,15 +94,15 @@ fn is_named(allowed: &[String], host: &str, port: u16) -> bool {
 fn is_public(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
-            // This network, addresses that providers share, protocol assignments, benchmarks, and
-            // everything from multicast on.
+            // Special-purpose ranges: "this network", shared address space (carrier-grade NAT),
+            // protocol assignments, benchmarking, and multicast and above.
             let is_special = matches!(
                 ip.octets(),
                 [0 | 224.., ..] | [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18..=19, ..]
             );
             !(is_special || ip.is_private() || ip.is_loopback() || ip.is_link_local())
         }
-        // Global unicast, without the tunnels that can carry any IPv4 address.
+        // Global unicast, excluding tunnel prefixes that can embed an arbitrary IPv4 address.
         IpAddr::V6(ip) => {
             matches!(ip.segments(), [0x2000..=0x3fff, ..])
                 && !matches!(ip.segments(), [0x2002, ..] | [0x2001, 0, ..])

@@ -1,9 +1,9 @@
-//! The error type of calls and other requests to apps.
+//! The error type for calls and other app requests.
 
 use serde::{Deserialize, Serialize};
 use skein_cell::RequestError;
 
-/// An error in a request to an app. Nothing was written, unless the variant states otherwise.
+/// An error from an app request. Nothing was written unless the variant states otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum AppError {
     /// There is no such app, handler or run.
@@ -20,18 +20,19 @@ pub enum AppError {
     Refused {
         /// The HTTP status, from 400 to 499.
         status: u16,
-        /// The handler's reason.
+        /// The reason given by the handler.
         detail: String,
-        /// The index that does not allow the handler's write, if that is the reason.
+        /// The index that the handler's write violated, if any.
         index: Option<String>,
     },
     /// The handler or its worker has failed.
     #[error("{0}")]
     Failed(String),
-    /// The handler has exceeded a limit of its transaction.
+    /// The handler exceeded a transaction limit.
     #[error("{0}")]
     TooLarge(String),
-    /// An event of the run has failed, or the run was stopped. Its other events may have written.
+    /// An event in the run failed, or the run was stopped. Other events in the run may have
+    /// committed writes.
     #[error("{0}")]
     RunFailed(String),
     /// Too many events are already queued.
@@ -52,7 +53,7 @@ pub enum AppError {
     /// The app with this name is paused.
     #[error("app {0} is paused; skein app resume {0} resumes it")]
     Paused(String),
-    /// The user with this name has lost its access since it sent the call.
+    /// The named user's access was revoked after the call was sent.
     #[error("the sender of the call, {0}, has been revoked or may no longer call the app")]
     Revoked(String),
 }

@@ -1,4 +1,4 @@
-//! The app manifest, in which an app describes itself, and the routing of events to handlers.
+//! App manifests, and the routing of events to handlers.
 
 use super::error::AppError;
 use super::schedule::Schedule;
@@ -12,11 +12,11 @@ const DOCUMENT_BYTES_MAX: usize = 16 << 10;
 const NAME_BYTES_MAX: usize = 64;
 const BATCH_MAX: u16 = 1000;
 
-/// A manifest as JSON.
+/// The JSON representation of a manifest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppDocument {
-    /// The table to which the keys of calls refer.
+    /// The table that call keys refer to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
     on: BTreeMap<String, Sources>,
@@ -78,7 +78,7 @@ impl AppDocument {
         Ok(Manifest { table, handlers, fetch: allow.fetch, history: allow.history, limits })
     }
 
-    /// The document of a manifest.
+    /// Converts a manifest to its JSON representation.
     pub fn of(manifest: &Manifest) -> AppDocument {
         let handlers = manifest.handlers.iter();
         AppDocument {
@@ -158,7 +158,7 @@ pub fn describe(version: &AppVersion) -> String {
     version.manifest.handlers.iter().map(line).collect::<Vec<_>>().join(", ")
 }
 
-/// A handler that gets an event.
+/// A handler that receives an event.
 #[derive(Debug, Clone)]
 pub(crate) struct Listener {
     pub(crate) app: Arc<App>,

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// The maximum report size, which is enough for the largest transaction in base64.
 pub const REPORT_BYTES_MAX: usize = 48 << 20;
-/// The size of an event's data, and of a handler's replies. Their row also needs room for a key and
-/// a failure.
+/// The maximum size of an event's data or a handler's replies, in bytes. Leaves room in the row for
+/// a key and an error.
 pub(crate) const DATA_BYTES_MAX: usize = VALUE_BYTES_MAX - (64 << 10);
 /// The maximum length of a list in a report.
 const ITEMS_MAX: usize = 50_000;
@@ -23,7 +23,7 @@ const HEADERS_BYTES_MAX: usize = 64 << 10;
 /// The response that ends an attempt.
 pub(crate) const STOP: Bytes = Bytes::from_static(br#"{"stop":true}"#);
 
-/// What a worker is asked to run.
+/// A handler invocation sent to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     /// The handler's name.
@@ -51,7 +51,7 @@ pub enum ToWorker {
 }
 
 impl ToWorker {
-    /// The message as a built-in worker gets it.
+    /// Encodes the message as JSON for a built-in worker.
     pub fn into_json(self) -> Bytes {
         match self {
             ToWorker::Answer(json) => json,
@@ -149,7 +149,7 @@ pub(crate) struct Report {
     refuse: Option<u16>,
     detail: Option<String>,
     error: Option<String>,
-    /// Whether the worker must not get another call.
+    /// Whether the worker must be retired after this call.
     pub(crate) exit: bool,
 }
 
@@ -185,7 +185,7 @@ pub(crate) struct ScanQuestion {
     pub(crate) phantoms: Option<String>,
 }
 
-/// What a report asks for.
+/// The action that a report requests.
 #[derive(Debug)]
 pub(crate) enum Request {
     Get(Box<Item>),
@@ -310,7 +310,7 @@ impl Item {
         }
     }
 
-    /// The headers of a request.
+    /// The HTTP request headers.
     pub(crate) fn headers(&self) -> Result<BTreeMap<String, String>, AppError> {
         let json = Some(self.headers.as_deref().map_or("{}", RawValue::get));
         let headers =
@@ -320,7 +320,7 @@ impl Item {
         })
     }
 
-    /// Takes the data of an event out of the item.
+    /// Takes the event data out of the item.
     pub(crate) fn data(&mut self) -> Result<Value, AppError> {
         let data = self.value()?.unwrap_or_else(|| json("null".into()));
         check_data(&data).map(|()| data)
@@ -382,11 +382,11 @@ pub fn parse_delay(text: &str) -> Result<Duration, String> {
 pub struct Fetch {
     /// The target URL.
     pub url: String,
-    /// The method.
+    /// The HTTP method.
     pub method: String,
-    /// The headers, with an `Idempotency-Key`.
+    /// The request headers, including an `Idempotency-Key`.
     pub headers: BTreeMap<String, String>,
-    /// The body.
+    /// The request body.
     pub body: Option<Value>,
     /// The hosts that the app may reach.
     pub allowed: Vec<String>,
@@ -395,11 +395,11 @@ pub struct Fetch {
 /// The response to a [`Fetch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
-    /// The status.
+    /// The HTTP status code.
     pub status: u16,
     /// The headers, with names in lower case.
     pub headers: BTreeMap<String, String>,
-    /// The body.
+    /// The response body.
     pub body: Bytes,
 }
 

@@ -1,9 +1,9 @@
-//! An event queue with per-key FIFO ordering, which decides which events of one handler run next in
-//! one slice.
+//! An event queue with per-key FIFO ordering, which schedules the events for one handler in one
+//! slice.
 //!
-//! The events with one hash form a *lane*, and run one after the other. Lanes run in parallel. Only
-//! the keys of due events are kept here. Every event before `unread` is among them, so the table is
-//! read from there on, and never past deleted events.
+//! Events with the same hash form a *lane* and run sequentially. Lanes run in parallel. Only the
+//! keys of due events are held in memory. These include every event before `unread`, so table reads
+//! start at `unread` and never need to skip deleted events.
 
 use skein_model::TxClock;
 use skein_model::apps::EventKey;
@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The maximum number of events in memory. Paused lanes block other lanes only when they hold this
 /// many events.
 const EVENTS_MAX: usize = 100_000;
-/// The table is read again when fewer lanes are ready.
+/// More events are loaded from the table when fewer than this many lanes are ready.
 const READY_MIN: usize = 2048;
-/// New events stay in the table when more lanes are ready.
+/// New events are left in the table when more than this many lanes are ready.
 const READY_MAX: usize = 8192;
 
 /// The outcome of a dispatched event.
@@ -29,7 +29,7 @@ pub(crate) enum Handled {
     NotDue,
 }
 
-/// The waiting events of one handler in one slice.
+/// The pending events for one handler in one slice.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     events: BTreeSet<(u32, EventKey)>,
@@ -43,7 +43,7 @@ pub(crate) struct Queue {
     /// The number of dispatched batches that have not finished.
     running: usize,
     unread: Option<EventKey>,
-    /// The approximate number of events from `unread` on.
+    /// The approximate number of events at or after `unread`.
     unread_count: u64,
 }
 
@@ -187,7 +187,7 @@ impl Queue {
         self.in_memory() as u64 + self.unread_count
     }
 
-    /// The earliest time at which an event is or was due. Looks at all events in memory.
+    /// The earliest due time of any event. Scans all events in memory.
     pub(crate) fn oldest(&self) -> Option<TxClock> {
         self.events.iter().map(|(_, key)| key).chain(&self.unread).map(|key| key.due).min()
     }
@@ -255,7 +255,7 @@ mod tests {
             for (now, (what, hash, size)) in (1..).map(TxClock).zip(steps.into_iter().chain(rest)) {
                 match what {
                     0 => {
-                        // The events of lane 0 are due later.
+                        // Events in lane 0 are due later.
                         let new = key(now.0 + if hash == 0 { 9 } else { 0 }, hash);
                         table.insert(new);
                         queue.arrived(new, now);

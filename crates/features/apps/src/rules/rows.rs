@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The first byte of a value in postcard's encoding. Zero stands for a [`RowChange`].
+/// The leading format byte of a postcard-encoded value. Zero denotes a [`RowChange`].
 const FORMAT: u8 = 2;
 
 pub(crate) fn encode(value: &impl Serialize) -> Value {
-    // Writing to memory does not fail.
+    // Writing to memory cannot fail.
     let bytes = postcard::to_extend(value, vec![FORMAT]).unwrap_or_default().into();
     Value { content_type: ContentType::binary(), bytes }
 }
@@ -41,18 +41,19 @@ pub(crate) fn between(start: TxClock, end: TxClock) -> Duration {
     Duration::from_micros(end.0.saturating_sub(start.0))
 }
 
-/// When an event is to run.
+/// When an event should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Due {
-    /// At this time of the cell's wall clock.
+    /// At the given time on the cell's wall clock.
     At(TxClock),
     /// After this delay.
     After(Duration),
 }
 
 impl Due {
-    /// The due time that the options `in` and `at` request. It is an error to give both, or a
-    /// timestamp before September 2001, which is probably in another unit and would run at once.
+    /// Derives the due time from the `in` and `at` options, which are mutually exclusive. A
+    /// timestamp before September 2001 is rejected, because it is probably in the wrong unit and
+    /// the event would run immediately.
     pub(crate) fn requested(delay: Option<Duration>, at: Option<TxClock>) -> Result<Option<Due>, String> {
         match (delay, at) {
             (Some(_), Some(_)) => Err("give only one of in and at".to_owned()),
@@ -87,13 +88,13 @@ pub(crate) fn number_of(parts: &[&[u8]]) -> u128 {
     digest(parts)[..16].iter().fold(0, |number, byte| number << 8 | u128::from(*byte))
 }
 
-/// The input of a handler.
+/// The input to a handler.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Input {
     Data(Value),
     Change(RowChange),
-    /// A tick of a schedule. Until the next tick exists, it names the
-    /// [version](skein_model::apps::App::schedules) of the schedule.
+    /// A schedule tick. Holds the schedule's [version](skein_model::apps::App::schedules) until the
+    /// next tick has been created.
     Tick(Option<u32>),
 }
 
@@ -106,17 +107,18 @@ pub(crate) struct Event {
     pub(crate) first: EventKey,
     pub(crate) time: TxClock,
     pub(crate) place: Option<RunPlace>,
-    /// The number of events that led to it.
+    /// The length of the event chain that led to this event.
     pub(crate) depth: u8,
-    /// The number of failed attempts since its last progress.
+    /// The number of failed attempts since the event last made progress.
     pub(crate) attempts: u8,
-    /// The due time of its key if it has a delay, or the end of the pause after a failed attempt.
+    /// The earliest time to run: the due time in the key for a delayed event, or the end of the
+    /// backoff after a failed attempt.
     pub(crate) not_before: TxClock,
     /// The error from the last attempt.
     pub(crate) error: String,
     /// The app's version at the last failure. A new deployment cancels the retry delay.
     pub(crate) failed_version: u64,
-    /// The client or the other app that has sent it.
+    /// The client or other app that sent the event.
     pub(crate) caller: Option<Caller>,
     pub(crate) flow: FlowState,
 }
@@ -124,17 +126,18 @@ pub(crate) struct Event {
 /// The progress of a workflow.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlowState {
-    /// The version of the app with which it began, without the other handlers. The catalog may have
-    /// dropped that version since.
+    /// The app version that the workflow started with, excluding other handlers. The catalog may no
+    /// longer contain this version.
     pub(crate) version: Option<Arc<AppVersion>>,
     /// The name of each finished step, and the response given to the worker.
     pub(crate) steps: Vec<(String, Bytes)>,
-    /// The number of events that it has emitted.
+    /// The number of events that the workflow has emitted.
     pub(crate) emitted: u32,
-    /// Whether a step has written, emitted, called or fetched.
+    /// Whether any step has written a row, emitted an event, made a call or sent an HTTP request.
     pub(crate) has_effects: bool,
     pub(crate) replies: Vec<Value>,
-    /// The run that it waits for, the name of that step, and since when.
+    /// The run that the workflow is waiting for, the name of the waiting step, and when the wait
+    /// began.
     pub(crate) awaits: Option<(RunId, String, TxClock)>,
 }
 
@@ -163,7 +166,7 @@ impl Event {
         Event { time, ..Event::new(first, Input::Change(change), key) }
     }
 
-    /// Decodes the version of an event's row with the timestamp `time`.
+    /// Decodes an event from the row version written at `time`.
     pub(crate) fn decode(key: EventKey, time: TxClock, value: &Value) -> Result<Event, AppError> {
         match RowChange::of_event(&value.bytes) {
             Some(change) => Ok(Event::of_change(key, change, time)),
@@ -181,8 +184,8 @@ impl Event {
     }
 }
 
-/// Makes the [placeholders](EventKey::placeholder) of a transaction distinct. The first one of each
-/// lane keeps its key, which is the lock that orders transactions.
+/// Makes a transaction's [placeholders](EventKey::placeholder) unique. The first placeholder in
+/// each lane keeps its key, which acts as the lock that orders transactions.
 pub(crate) fn number_placeholders(ops: &mut [RowOp]) {
     let mut counts = BTreeMap::new();
     for op in ops {
@@ -206,8 +209,8 @@ impl RunId {
         self.0 as u32
     }
 
-    /// `| run u128 be | { position u32 be } … | 0 u32 | placement |`. The head has no positions.
-    /// The keys of a run are in the order in which its events were emitted, depth first.
+    /// `| run u128 be | { position u32 be } … | 0 u32 | placement |`. The head row has no
+    /// positions. A run's keys sort in depth-first order of event emission.
     pub(crate) fn key(self, path: &[u32]) -> Bytes {
         let path = path.iter().chain(&[0]).flat_map(|position| position.to_be_bytes());
         place(APP_RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
@@ -219,7 +222,7 @@ impl RunId {
         self.change_head(serde_json::json!({ "stopped": why }))
     }
 
-    /// Detaches the remaining events, so that they no longer write rows of the run.
+    /// Detaches the remaining events, so that they no longer write to the run's rows.
     pub(crate) fn detach(self) -> RowOp {
         self.change_head(serde_json::json!({ "ends": 0 }))
     }
@@ -233,7 +236,7 @@ impl RunId {
         RowOp { expect: vec![Expect::Live], ..RowOp::new(APP_RUNS, self.key(&[]), WriteOp::Change(patch)) }
     }
 
-    /// Schedules the deletion of the run's rows for when this write is `kept` old.
+    /// Schedules the run's rows for deletion once `kept` has elapsed since this write.
     ///
     /// `| now + kept u64 be | run u128 be | placement |` -> `kept`
     pub(crate) fn expire(self, now: TxClock, kept: Duration) -> RowOp {
@@ -241,7 +244,7 @@ impl RunId {
         RowOp::new(APP_RUN_EXPIRY, place(APP_RUN_EXPIRY, key, self.hash()), WriteOp::Update(encode(&kept)))
     }
 
-    /// The run in the key of [`RunId::expire`].
+    /// Extracts the run ID from a key written by [`RunId::expire`].
     pub(crate) fn of_expiry(key: &[u8]) -> Result<RunId, AppError> {
         let run = key.get(8..).and_then(<[u8]>::first_chunk).ok_or_else(unreadable)?;
         Ok(RunId(u128::from_be_bytes(*run)))
@@ -272,7 +275,7 @@ pub(crate) struct RunPlace {
     pub(crate) limit: u32,
     /// The 1-based sibling positions of the event's ancestors, followed by its own.
     pub(crate) path: Vec<u32>,
-    /// Whether a client or a workflow can ask how the run has ended.
+    /// Whether a client or workflow can query the run's outcome.
     pub(crate) has_caller: bool,
 }
 
@@ -283,14 +286,14 @@ pub(crate) struct RunPlace {
 pub(crate) struct RunHead {
     pub(crate) events: u64,
     pub(crate) app: String,
-    /// The caller. Empty if an event has begun the run.
+    /// The caller's user name. Empty if the run was started by an event.
     pub(crate) user: String,
     /// Distinguishes a retry from a different call with the same transaction ID.
     pub(crate) fingerprint: u64,
     /// The run's expiry time, by the clock of the peer that started it. Distinguishes the run from
     /// a later run with the same ID. Zero once the run has expired.
     pub(crate) ends: u64,
-    /// Why the remaining events are dropped.
+    /// The reason that the run was stopped. If set, the remaining events are dropped.
     pub(crate) stopped: Option<String>,
 }
 
@@ -301,7 +304,7 @@ impl RunHead {
 }
 
 impl RunPlace {
-    /// How long the rows of a run stay after its first events are due.
+    /// How long a run's rows are retained after its first events are due.
     pub(crate) const KEPT: Duration = Duration::from_secs(9 * 86_400);
 
     /// The root position, which is the parent of a run's first events.

@@ -6,16 +6,16 @@ use std::ops::RangeInclusive;
 
 const MINUTE_MICROS: u64 = 60_000_000;
 const DAY_MINUTES: u64 = 24 * 60;
-/// A leap day comes at least once in this many days.
+/// The search window, which is long enough to include a leap day.
 const DAYS_SEARCHED: u64 = 8 * 366;
 
 /// A parsed schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Schedule {
-    /// At each multiple of this many microseconds since 1970.
+    /// Fires at every multiple of this many microseconds since the Unix epoch.
     Every(u64),
-    /// A bit for each minute, hour, day of the month, month and day of the week. As in cron, a day
-    /// counts if either of its two fields names it, unless one of them begins with `*`.
+    /// Bitmasks for the minute, hour, day of month, month and day of week. As in cron, a day
+    /// matches if either day field matches, unless one of those fields starts with `*`.
     Cron { fields: [u64; 5], needs_both_days: bool },
 }
 
@@ -53,7 +53,7 @@ impl Schedule {
         }
     }
 
-    /// The first tick after a time.
+    /// Returns the first tick after the given timestamp.
     pub(crate) fn next(self, after: TxClock) -> Option<TxClock> {
         let ([minutes, hours, days, months, weekdays], needs_both_days) = match self {
             Schedule::Every(period) => return (after.0 / period + 1).checked_mul(period).map(TxClock),
@@ -74,7 +74,7 @@ impl Schedule {
     }
 }
 
-/// The bits of a field such as `*`, `*/15` or `1-5,7`.
+/// Parses a field such as `*`, `*/15` or `1-5,7` into a bitmask.
 fn field(text: &str, allowed: RangeInclusive<u64>) -> Result<u64, String> {
     let part = |part: &str| {
         let (range, step) = part.split_once('/').unwrap_or((part, "1"));

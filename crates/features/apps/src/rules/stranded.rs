@@ -1,9 +1,9 @@
 //! Recovery of delayed events that were written before the wall clock was set back.
 //!
-//! A delay that begins while the clock is five days ahead ends five days late. The key of such a
-//! *stranded* event shows that its delay began in the future. From the moment at which the event is
-//! found, the whole delay is measured again on the monotonic clock, and then the event is released.
-//! So it never runs early, even if the earlier time was the correct one.
+//! A delay that starts while the clock is five days ahead ends five days late. Such an event is
+//! *stranded*, and can be recognised because its key shows a delay that started in the future. Once
+//! the event is found, its full delay is restarted on the monotonic clock, after which it is
+//! released. It therefore never runs early, even if the original clock setting was correct.
 
 use super::rows::{between, later};
 use skein_model::TxClock;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The clocks of healthy peers differ by less than this.
+/// An upper bound on the clock skew between healthy peers.
 pub(crate) const TOLERANCE: Duration = Duration::from_secs(5);
 /// The maximum number of events in memory. A later search finds the rest.
 const FOUND_MAX: usize = 100_000;
@@ -20,17 +20,17 @@ const FOUND_MAX: usize = 100_000;
 /// The next step for the stranded events of a slice.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Read the keys from this one on, and pass them to [`Stranded::searched`].
+    /// Read keys starting at this key, and pass them to [`Stranded::searched`].
     Search(EventKey),
     /// Release this event, and call [`Stranded::released`].
     Release(EventKey),
 }
 
-/// The stranded events of one slice. One step runs at a time, so events keep their order. A step
-/// that fails is repeated.
+/// The stranded events in one slice. Steps run one at a time to preserve event order, and failed
+/// steps are retried.
 #[derive(Debug, Default)]
 pub(crate) struct Stranded {
-    /// The events, by the end of their delays.
+    /// The events, ordered by when their delays end.
     found: BTreeSet<(Instant, EventKey)>,
     /// The key at which the search continues.
     unsearched: Option<EventKey>,
@@ -58,7 +58,7 @@ impl Stranded {
         }
     }
 
-    /// Processes the next keys of the table. An empty `keys` marks the end.
+    /// Processes the next page of keys from the table. An empty page marks the end.
     pub(crate) fn searched(&mut self, keys: &[EventKey], wall: TxClock, now: Instant) {
         keys.iter().for_each(|key| self.see(*key, wall, now));
         self.unsearched = keys.last().map(|last| {
@@ -68,13 +68,14 @@ impl Stranded {
         });
     }
 
-    /// Forgets the event of a [`Step::Release`].
+    /// Removes an event after its [`Step::Release`] has completed.
     pub(crate) fn released(&mut self, key: EventKey, now: Instant) {
         let entry = self.found.iter().take_while(|(end, _)| *end <= now).find(|(_, it)| *it == key).copied();
         entry.map(|entry| self.found.remove(&entry));
     }
 
-    /// The step that is due. `written` is the cohort's time: events without a delay run up to it.
+    /// Returns the next step that is due. `written` is the cohort's timestamp, up to which events
+    /// without a delay are runnable.
     pub(crate) fn step(&mut self, written: TxClock, now: Instant) -> Option<Step> {
         if self.found.is_empty() && std::mem::take(&mut self.has_overflowed) {
             self.search_from(EventKey::default());

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The pause before a change is settled again, or by a peer that did not make it.
+/// The delay before retrying to settle a change, or before settling a change made by another peer.
 const SETTLE_AFTER: Duration = Duration::from_millis(200);
 
 /// The content of a deployment.
@@ -33,7 +33,7 @@ pub enum Upload {
     Manifest(Bytes),
 }
 
-/// Why an app was not changed.
+/// The reason that an app could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     /// The deployment is invalid, or rows could not be written.
@@ -109,7 +109,7 @@ impl Apps {
                 self.delete_code(code.iter()).await;
             }
             let app = app?;
-            // The worker that has checked the code takes the first call.
+            // Reuse the worker that validated the code for the first call.
             if let Some(worker) = worker
                 .filter(|_| app.version.code == code && app.version.manifest.limits == AppLimits::default())
             {
@@ -173,7 +173,7 @@ impl Apps {
         warnings
     }
 
-    /// Removes an app. Its waiting events are dropped.
+    /// Removes an app and drops its pending events.
     pub fn remove<'a>(&'a self, cell: &'a Cell, name: &'a str) -> BoxFuture<'a, Result<(), AdminError>> {
         Box::pin(async move {
             self.refresh(step_deadline()).await?;
@@ -296,7 +296,7 @@ fn unconfirmed(error: impl std::fmt::Display) -> AppError {
     AppError::Unknown(format!("the app has changed, but its triggers may not be in force yet: {error}"))
 }
 
-/// The job `settle-deployments`, which completes changes that the originating peer left unfinished.
+/// The `settle-deployments` job, which completes changes that the originating peer left unfinished.
 pub(super) struct SettleDeployments(pub(super) WeakApps);
 
 impl Job for SettleDeployments {

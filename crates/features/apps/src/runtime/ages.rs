@@ -1,9 +1,9 @@
 //! A replicated stopwatch, which measures the age of rows without relying on a wall clock.
 //!
-//! One row holds the time that the stopwatch has run, and the timestamps that the cell had reached
-//! at earlier readings. A peer that has seen one version of the row for a while, by its monotonic
-//! clock, adds that time with a conditional write. So no interval counts twice, and the stopwatch
-//! is never fast. It stands still while the cell is down.
+//! A single row holds the elapsed time and the cell timestamps recorded at earlier readings. A peer
+//! uses its monotonic clock to measure how long it has seen the same row version, and adds that
+//! interval with a conditional write. No interval is counted twice, so the stopwatch never runs
+//! fast. It is paused while the cell is down.
 
 use super::{Apps, WeakApps, step_deadline};
 use crate::rules::error::AppError;
@@ -28,16 +28,16 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// The latest timestamp that is certain to be `age` old. Zero if there is none.
+    /// The latest timestamp that is guaranteed to be at least `age` old, or zero if there is none.
     pub(super) fn older_than(&self, age: Duration) -> TxClock {
         self.ages.before(age, self.elapsed)
     }
 }
 
-/// A version of the stopwatch's row, and an instant at which it existed already.
+/// A version of the stopwatch row, and an instant at which that version was known to exist.
 pub(super) type Sighting = (TxClock, Instant);
 
-/// The job `measure-ages`.
+/// The `measure-ages` job.
 pub(super) struct MeasureAges {
     pub(super) apps: WeakApps,
     pub(super) seen: Option<Sighting>,

@@ -28,12 +28,12 @@ use tokio::time::{Instant, timeout_at};
 const DEPTH_MAX: u8 = 64;
 /// The default row limit of a scan.
 const SCAN_ROWS: usize = 1000;
-/// Larger rows are not prefetched again, because the next call may not need them.
+/// Rows larger than this are not prefetched again, because the next call may not need them.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 /// How far a built-in worker may overrun its CPU time limit before it is killed.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Why an attempt has no result.
+/// The reason that an attempt ended without a result.
 #[derive(Debug)]
 pub(super) enum Stop {
     /// A row changed, or the worker was gone before the attempt began. The attempt is not counted.
@@ -68,7 +68,7 @@ fn refuse_large(value: Option<&Value>) -> Result<(), Stop> {
     }
 }
 
-/// What a handler may do and see.
+/// A handler's execution context and permissions.
 pub(super) struct Scope {
     pub(super) state: Arc<CatalogState>,
     pub(super) app: Arc<App>,
@@ -77,7 +77,7 @@ pub(super) struct Scope {
     /// The timestamp of all reads, or `None` to read the current state.
     pub(super) snapshot: Option<TxClock>,
     pub(super) may_write: bool,
-    /// The hash of the row that the call is about.
+    /// The hash of the call's target row.
     pub(super) home: Option<u32>,
     pub(super) depth: u8,
     /// The attempt's deadline.
@@ -168,7 +168,7 @@ impl Scope {
         Caller::of(&self.user, event.split_once('@').filter(|(app, _)| *app != self.app.name)?.0)
     }
 
-    /// The handlers that get an event that this app sends.
+    /// Returns the handlers that receive an event sent by this app.
     pub(super) fn recipients(&self, name: &str) -> Result<Vec<Listener>, Stop> {
         if DEPTH_MAX <= self.depth + 1 {
             return Err(AppError::TooLarge(format!("a chain of events has at most {DEPTH_MAX} links")).into());
@@ -190,11 +190,11 @@ impl Scope {
     }
 }
 
-/// An attempt whose worker may still run.
+/// An attempt whose worker may still be running.
 pub(super) struct Attempt<'a> {
     apps: &'a Apps,
     pub(super) scope: Scope,
-    /// The calls before this one that share its commit.
+    /// The draft from earlier calls that share this call's commit.
     earlier: &'a Draft,
     pub(super) draft: Draft,
     pub(super) replies: Vec<Value>,
@@ -410,7 +410,7 @@ impl<'a> Attempt<'a> {
         self.check_limits()
     }
 
-    /// Like [`Attempt::check_limits`], and cheap enough for each item of a report.
+    /// Like [`Attempt::check_limits`], but cheap enough to call for every item in a report.
     fn check_limits_soon(&self) -> Result<(), Stop> {
         let Draft { writes, emits, bytes, .. } = &self.draft;
         let is_within = writes.len().max(emits.len()) <= BATCH_OPS_MAX && *bytes <= BATCH_BYTES_MAX;
@@ -469,7 +469,7 @@ impl<'a> Attempt<'a> {
         if self.draft.reads.get(row).or(self.earlier.reads.get(row)).is_some_and(|before| *before != seen) {
             return Err(Stop::Again);
         }
-        // The key may share the memory of a whole scan.
+        // Copy the key, which could otherwise pin an entire scan buffer.
         self.draft.reads.insert((row.0, Bytes::copy_from_slice(&row.1)), seen);
         self.draft.bytes += row.1.len();
         Ok(())
@@ -537,7 +537,8 @@ impl<'a> Attempt<'a> {
         Ok(Object::new().raw("rows", &array(rows)).end())
     }
 
-    /// A new key whose row lies in the cohort of the call, in cells of up to 256 cohorts.
+    /// Generates a key that maps to the call's cohort, provided that the cell has at most 256
+    /// cohorts.
     fn draw_key(&mut self, name: &str) -> Result<Bytes, Stop> {
         let table = self.scope.table(name)?;
         self.asked.draws_for.get_or_insert_with(|| name.to_owned());

@@ -1,8 +1,8 @@
 //! Executes calls, with per-key serialization and group commit, and accepts the events that clients
 //! send.
 //!
-//! Calls with the same key take turns at the leader of its row. Those that wait together run one
-//! after the other, each on the writes of those before it, and share one commit.
+//! Calls with the same key are serialised on the leader for that row. Calls that are queued
+//! together run sequentially, each seeing the writes of earlier calls, and share one commit.
 
 use super::Apps;
 use super::attempt::{Attempt, Scope, Stop};
@@ -28,11 +28,11 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// No more calls join a commit after this time, or beyond these row and byte limits.
+/// Time, row and byte limits after which no more calls are added to a shared commit.
 const SHARED_WITHIN: Duration = Duration::from_millis(5);
 const SHARED_ROWS_MAX: usize = 1000;
 const SHARED_BYTES_MAX: usize = 1 << 20;
-/// The minimum timeout of a commit.
+/// The minimum commit timeout.
 const COMMIT_WITHIN: Duration = Duration::from_secs(1);
 /// How long the reply to a forwarded call is kept, in case the forwarding peer retries.
 const FORWARDED_KEPT: Duration = Duration::from_secs(600);
@@ -56,7 +56,7 @@ pub enum CallMode {
 /// A client's request to `app@name`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallRequest {
-    /// The app.
+    /// The app name.
     pub app: String,
     /// The name of a handler, or of an event to which handlers subscribe.
     pub name: String,
@@ -64,9 +64,9 @@ pub struct CallRequest {
     pub key: Option<Bytes>,
     /// The handler's argument.
     pub data: Value,
-    /// The client's user.
+    /// The calling user's name.
     pub user: String,
-    /// The same user, for checks at the leader and when a queued call runs.
+    /// The caller's identity, for permission checks on the leader and when a queued call runs.
     pub caller: Option<Caller>,
     /// The version of the access list that authorised the request.
     pub access_version: u64,
@@ -99,8 +99,8 @@ pub(super) struct RoutedCall {
     /// A client can choose its run's ID, but must not be able to control the random numbers that
     /// way.
     seed: u128,
-    /// Whether another peer may also run the call. A row of its run then ensures that only one peer
-    /// commits.
+    /// Whether another peer may also run the call. If so, a row in the run record ensures that only
+    /// one peer commits.
     is_forwarded: bool,
     /// Whether another peer may be running the call. If so, even a failure must be committed.
     is_ambiguous: bool,
@@ -147,7 +147,7 @@ struct PendingCall {
 
 type LaneName = (String, u32);
 
-/// The calls that wait for their turn, by app and hash. A lane is here while its task runs.
+/// The queued calls, keyed by app and hash. A lane has an entry while its task is running.
 #[derive(Default)]
 pub(super) struct Lanes(Mutex<BTreeMap<LaneName, VecDeque<PendingCall>>>);
 
@@ -156,10 +156,10 @@ pub(super) struct Lanes(Mutex<BTreeMap<LaneName, VecDeque<PendingCall>>>);
 struct Turn {
     calls: Vec<(PendingCall, Result<Called, AppError>)>,
     draft: Draft,
-    /// The rows of runs and events.
+    /// Operations on run and event rows.
     own_ops: Vec<RowOp>,
     author: Option<UserNumber>,
-    /// Whether a handler has written or emitted.
+    /// Whether any handler has written a row or emitted an event.
     has_effects: bool,
 }
 
@@ -210,7 +210,7 @@ impl Apps {
         })
     }
 
-    /// Runs a call for another peer, unless that peer has missed a change of the access list.
+    /// Runs a call forwarded by another peer, unless that peer's access list is out of date.
     pub(super) async fn call_forwarded(
         &self,
         call: RoutedCall,
@@ -537,7 +537,7 @@ impl Apps {
         }
     }
 
-    /// Adds the events of a call to its transaction, and the rows of its run if it needs them.
+    /// Adds a call's events to its transaction, along with the run's rows if needed.
     fn record(
         &self,
         call: &RoutedCall,

@@ -13,13 +13,13 @@ use skein_model::apps::{App, ChangedValue, EventKey, RowChange};
 use skein_model::system_tables::DEAD_LETTERS;
 use skein_model::{Expect, RowOp, TxClock, WriteOp, row_hash};
 
-/// The rows and bytes that are read at once.
+/// The page size, in rows and bytes.
 const PAGE: (usize, usize) = (1000, 4 << 20);
 
 /// The progress of a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replayed {
-    /// The number of rows that have become events.
+    /// The number of rows replayed as events.
     pub rows: usize,
     /// The key from which to resume, or `None` at the end.
     pub next: Option<Bytes>,
@@ -34,7 +34,7 @@ fn event_of(row: &ScanRow) -> Result<Event, AppError> {
 }
 
 impl Apps {
-    /// The first 1,000 dead letters of each of an app's handlers.
+    /// Lists the first 1,000 dead letters for each of an app's handlers.
     pub fn dead<'a>(&'a self, app: &'a App) -> BoxFuture<'a, Result<Vec<DeadEvent>, AppError>> {
         Box::pin(async move {
             let mut dead = Vec::new();
@@ -61,8 +61,8 @@ impl Apps {
         })
     }
 
-    /// Removes one or all of an app's dead letters, and returns their number. With `retries`, they
-    /// run again under the active version, detached from their runs.
+    /// Removes one or all of an app's dead letters, and returns the number removed. If `retries` is
+    /// set, they are rerun with the active version, detached from their runs.
     pub fn clear_dead<'a>(
         &'a self,
         app: &'a App,

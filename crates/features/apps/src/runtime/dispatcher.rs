@@ -20,20 +20,20 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 
-/// The interval at which a peer with apps checks what it leads.
+/// How often a peer with apps checks which slices it leads.
 const LOOK: Duration = Duration::from_millis(100);
-/// The longest sleep of a dispatcher. The clock may jump meanwhile.
+/// The maximum time that a dispatcher sleeps, because the clock may jump in the meantime.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
-/// The number of keys that are read at once.
+/// The number of keys fetched per read.
 const KEYS_AT_ONCE: usize = 2048;
 /// The maximum numbers of concurrent events and of concurrent change batches, per handler and
 /// slice.
 const EVENTS_AT_ONCE: usize = 256;
 const LISTS_AT_ONCE: usize = 2;
 
-/// The result of a task of a dispatcher.
+/// The result of a dispatcher task.
 enum Done {
-    /// Event outcomes, with the version of the apps at which the task began.
+    /// Event outcomes, with the app state version at which the task started.
     Handled(QueueId, u32, Vec<(EventKey, Handled)>),
     Counted(QueueId, u64),
     /// The results of a [`Step`].
@@ -54,7 +54,7 @@ struct Dispatcher {
     stranded: Stranded,
     /// Whether a step for the stranded events is running.
     is_in_step: bool,
-    /// The version of the apps that all waiting lanes have seen.
+    /// The app state version that all waiting lanes have seen.
     version: u32,
 }
 
@@ -64,7 +64,7 @@ impl Drop for Dispatcher {
     }
 }
 
-/// The job `dispatch-events`, which keeps a dispatcher running for each slice that this peer leads.
+/// The `dispatch-events` job, which keeps a dispatcher running for each slice that this peer leads.
 pub(super) struct DispatchEvents {
     apps: WeakApps,
     running: Vec<(LedSlice, JoinHandle<()>)>,
@@ -122,8 +122,8 @@ fn event_keys(rows: &[ScanRow]) -> Vec<EventKey> {
 }
 
 impl Dispatcher {
-    /// Runs until it may have missed an event, or the wall clock is set back. Its successor then
-    /// has no timers of the old clock, and searches for stranded events.
+    /// Runs until the dispatcher may have missed an event or the wall clock is set back. The
+    /// replacement dispatcher starts without stale timers, and searches for stranded events.
     async fn run(mut self, mut arrivals: EventArrivals) -> Result<(), RequestError> {
         let (mut from, mut latest) = (EventKey::default(), self.apps.now());
         while let Some(first) = self.keys(from, None, 1).await?.pop() {

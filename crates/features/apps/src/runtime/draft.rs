@@ -79,13 +79,14 @@ impl Draft {
         self.emits.clear();
     }
 
-    /// Whether a trigger or an index would miss a write of this transaction, if it shared a commit
-    /// with the next one.
+    /// Whether a trigger or index would miss one of this transaction's writes if it shared a commit
+    /// with `next`.
     pub(super) fn is_hidden_by(&self, next: &Draft, state: &CatalogState) -> bool {
         next.writes.keys().any(|row @ (table, _)| {
             let mut indexes = state.schema.indexes(*table).map(|(_, index)| index);
             let Some(hidden) = self.written(row) else {
-                // A row that exists may give up a unique value that this transaction must not have.
+                // Overwriting an existing row may release a unique value, which would hide a
+                // uniqueness violation in this transaction.
                 let first = self.writes.range((*table, Bytes::new())..).next();
                 return indexes.any(|index| index.is_unique)
                     && !matches!(next.reads.get(row), Some((_, false)))
@@ -101,7 +102,7 @@ impl Draft {
         })
     }
 
-    /// Adds a transaction that has seen this one's writes.
+    /// Merges in a later transaction that has seen this transaction's writes.
     pub(super) fn absorb(&mut self, next: Draft) {
         self.reads.extend(next.reads);
         self.writes.extend(next.writes);
@@ -110,7 +111,7 @@ impl Draft {
         self.scanned += next.scanned;
     }
 
-    /// The operations of the commit.
+    /// Converts the draft into the operations to commit.
     pub(super) fn into_ops(mut self) -> Vec<RowOp> {
         let expect = |(time, is_live): Seen| vec![Expect::unchanged(is_live.then_some(time))];
         let mut ops = Vec::with_capacity(self.writes.len() + self.reads.len());
@@ -148,7 +149,7 @@ impl Apps {
         Ok(true)
     }
 
-    /// The hash of the row that a key names for an app.
+    /// The row hash for a key in an app's table.
     pub(super) fn hash_of(&self, app: &skein_model::apps::App, key: &[u8]) -> u32 {
         let catalog = self.0.catalog.borrow();
         let table = app.version.manifest.table.as_deref().and_then(|name| catalog.schema.table(name));
@@ -181,7 +182,7 @@ impl Apps {
             let event =
                 Event { place, depth, not_before, caller, ..Event::new(first, Input::Data(data), key) };
             if planted::is(Bug::PeerDueTime) && due <= now {
-                // The call has come through a peer whose clock is up to a second behind.
+                // The call came through a peer whose clock is up to a second behind.
                 return event.op(EventKey { due: TxClock(now.0 - first_id % 1_000_000), ..first });
             }
             event.op(if now < due { first } else { first.placeholder() })

@@ -1,7 +1,7 @@
 //! Event processing with at-least-once execution, exactly-once effects, and retries with
-//! exponential backoff. The transaction with a handler's effects also deletes its event, and
-//! requires that the event is as it was read. So the effects happen once, however often the handler
-//! runs.
+//! exponential backoff. The transaction that commits a handler's effects also deletes the event,
+//! provided that the event is unchanged since it was read. The effects are therefore applied once,
+//! no matter how many times the handler runs.
 
 use super::attempt::{Attempt, Scope, Stop};
 use super::draft::{Draft, Emitted};
@@ -30,21 +30,21 @@ use tokio::time::{Instant, sleep, timeout};
 const ATTEMPTS_MAX: u8 = 8;
 /// The initial and maximum retry delay. The delay grows fourfold after each failure.
 const RETRY: std::ops::Range<Duration> = Duration::from_millis(100)..Duration::from_secs(300);
-/// The pause when the cell cannot serve an event.
+/// The retry delay when the cell cannot serve an event.
 const PAUSE: Duration = Duration::from_millis(300);
-/// After this many conflicts an event lets others run.
+/// After this many conflicts, an event yields to other events.
 const CONFLICTS_MAX: u32 = 8;
 /// After this long without a worker, an event checks whether it still needs to run.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// A commit gets this much more time for each row, which may have unique values to claim.
+/// The additional commit timeout per row, because each row may need to claim unique values.
 const COMMIT_TIME_PER_ROW: Duration = Duration::from_millis(3);
 
-/// The pause after this many failed attempts.
+/// The backoff after the given number of failed attempts.
 fn pause_after(attempts: u8) -> Duration {
     RETRY.end.min(RETRY.start * 4u32.pow(u32::from(attempts.clamp(1, ATTEMPTS_MAX)) - 1))
 }
 
-/// An event as it was read.
+/// An event as read from its row.
 #[derive(Debug, Clone)]
 pub(super) struct StoredEvent {
     pub(super) key: EventKey,
@@ -100,7 +100,7 @@ struct Carried {
 }
 
 impl Apps {
-    /// Runs events of one queue in order. A read at a timestamp before `written` may miss them.
+    /// Runs events from one queue in order. A read at a timestamp before `written` may miss them.
     pub(super) async fn handle(self, keys: Vec<EventKey>, written: TxClock) -> Vec<(EventKey, Handled)> {
         let all = |handled| keys.iter().map(|key| (*key, handled)).collect();
         if 1 < keys.len() {
@@ -163,7 +163,7 @@ impl Apps {
         }
     }
 
-    /// Another key in the same lane, which is due after a delay.
+    /// Generates a new key in the same lane that is due after `delay`.
     fn new_key(&self, old: EventKey, now: TxClock, delay: Duration) -> EventKey {
         EventKey { due: later(now, delay), id: self.0.cell.random_u64(), since: now, ..old }
     }
@@ -214,7 +214,7 @@ impl Apps {
         }
     }
 
-    /// Fails if the sender of a call has been revoked, or has lost the permission.
+    /// Fails if the caller has been revoked or no longer has permission to make the call.
     pub(super) async fn check_caller(&self, caller: Option<&Caller>) -> Result<(), AppError> {
         let Some(caller) = caller.filter(|it| it.version != self.state().access.version()) else {
             return Ok(());
@@ -244,7 +244,8 @@ impl Apps {
         if now < not_before && not_before == key.due {
             return Ok(Handled::NotDue);
         }
-        // If more than the whole pause is left, the clock has been set back since the failure.
+        // If the remaining time exceeds the full backoff, the clock has been set back since the
+        // failure.
         let is_redeployed =
             stored.event.attempts != 0 && stored.event.failed_version < owner.app.version.number;
         if !is_redeployed
@@ -594,8 +595,8 @@ impl Apps {
         }
     }
 
-    /// The operations that create the events that an event has emitted. They join its run, or begin
-    /// one, so that their number is limited.
+    /// Builds the operations that create an event's child events. The children join the event's
+    /// run, or start a new run, so that their number is bounded.
     fn children(&self, owner: &Owner, event: &mut Event, mut emits: Vec<Emitted>) -> Vec<RowOp> {
         if emits.is_empty() {
             return Vec::new();
@@ -623,7 +624,7 @@ impl Apps {
         if delayed.is_empty() { Vec::new() } else { self.begin_run(app, parent, delayed, false).1 }
     }
 
-    /// The operations that begin a run below an event with this hash and depth.
+    /// Builds the operations that start a run under a parent event with the given hash and depth.
     pub(super) fn begin_run(
         &self,
         app: &App,
@@ -642,7 +643,7 @@ impl Apps {
         (run, ops)
     }
 
-    /// The operation that creates the first tick of a schedule after a time.
+    /// Builds the operation that creates a schedule's first tick after the given timestamp.
     pub(super) fn next_tick(&self, app: &App, handler: &str, since: u32, after: TxClock) -> Option<RowOp> {
         let due = Schedule::parse(app.version.manifest.handlers.get(handler)?.schedule.as_ref()?)
             .ok()?
@@ -653,7 +654,7 @@ impl Apps {
     }
 }
 
-/// How long one transaction or step of an event may take.
+/// The time limit for each transaction or step when processing an event.
 pub(super) fn time_allowed(scope: &Scope) -> Duration {
     Duration::from_secs(u64::from(scope.version.manifest.limits.worker_seconds) + 5)
 }

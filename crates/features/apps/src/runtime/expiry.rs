@@ -1,4 +1,4 @@
-//! Garbage collection of run records and dead letters, by their age.
+//! Age-based garbage collection of run records and dead letters.
 //!
 //! A TTL is unsuitable, because it follows the wall clock. If the clock jumped ahead, a call's
 //! record would expire, and a retry would run the call again. The wall clock therefore only selects
@@ -14,13 +14,13 @@ use skein_model::{Expect, RowOp, TableId, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The shortest pause between two passes.
+/// The minimum interval between passes.
 const PERIOD: Duration = Duration::from_secs(60);
 const DEAD_LETTERS_KEPT: Duration = Duration::from_secs(14 * 86_400);
-/// How long an unfinished run stays after its events are detached. An attempt that began before
-/// may still write a row of the run, and a workflow of 1,000 steps is one attempt.
+/// How long an unfinished run is retained after its events are detached. An attempt that started
+/// earlier may still write to the run's rows, and a single attempt can cover a 1,000-step workflow.
 const DETACHED_KEPT: Duration = Duration::from_secs(86_400);
-/// The number of rows that are read, or deleted, at once.
+/// The number of rows read or deleted per batch.
 const PAGE: usize = 1000;
 
 fn deletion(table: TableId, row: &ScanRow) -> RowOp {
@@ -28,7 +28,7 @@ fn deletion(table: TableId, row: &ScanRow) -> RowOp {
     RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..op }
 }
 
-/// The job `expire-runs`.
+/// The `expire-runs` job.
 pub(super) struct ExpireRuns(pub(super) WeakApps);
 
 impl Job for ExpireRuns {

@@ -1,5 +1,5 @@
-//! Mark-and-sweep garbage collection of the code that neither a version in the catalog nor a
-//! waiting workflow uses.
+//! Mark-and-sweep garbage collection of code that is not referenced by any version in the catalog
+//! or by any waiting workflow.
 
 use super::pools::{CODE_PREFIX, code_key};
 use super::{Apps, WeakApps, step_deadline, value_bytes, with_prefix};
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Far longer than a deployment takes to enter the catalog, or a workflow to commit its first step.
 const PERIOD: Duration = Duration::from_secs(30 * 60);
 
-/// The job `delete-old-code`.
+/// The `delete-old-code` job.
 pub(super) struct DeleteOldCode {
     apps: WeakApps,
     /// The keys of code that the catalog did not reference in the last pass.
@@ -62,7 +62,7 @@ impl Apps {
             unlisted.remove(&code_key(&code));
         }
         let mut unused = &unlisted & candidates;
-        // One snapshot, because a workflow moves to another key whenever it sleeps.
+        // Scan a single snapshot, because a workflow moves to a new key whenever it sleeps.
         let mut events = self.0.cell.scan(with_prefix(APP_EVENTS, b""), step_deadline()).await?;
         while !unused.is_empty()
             && let rows @ [_, ..] = &events.next(1000, 1 << 20).await?[..]

@@ -1,4 +1,4 @@
-//! RPCs between the runtimes of peers: forwarded calls, borrowed workers, and statistics.
+//! RPCs between app runtimes on different peers: forwarded calls, borrowed workers and statistics.
 
 use super::calls::{Called, RoutedCall};
 use super::stats::PeerFigures;
@@ -18,9 +18,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// How long a peer holds a request for a worker.
+/// How long a borrow request waits for a worker to become available.
 const LEND_WITHIN: Duration = Duration::from_secs(1);
-/// A worker that its borrower has not used for this long is taken back.
+/// A borrowed worker is reclaimed after being unused for this long.
 const LOAN_LASTS: Duration = Duration::from_secs(30);
 /// The timeout for fetching a peer's statistics.
 const FIGURES_WITHIN: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ const FIGURES_WITHIN: Duration = Duration::from_secs(2);
 enum PeerRequest {
     /// The response is `Result<Called, AppError>`.
     Call(Box<RoutedCall>, Duration),
-    /// The peer has external workers of an app.
+    /// Announces that a peer has external workers for an app.
     Announce(String, HostId),
     /// Borrows an external worker. The response is the ID of the loan, if any.
     Borrow(String),
@@ -43,19 +43,19 @@ enum PeerRequest {
     Log(String, u64),
 }
 
-/// The workers that other peers have borrowed, each with the moment of its last use.
+/// The workers lent to other peers, each with the time it was last used.
 #[derive(Default)]
 pub(super) struct BorrowedWorkers(Mutex<BTreeMap<u64, (Lease, Instant)>>);
 
 impl BorrowedWorkers {
-    /// Takes back the workers whose borrowers have gone.
+    /// Reclaims workers that their borrowers have abandoned.
     pub(super) fn tidy(&self) {
         locked(&self.0).retain(|_, (_, used)| used.elapsed() < LOAN_LASTS);
     }
 }
 
 fn encode(message: &impl Serialize) -> Bytes {
-    // Writing to memory does not fail.
+    // Writing to memory cannot fail.
     postcard::to_stdvec(message).unwrap_or_default().into()
 }
 
@@ -135,7 +135,7 @@ impl Apps {
         self.ask(leader, &PeerRequest::Call(Box::new(call), within), deadline).await
     }
 
-    /// Tells the other peers that this one has external workers of an app.
+    /// Notifies the other peers that this peer has external workers for an app.
     pub(super) fn announce(&self, app: &str) {
         let me = self.0.cell.host();
         for host in self.state().members.keys().filter(|host| **host != me) {
@@ -184,7 +184,7 @@ fn boxed_answer(apps: Apps, request: Bytes) -> BoxFuture<'static, Bytes> {
     Box::pin(answer(Some(apps), request))
 }
 
-/// An external worker whose request waits at another peer.
+/// An external worker that is long-polling another peer.
 struct BorrowedWorker {
     apps: Apps,
     host: HostId,

@@ -18,17 +18,18 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 const ROUND: Duration = Duration::from_secs(1);
 /// How long an announcement remains valid.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(3);
-/// The pause after a worker could not be started.
+/// The retry delay after a worker fails to start.
 const LAUNCH_PAUSE: Duration = Duration::from_millis(200);
 
-/// An app, and the ID of its code unless the workers are external.
+/// The app name and code ID. Pools of external workers have no code ID.
 type PoolName = (String, Option<u64>);
 
-/// The pools of this peer.
+/// This peer's worker pools.
 #[derive(Default)]
 pub(super) struct Pools {
     pools: Mutex<BTreeMap<PoolName, Arc<Pool>>>,
-    /// When each peer last announced workers of an app, and whether this one is borrowing there.
+    /// When each peer last announced workers for an app, and whether this peer is borrowing from
+    /// it.
     lenders: Mutex<BTreeMap<(String, HostId), (Instant, bool)>>,
 }
 
@@ -45,7 +46,7 @@ impl Pools {
 
 pub(super) const CODE_PREFIX: &str = "code/";
 
-/// The key of code in [`APP_CODE`].
+/// The key under which the code is stored in [`APP_CODE`].
 pub(super) fn code_key(code: &Code) -> Bytes {
     format!("{CODE_PREFIX}{:016x}", code.id).into()
 }
@@ -77,7 +78,7 @@ impl Apps {
         loop {
             if tidied.is_none_or(|at| ROUND <= at.elapsed()) {
                 tidied = Some(Instant::now());
-                // The workers of a replaced version are rarely needed again.
+                // Workers for a superseded version are rarely needed again.
                 let is_current =
                     self.known_app(app).is_ok_and(|it| it.version.code.map(|it| it.id) == name.1);
                 pool.tidy(if is_current || code.is_none() { IDLE_MAX } else { 2 * ROUND });
@@ -98,7 +99,8 @@ impl Apps {
                     let launched = self.launch(app, &pool, code, limits).await;
                     if let Err(why) = &launched {
                         tracing::warn!(app, why, "cannot start a worker");
-                        // A single worker may have been killed by chance.
+                        // A single failure is inconclusive, because the worker may have been killed
+                        // for an unrelated reason.
                         if has_failed && pool.workers() == 0 {
                             pool.fail(&format!("no worker can be started: {why}"));
                         }
@@ -141,7 +143,7 @@ impl Apps {
                 }
                 locked(&apps.0.pools.lenders).entry(lender).and_modify(|(_, borrows)| *borrows = false);
                 if is_lending {
-                    // A waiter may have come a moment ago.
+                    // A waiter may have just arrived.
                     pool.wake();
                 }
             }));

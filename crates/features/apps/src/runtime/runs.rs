@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The minimum and maximum polling interval for a run whose events finish on other peers.
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_millis(250);
-/// The rows of a larger run are counted before they are read.
+/// For runs with more events than this, the rows are counted before they are read.
 const FEW_EVENTS: u64 = 32;
 
 /// The runs that have waiters on this peer.
@@ -24,14 +24,14 @@ const FEW_EVENTS: u64 = 32;
 pub(super) struct RunWatchers(Mutex<BTreeMap<RunId, watch::Sender<()>>>);
 
 impl RunWatchers {
-    /// Tells the watchers of a run that one of its events has ended.
+    /// Notifies a run's watchers that one of its events has finished.
     pub(super) fn notify(&self, run: RunId) {
         if let Some(watchers) = locked(&self.0).get(&run) {
             watchers.send_replace(());
         }
     }
 
-    /// Forgets the runs without watchers.
+    /// Removes the entries for runs that have no watchers.
     pub(super) fn tidy(&self) {
         locked(&self.0).retain(|_, watchers| !watchers.is_closed());
     }
@@ -77,7 +77,7 @@ impl Apps {
             .map_err(|_| AppError::TimedOut("the run could not be stopped; try again".to_owned()))
     }
 
-    /// The head of a run.
+    /// Reads a run's head row.
     pub(super) async fn head(&self, run: RunId) -> Result<Option<RunHead>, AppError> {
         let read = self.read(APP_RUNS, run.key(&[]), None, super::step_deadline()).await?;
         read.value.as_ref().map(RunHead::decode).transpose()

@@ -1,4 +1,4 @@
-//! The metrics, logs and alerts of apps.
+//! App metrics, logs and alerts.
 
 use super::attempt::Stop;
 use super::draft::Emitted;
@@ -30,7 +30,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 /// The number of one-second rounds between checks for dead letters.
 const DEAD_EVERY: u32 = 10;
 
-/// The events of one handler in one slice.
+/// The queue depth for one handler in one slice.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Depth {
     pub(super) waiting: u64,
@@ -89,7 +89,7 @@ pub(super) struct HandlerStats {
     failed: Counter,
 }
 
-/// Counts as running until it is dropped.
+/// A guard that counts an invocation as running until it is dropped.
 pub(super) struct Running(Arc<HandlerStats>);
 
 impl Drop for Running {
@@ -114,7 +114,7 @@ impl HandlerStats {
         change(&mut windows)
     }
 
-    /// Counts calls or events that have ended together.
+    /// Records calls or events that finished together.
     pub(super) fn record(&self, took: Duration, count: u64) {
         self.done.increment(count);
         self.with(|(_, window, _)| {
@@ -137,7 +137,7 @@ impl HandlerStats {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct PeerFigures {
     workers: u64,
-    /// The events that wait, the number that run, and the activity.
+    /// Each handler's queue depth, number of running events, and activity.
     handlers: BTreeMap<QueueId, (Depth, u64, Activity)>,
 }
 
@@ -145,7 +145,7 @@ pub(super) struct PeerFigures {
 pub(super) struct Stats {
     handlers: Mutex<BTreeMap<QueueId, Arc<HandlerStats>>>,
     depths: Mutex<Vec<(Slice, BTreeMap<QueueId, Depth>)>>,
-    /// The last reason why events of a queue could not run, and when that was.
+    /// The most recent reason that each queue was blocked, and when it was recorded.
     obstacles: Mutex<BTreeMap<QueueId, (String, Instant)>>,
     logs: Mutex<BTreeMap<String, VecDeque<LogLine>>>,
 }
@@ -168,7 +168,7 @@ impl Stats {
             .clone()
     }
 
-    /// Counts a call or an attempt of an event, and logs its failure.
+    /// Records a call or event attempt, and logs it if it failed.
     pub(super) fn ended(&self, apps: &Apps, app: &App, name: &str, took: Duration, error: Option<&AppError>) {
         let stats = self.handler(app, name);
         let Some(error) = error.filter(|it| !matches!(it, AppError::Refused { .. })) else {
@@ -341,7 +341,7 @@ impl Apps {
     }
 }
 
-/// The job `watch-queues`, which keeps the metrics and alerts of this peer's queues up to date.
+/// The `watch-queues` job, which updates the metrics and alerts for this peer's queues.
 pub(super) struct WatchQueues {
     apps: WeakApps,
     round: u32,

@@ -35,7 +35,7 @@ pub(super) struct Fetches {
 }
 
 impl Fetches {
-    /// Whether a response has come since the last call.
+    /// Whether a response has arrived since this method was last called.
     pub(super) fn take_news(&mut self) -> bool {
         std::mem::take(&mut self.has_news)
     }
@@ -46,14 +46,14 @@ impl Fetches {
 struct Position {
     /// The number of steps passed.
     passed: usize,
-    /// The step being executed, and the number of its requests.
+    /// The current step and the number of requests that it has made.
     open: Option<(String, usize)>,
 }
 
 /// The action to take after a workflow's request.
 enum Next {
     Answer(Bytes),
-    /// The workflow has given up its worker.
+    /// The workflow has released its worker.
     Wait(Handled),
 }
 
@@ -184,7 +184,7 @@ impl Apps {
                 event.flow.steps.push((name, NOTHING));
             }
         }
-        // A workflow that has begun runs to its end, even if its caller is revoked.
+        // Once started, a workflow runs to completion even if its caller is revoked.
         (event.attempts, event.caller) = (0, None);
         let has_fetched = fetches.step == position.passed && !fetches.answers.is_empty();
         event.flow.has_effects |= has_fetched || event.flow.awaits.is_some() || attempt.draft.has_effects();
@@ -256,8 +256,8 @@ impl Apps {
         Err(Stop::Again)
     }
 
-    /// Waits a moment for the run that a workflow has called, and commits its replies. If it takes
-    /// longer, the workflow sleeps for a quarter of the time that it has waited.
+    /// Waits briefly for the run that a workflow has called, and commits its replies. If the run is
+    /// still in progress, the workflow sleeps for a quarter of the time that it has already waited.
     pub(super) async fn await_callee(&self, owner: &Owner, mut stored: StoredEvent) -> Result<Handled, Stop> {
         let Some((run, name, since)) = stored.event.flow.awaits.clone() else { return Err(Stop::Again) };
         let waited = between(since, self.now());

@@ -1,5 +1,5 @@
-//! External workers, which fetch calls by HTTP long polling. Each open request is one worker for
-//! one call.
+//! External workers, which fetch calls by HTTP long polling. Each open request acts as a worker for
+//! a single call.
 
 use super::{Pool, Worker, WorkerError, WorkerKind};
 use crate::rules::protocol::{Call, Report, STOP, ToWorker};
@@ -31,7 +31,7 @@ pub enum Reported {
 /// Receives a report, with a channel for responding to the HTTP request that carried it.
 type Inbox = oneshot::Sender<(Bytes, oneshot::Sender<ToWorker>)>;
 
-/// The attempts that wait for a report, by app and ID.
+/// The attempts that are waiting for a report, keyed by app and ID.
 #[derive(Clone, Default)]
 pub(crate) struct PendingAttempts(Arc<Mutex<Inboxes>>);
 

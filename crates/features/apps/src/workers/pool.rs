@@ -17,11 +17,12 @@ const STOPS_WITHIN: Duration = Duration::from_secs(1);
 /// Where a worker comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WorkerKind {
-    /// A process of this peer.
+    /// A child process of this peer.
     BuiltIn,
-    /// A long poll at this peer. It handles one call.
+    /// A long-poll request to this peer, which handles a single call.
     External,
-    /// A long poll at another peer, to which it must be returned unless it is used immediately.
+    /// A long-poll request to another peer. The worker must be returned unless it is used
+    /// immediately.
     Borrowed,
 }
 
@@ -55,11 +56,11 @@ struct Member {
 
 #[derive(Default)]
 struct Counts {
-    /// The workers of this peer, free or not.
+    /// The number of workers on this peer, whether idle or busy.
     workers: AtomicUsize,
     /// Whether the pool cannot grow, so that waiters need not request another worker.
     is_full: AtomicBool,
-    /// Whether an external worker has come since this was last reset.
+    /// Whether an external worker has polled since this flag was last reset.
     was_offered: AtomicBool,
     wanted: Notify,
 }
@@ -82,7 +83,8 @@ struct PoolState {
     turn: usize,
 }
 
-/// The workers that have one version of an app's code, or the external ones of an app.
+/// A pool that contains either the workers for one version of an app's code, or an app's external
+/// workers.
 #[derive(Default)]
 pub(crate) struct Pool {
     state: Mutex<PoolState>,
@@ -137,7 +139,7 @@ impl Pool {
         }
     }
 
-    /// A worker, if one is free.
+    /// Takes an idle worker, if there is one.
     pub(crate) fn try_take(self: &Arc<Pool>) -> Option<Lease> {
         self.take_free(&mut locked(&self.state))
     }
@@ -158,35 +160,36 @@ impl Pool {
         receiver.await.unwrap_or_else(|_| Err("the peer is stopping".to_owned()))
     }
 
-    /// Ends the wait in [`Pool::woken`].
+    /// Wakes the task waiting in [`Pool::woken`].
     pub(crate) fn wake(&self) {
         self.counts.wanted.notify_one();
     }
 
-    /// Waits until the pool may need another worker. If it `is_full`, only a lost worker counts.
+    /// Waits until the pool may need another worker. If `is_full` is set, waits for a worker to be
+    /// lost.
     pub(crate) async fn woken(&self, is_full: bool) {
         self.counts.is_full.store(is_full, Ordering::Relaxed);
         self.counts.wanted.notified().await;
     }
 
-    /// Whether a call or an event of this peer waits.
+    /// Whether a local call or event is waiting for a worker.
     pub(crate) fn is_wanted(&self) -> bool {
         let state = locked(&self.state);
         state.waiting[..Waiter::Peer as usize].iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
-    /// Tells all waiters why no worker can be started.
+    /// Fails all waiters with the reason that no worker can be started.
     pub(crate) fn fail(&self, why: &str) {
         let waiting = std::mem::take(&mut locked(&self.state).waiting);
         waiting.into_iter().flatten().for_each(|waiter| drop(waiter.send(Err(why.to_owned()))));
     }
 
-    /// The number of this peer's workers, free or not.
+    /// The number of workers on this peer, whether idle or busy.
     pub(crate) fn workers(&self) -> usize {
         self.counts.workers.load(Ordering::Relaxed)
     }
 
-    /// Whether an external worker has come since the last call.
+    /// Whether an external worker has polled since this method was last called.
     pub(crate) fn take_offered(&self) -> bool {
         self.counts.was_offered.swap(false, Ordering::Relaxed)
     }

@@ -1,6 +1,6 @@
-//! In-place point-in-time recovery: returns rows to an earlier state by ordinary writes, from the
-//! table's own history or from a backup. Only differences are written, so a request can be retried,
-//! and can itself be rewound.
+//! In-place point-in-time recovery: restores rows to an earlier state with ordinary writes, using
+//! either the table's history or a backup. Only differences are written, so a request can be
+//! retried, and can itself be rewound.
 
 use crate::api::{message, not_from_skein};
 use crate::block;
@@ -27,20 +27,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The size of one transaction, and of one chunk of a scan.
+/// The size limits for each transaction and each scan chunk.
 const ROWS_AT_ONCE: usize = 1000;
 const BYTES_AT_ONCE: usize = 256 << 10;
-/// How many old values are read at the same time.
+/// The number of old values read concurrently.
 const READS_AT_ONCE: usize = 16;
-/// The time budget of one request.
+/// The time budget for one request.
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
-/// A cell's clock that leads the wall clock by less than this is not considered wrong.
+/// The cell's clock is considered correct if it is less than this far ahead of the wall clock.
 const LEAD_MICROS_MAX: u64 = 2_000_000;
 
-/// Restores the rows that have changed since the timestamp `to` to their values at that timestamp.
-/// With `expired`, only repairs the TTLs that a jump of the cell's clock has shortened. `name` is a
-/// path segment.
+/// Restores rows that have changed since the timestamp `to` to their values at that timestamp. With
+/// `expired`, only repairs TTLs that were shortened by a jump in the cell's clock. `name` is a path
+/// segment.
 pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
     let table = table_names::newest_id(view, name).await?;
     let [to, key, expired] = parameters(query, ["to", "key", "expired"]);
@@ -59,7 +59,7 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
     view.check_name_held(table, table_names::name_in(name).and(Some(to)).filter(|_| !only_expired))?;
     let range = KeyRange { start: key.clone(), end: None };
     view.check_written_here(table, range.clone()).await?;
-    // Rows that have not changed may have a TTL to repair, too.
+    // Unchanged rows may also have a TTL that needs repair.
     let pick = if only_expired { Pick::Through } else { Pick::Between };
     let window = ScanWindow { pick, since: to, until: None };
     let mut scan =
@@ -99,7 +99,7 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
     }
 }
 
-/// Makes a range of a table equal to the rows in the body.
+/// Replaces a key range in a table with the rows in the request body.
 pub(crate) async fn replace(
     view: &View<'_>,
     table: TableId,
@@ -161,7 +161,7 @@ struct Differences<'a> {
     view: &'a View<'a>,
     table: TableId,
     now: TxClock,
-    /// The real time. It is before `now` if the cell's clock has jumped ahead.
+    /// The wall-clock time, which is earlier than `now` if the cell's clock has jumped ahead.
     wall: TxClock,
     ops: Vec<RowOp>,
     bytes: usize,
@@ -235,7 +235,8 @@ impl<'a> Differences<'a> {
             (present.value.filter(|_| is_unchanged), Expect::VersionIn(vec![present.time]))
         } else {
             let read = |time| self.view.read_row(self.table, old.key.clone(), Some(time), false);
-            // No client has written the row since. Before its deletion, a read finds its expiry.
+            // Check that no client has written the row since it expired. If none has, a read just
+            // before the deletion returns the expiry timestamp.
             if end <= self.now && read(present.time.prev().max(end)).await?.time == end {
                 // A patch may have changed the value and kept the TTL.
                 let last = read(end.prev()).await?;
@@ -255,12 +256,11 @@ impl<'a> Differences<'a> {
     /// The TTL to give a restored version. `None` if the version has expired by now.
     fn restored_ttl(&self, old: &ScanRow, is_in_use: bool) -> Option<Option<Ttl>> {
         let Some(ttl) = old.info.absolute_ttl(old.time) else { return Some(None) };
-        // A value that was written before the clock jumped ahead keeps the real time that it has
-        // left.
+        // A value written before the clock jumped ahead keeps its remaining wall-clock TTL.
         let lead = if old.time <= self.wall { self.now.0 - self.wall.0 } else { 0 };
         let deadline = TxClock(ttl.deadline.0.saturating_add(lead));
         match (ttl.sliding, self.now < deadline) {
-            // Reads have extended the later versions instead of this one.
+            // Reads have extended the TTL of later versions rather than this version.
             (true, _) if is_in_use => Some(Some(ttl.restarted())),
             (true, true) => Some(Some(Ttl { deadline, ..ttl })),
             (false, true) => Some(Some(Ttl::until(deadline))),
@@ -268,11 +268,11 @@ impl<'a> Differences<'a> {
         }
     }
 
-    /// Returns a row to an old version.
+    /// Restores a row to an earlier version.
     async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> Answer<()> {
         let present = present.filter(|row| row.is_live_at(self.now));
         let restored = old.value.clone().zip(self.restored_ttl(&old, present.is_some()));
-        // Reads move the deadline of a sliding TTL, so only its duration counts.
+        // Reads advance the deadline of a sliding TTL, so compare only its duration.
         let comparable = |ttl: Ttl| if ttl.sliding { ttl.restarted() } else { Ttl::until(ttl.deadline) };
         let wanted = restored.as_ref().map(|(value, ttl)| (Some(value), ttl.map(comparable)));
         if wanted

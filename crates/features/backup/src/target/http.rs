@@ -1,4 +1,4 @@
-//! The HTTP client for `object_store`, a connection pool over Skein's own connector.
+//! The HTTP client for `object_store`: a connection pool built on Skein's own connector.
 
 use futures_util::future::BoxFuture;
 use http::Uri;
@@ -18,7 +18,7 @@ use tokio::net::lookup_host;
 
 /// The timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for a request with its whole response. Neither is larger than a few megabytes.
+/// The timeout for a request, including reading the full response. Neither exceeds a few megabytes.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]

@@ -1,5 +1,5 @@
-//! The HTTP handlers for anti-entropy checks and repairs of a group, and for its lists of conflicts
-//! and divergent writes.
+//! HTTP handlers for a replication group's anti-entropy checks and repairs, and for listing its
+//! conflicts and divergent writes.
 
 use super::geo;
 use serde::de::DeserializeOwned;
@@ -10,7 +10,7 @@ use skein_server::http::params::{parameters, text};
 use skein_server::http::problem::{Answer, Problem, json_answer};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 
-/// Has room for a few thousand names of rows.
+/// Large enough for a few thousand row identifiers.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
 async fn request<T: DeserializeOwned>(
@@ -25,7 +25,7 @@ async fn request<T: DeserializeOwned>(
     })
 }
 
-/// Logs that the user sees keys or values of a group's audited tables.
+/// Logs the user's access to keys or values in a group's audited tables.
 fn audit(view: &View<'_>, name: &str) -> Answer<()> {
     for range in &geo(view)?.group(name)?.ranges {
         view.audit_read(range.share.table, &range.share.keys.start, Some(range.share.keys.end.as_deref()));

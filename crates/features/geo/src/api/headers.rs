@@ -58,7 +58,7 @@ fn with_limit<T>(
     })
 }
 
-/// The value of `Copies` in a response: `ams=written, nyc=behind;lag=4100ms`.
+/// Formats the `Copies` response header: `ams=written, nyc=behind;lag=4100ms`.
 pub(crate) fn copies_text(report: &CopiesReport) -> String {
     let entry = |(cell, state): (&String, &CopyState)| match state {
         CopyState::Written => format!("{cell}=written"),

@@ -16,7 +16,7 @@ use skein_server::route::Request;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the request waits for the other cells, and then for the arrival of a large value.
+/// How long the request waits for the other cells, and then for a large value to arrive.
 const WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Request<'_>) -> Answer {
@@ -40,7 +40,8 @@ pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Reques
         Vec::from_iter(header(COPIES, copies_text(&CopiesReport { reached: true, cells: latest.cells })));
     let origin = latest.version.as_ref().and_then(|it| header(ORIGIN_TX_CLOCK, it.origin));
     let mut response = match latest.version.and_then(|it| Some((it.origin, it.value?))) {
-        // Only the link fetches its chunks. The local read may find a still newer version.
+        // Only the replication link fetches a large value's chunks. The local read may find an even
+        // newer version.
         Some((write, value)) if value.large_size().is_some() => {
             geo.await_arrival(view, &[(table, range.share.keys.clone())], write, WITHIN).await?;
             row::get(view, verb, row, None, headers).await?

@@ -14,7 +14,7 @@ use skein_server::{AwaitCopies, Replication, View};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a rejected read waits for the progress of the initial copy.
+/// The timeout for fetching the initial sync progress when a read is rejected.
 const PROGRESS_WITHIN: Duration = Duration::from_millis(500);
 
 impl Replication for Geo {

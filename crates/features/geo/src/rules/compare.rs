@@ -11,33 +11,34 @@ use skein_model::{Conflict, ContentType, KeyRange, Origin, Ttl, TxClock, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
-/// About this many rows share a bucket.
+/// The approximate number of rows per bucket.
 const BUCKET_ROWS: usize = 100;
 /// The maximum number of buckets in a span.
 pub(crate) const BUCKETS_MAX: usize = 1 << 10;
-/// The maximum number of versions in a span of the requesting cell.
+/// The maximum number of versions per span in the requesting cell.
 pub(crate) const SPAN_ROWS: usize = 100_000;
 
 /// A request that a check or a listing sends to another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CheckQuestion {
-    /// Why the range at this position cannot be compared now, if there is a reason.
+    /// Asks for the reason, if any, that the range at this index cannot currently be compared.
     Obstacle(usize),
-    /// The sums of the buckets of a span, unless the whole span has this sum.
+    /// Requests a span's per-bucket checksums, unless the checksum of the whole span matches `sum`.
     Sums { span: SpanWanted, sum: u64 },
-    /// How some buckets differ from those of the sender.
+    /// Asks how the given buckets differ from the sender's buckets.
     Buckets {
         span: SpanWanted,
         #[serde(deserialize_with = "of_one_span")]
         known: Fingerprints,
     },
-    /// Whether a range still has all tombstones after this timestamp.
+    /// Asks whether a range still has all tombstones after this timestamp.
     Remembers { range: usize, since: TxClock },
-    /// Lists conflicts, starting at a key of their table.
+    /// Lists conflicts, starting at the given key in the conflict table.
     Conflicts(Bytes),
-    /// The number of conflicts since this timestamp.
+    /// Requests the number of conflicts since this timestamp.
     ConflictsSince(TxClock),
-    /// Divergent writes and notes about them, by the part of their keys after the group's name.
+    /// Lists divergent writes and their notes. `keys` applies to the key suffix after the group
+    /// name.
     DivergentWrites { keys: KeyRange, with_values: bool },
 }
 
@@ -53,7 +54,8 @@ pub(crate) enum CheckAnswer {
     DivergentWrites(ListPage<DivergentWriteEntry>),
 }
 
-/// For some buckets, 32 bits of the hash of each row. Arrays take less room than numbers.
+/// The 32-bit row fingerprints for selected buckets. Byte arrays encode more compactly than
+/// integers.
 pub(crate) type Fingerprints = BTreeMap<usize, BTreeSet<[u8; 4]>>;
 
 /// Rejects more fingerprints than a span can have, because they take many times their encoded size
@@ -66,7 +68,7 @@ fn of_one_span<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fingerprints
     Ok(buckets.into_iter().map(|(bucket, prints)| (bucket, prints.into_iter().collect())).collect())
 }
 
-/// Consecutive keys of a range, and how to read them.
+/// A contiguous span of keys within a range, and the parameters for reading it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SpanWanted {
     pub(crate) range: usize,
@@ -80,12 +82,12 @@ pub(crate) struct SpanWanted {
 /// The part of a span that a cell has read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SpanExtent {
-    /// The key before which the cell stopped, if it stopped early.
+    /// The exclusive end key, if the cell stopped early.
     pub(crate) stop: Option<Bytes>,
     pub(crate) sum: u64,
 }
 
-/// The rows of some buckets that only one of the cells has.
+/// The rows in the selected buckets that exist in only one of the two cells.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BucketDifference {
     /// The rows that only the responding cell has.
@@ -95,15 +97,15 @@ pub(crate) struct BucketDifference {
     lacking: Fingerprints,
 }
 
-/// How both cells hash their rows.
+/// The row hashing parameters shared by both cells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RowHashing {
-    /// Random, so that clients cannot choose rows whose hashes cancel out.
+    /// A random key, so that clients cannot craft rows whose hashes cancel out.
     pub(crate) secret: [u64; 2],
     /// Whether values are included in the hash.
     pub(crate) deep: bool,
-    /// Values that expire up to this timestamp count as deleted. It is the later of the two cuts,
-    /// because each cell deletes expired values on its own.
+    /// Values that expire at or before this timestamp are treated as deleted. This is the later of
+    /// the two cuts, because each cell deletes expired values independently.
     pub(crate) live_at: TxClock,
 }
 
@@ -146,13 +148,13 @@ impl RowHashing {
     }
 }
 
-/// The versions of consecutive keys. It copies the keys, so that it pins no blocks of the store.
+/// The versions for a contiguous span of keys. The keys are copied to avoid pinning storage blocks.
 #[derive(Debug, Default)]
 pub(crate) struct KeySpan {
     keys: Vec<u8>,
     /// The versions, each with the byte range of its key.
     rows: Vec<(std::ops::Range<u32>, SeenVersion)>,
-    /// The key before which it ends, if that is earlier than wanted.
+    /// The exclusive end key, if the span ends earlier than requested.
     pub(crate) stop: Option<Bytes>,
 }
 
@@ -161,7 +163,7 @@ pub(crate) struct KeySpan {
 pub(crate) struct SuspectRow {
     pub(crate) key: Bytes,
     pub(crate) own: Option<SeenVersion>,
-    /// `None` if it is not known yet.
+    /// The other cell's version, or `None` if it is not known yet.
     pub(crate) theirs: Option<SeenVersion>,
 }
 
@@ -170,14 +172,14 @@ fn fingerprint(hash: u64, buckets: usize) -> (usize, [u8; 4]) {
 }
 
 impl KeySpan {
-    /// Adds the row with the next higher key.
+    /// Appends a row. Keys must be added in ascending order.
     pub(crate) fn push(&mut self, key: &[u8], version: SeenVersion) {
         let start = self.keys.len() as u32;
         self.keys.extend_from_slice(key);
         self.rows.push((start..self.keys.len() as u32, version));
     }
 
-    /// The number of versions, and the bytes of their keys.
+    /// The number of versions, and their total key size in bytes.
     pub(crate) fn size(&self) -> (usize, usize) {
         (self.rows.len(), self.keys.len())
     }
@@ -190,18 +192,18 @@ impl KeySpan {
         self.rows.partition_point(|(place, _)| self.key(place) < key)
     }
 
-    /// The rows with values, and their hashes.
+    /// The live rows and their hashes.
     fn live(&self) -> impl Iterator<Item = (&[u8], SeenVersion, u64)> {
         self.rows.iter().filter_map(|(place, version)| Some((self.key(place), *version, version.hash?)))
     }
 
-    /// The number of rows with values among these keys.
+    /// The number of live rows in the given key range.
     pub(crate) fn count(&self, from: &[u8], end: Option<&Bytes>) -> u64 {
         let rows = &self.rows[self.before(from)..end.map_or(self.rows.len(), |end| self.before(end))];
         rows.iter().filter(|(_, version)| version.hash.is_some()).count() as u64
     }
 
-    /// Ends the span where the other cell has stopped.
+    /// Truncates the span at the key where the other cell stopped.
     pub(crate) fn shorten(&mut self, stop: Option<Bytes>) {
         if let Some(stop) = stop {
             self.rows.truncate(self.before(&stop));
@@ -209,13 +211,13 @@ impl KeySpan {
         }
     }
 
-    /// Its end and its sum.
+    /// The span's end key and checksum.
     pub(crate) fn extent(&self) -> SpanExtent {
         let sum = self.rows.iter().filter_map(|(_, version)| version.hash).fold(0, u64::wrapping_add);
         SpanExtent { stop: self.stop.clone(), sum }
     }
 
-    /// The number of buckets that suits its size.
+    /// The number of buckets to use for a span of this size.
     pub(crate) fn buckets(&self) -> usize {
         (self.rows.len() / BUCKET_ROWS).clamp(1, BUCKETS_MAX)
     }
@@ -255,8 +257,9 @@ impl KeySpan {
         BucketDifference { extra, lacking }
     }
 
-    /// The rows that have different hashes in the two cells, by key. `None` if they do not explain
-    /// the other cell's sum, because two fingerprints have collided.
+    /// Returns the rows whose hashes differ between the two cells, in key order. Returns `None` if
+    /// those rows do not account for the other cell's checksum, which indicates a fingerprint
+    /// collision.
     pub(crate) fn suspects(
         &self,
         buckets: usize,
@@ -277,7 +280,7 @@ impl KeySpan {
                 sum = sum.wrapping_add(hash);
             }
         }
-        // The sort is stable, so the entry with both versions stays.
+        // The sort is stable, so the entry that has both versions is retained.
         suspects.sort_by(|a, b| a.key.cmp(&b.key));
         suspects.dedup_by(|a, b| a.key == b.key);
         (sum == their_sum).then_some(suspects)
@@ -288,12 +291,12 @@ impl KeySpan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RowVerdict {
     Same,
-    /// One of its versions is on its way to the other cell.
+    /// A version of the row is still being replicated to the other cell.
     InTransit,
     Differs(DifferenceKind),
 }
 
-/// The watermarks of a range in this cell and in the other one, each at its cut.
+/// A range's watermarks in the local and remote cells, each as of that cell's cut.
 #[derive(Debug, Clone)]
 pub(crate) struct BothMarks {
     pub(crate) own: Watermarks,
@@ -339,7 +342,8 @@ mod tests {
         HASHING.see(key, Origin { time: TxClock(time), site: SiteId(1) }, value.as_ref(), None)
     }
 
-    /// Rows by number, each with its time and whether it has a value.
+    /// Builds a span from numbered rows, each with a timestamp and a flag for whether it has a
+    /// value.
     fn span(rows: impl IntoIterator<Item = (u32, (u64, bool))>) -> KeySpan {
         let mut span = KeySpan::default();
         for (key, (time, is_live)) in rows {
@@ -378,7 +382,7 @@ mod tests {
         }
     }
 
-    /// A hundred million rows are a thousand such spans.
+    /// A table with 100 million rows consists of 1,000 spans of this size.
     #[test]
     fn ten_differences_in_a_full_span_cost_less_than_14_kb() {
         let rows =

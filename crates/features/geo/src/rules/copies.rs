@@ -13,11 +13,11 @@ use std::time::Duration;
 pub enum CopiesWanted {
     /// More than half of the group's cells.
     Quorum,
-    /// All of them.
+    /// Every cell in the group.
     All,
-    /// This many, including the cell that accepts the write.
+    /// The given number of cells, including the cell that accepts the write.
     Count(usize),
-    /// The cells with these names.
+    /// The named cells.
     Cells(BTreeSet<String>),
 }
 
@@ -28,10 +28,10 @@ pub enum CopyState {
     Written,
     /// The cell has not confirmed the write yet.
     Behind {
-        /// How far it was behind this cell in its last response, if that is known.
+        /// The cell's replication lag as of its last response, if known.
         lag: Option<Duration>,
     },
-    /// The cell does not respond.
+    /// The cell is not responding.
     Unreachable,
     /// The cell has been unreachable for longer than the group retains history.
     BeyondRetention,
@@ -44,16 +44,16 @@ pub enum CopyState {
 pub struct CopiesReport {
     /// Whether the required cells have the write.
     pub reached: bool,
-    /// All cells of the group, by name.
+    /// The state of each cell in the group, keyed by cell name.
     pub cells: BTreeMap<String, CopyState>,
 }
 
-/// Whether this cell has a write of any cell.
+/// Whether a given write, made in any cell, has reached this cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
-    /// Reads show that write or a later one.
+    /// Reads return the write or a later version.
     Here,
-    /// It has not arrived yet.
+    /// The write has not arrived yet.
     Behind,
     /// A failover has excluded the write, so it will not arrive.
     Divergent,
@@ -94,13 +94,13 @@ impl CopiesWanted {
 pub(crate) struct Receipt {
     /// The cell has committed all writes up to this timestamp, except for divergent writes.
     pub(crate) until: TxClock,
-    /// The exclusive starts and the inclusive ends of the divergent writes.
+    /// The time spans that contain divergent writes, as (exclusive start, inclusive end).
     divergent_writes: Vec<(TxClock, TxClock)>,
 }
 
 impl Receipt {
-    /// The receipt of a settled group. `marks` must be older than `group`, so that any failover not
-    /// yet reflected in `group` keeps all writes up to them.
+    /// Builds a receipt for a settled group. `marks` must be older than `group`, so that any
+    /// failover not yet reflected in `group` preserves all writes up to those watermarks.
     pub(crate) fn of(group: &GeoGroup, range: &GeoRange, marks: &Watermarks, site: SiteId) -> Receipt {
         if range.cleaning.is_some() || matches!(range.pending, Some(WriterChange::TakeOver { .. })) {
             return Receipt::default();
@@ -127,7 +127,7 @@ impl Receipt {
 }
 
 impl Arrival {
-    /// The arrival of a write in several ranges.
+    /// Combines the per-range statuses of a write that spans several ranges.
     pub(crate) fn of_all(arrivals: impl IntoIterator<Item = Arrival>) -> Arrival {
         arrivals.into_iter().fold(Arrival::Here, |all, one| match (all, one) {
             (Arrival::Divergent, _) | (_, Arrival::Here) => all,

@@ -1,9 +1,10 @@
 //! Version vectors with exceptions (Malkhi and Terry, "Concise version vectors in WinFS", 2005).
 //!
-//! A cell cannot tell a restart from a rollback to a snapshot, after which other cells may hold
-//! writes from the time that it believes it was down. So it excludes its downtime from its own
-//! watermark. Such a *gap* spreads with the watermark. After a restart it contains no write and has
-//! no effect. After a rollback it keeps a lost write from being taken for a deleted row.
+//! A cell cannot distinguish a restart from a rollback to a snapshot. After a rollback, other cells
+//! may hold writes that it made during its apparent downtime. A cell therefore excludes its
+//! downtime from its own watermark, and this *gap* propagates with the watermark. After a restart,
+//! the gap contains no writes and has no effect. After a rollback, it prevents a lost write from
+//! being mistaken for a deleted row.
 
 use super::bounded::at_most;
 use serde::{Deserialize, Serialize};
@@ -14,8 +15,7 @@ use std::collections::BTreeMap;
 /// Gaps accumulate only while a cell of the group is unreachable.
 const GAPS_MAX: usize = 64;
 
-/// Disjoint spans of a site's time, in ascending order, each with its exclusive start and its
-/// inclusive end.
+/// Disjoint time spans for one site, in ascending order, as (exclusive start, inclusive end).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Gaps(Vec<(TxClock, TxClock)>);
 
@@ -50,12 +50,13 @@ impl Gaps {
         }
     }
 
-    /// Adds the parts of other gaps that lie after `after` and up to `until`.
+    /// Adds the gaps in `other`, clipped to the span from `after` (exclusive) to `until`
+    /// (inclusive).
     pub(crate) fn add_within(&mut self, other: &Gaps, after: TxClock, until: TxClock) {
         other.0.iter().for_each(|span| self.add(after.max(span.0), until.min(span.1)));
     }
 
-    /// Removes what a cell with this watermark and these gaps covers.
+    /// Removes the spans that are covered by another cell, given that cell's watermark and gaps.
     pub(crate) fn fill(&mut self, watermark: TxClock, theirs: &Gaps) {
         for (after, until) in std::mem::take(&mut self.0) {
             self.add_within(theirs, after, until);
@@ -86,10 +87,10 @@ impl Gaps {
     }
 }
 
-/// The gaps of one range, for the sites that have some.
+/// The gaps in one range, keyed by site. Sites without gaps are omitted.
 pub(crate) type SiteGaps = BTreeMap<SiteId, Gaps>;
 
-/// The writes of a range that a cell has applied: those up to its watermarks, outside of its gaps.
+/// The writes that a cell has applied to a range: everything up to its watermarks, except for gaps.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Coverage {
     pub(crate) marks: Watermarks,
@@ -107,8 +108,9 @@ impl Coverage {
         self.marks.cover(origin) && !self.gaps_of(origin.site).contain(origin.time)
     }
 
-    /// Whether another cell has writes that their site lost in a rollback, and that this cell's
-    /// watermarks have therefore skipped. `seen` is what the other cell has seen of each site.
+    /// Whether another cell holds writes that the originating site lost in a rollback, and that
+    /// this cell's watermarks have therefore skipped. `seen` is the other cell's view of each
+    /// site's history.
     pub(crate) fn has_skipped(&self, theirs: &Coverage, seen: &BTreeMap<SiteId, SeenHistory>) -> bool {
         seen.iter().any(|(site, seen)| {
             let gaps =
@@ -123,11 +125,13 @@ impl Coverage {
 /// Timestamps at which a site is known to have committed something.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SeenHistory {
-    /// The newest write that has come from the site itself, which can look it up in its index.
+    /// The newest write received directly from the site. The site can look this write up in its
+    /// index.
     pub(crate) last_write: TxClock,
     /// The newest write or heartbeat that a relay or a full sync has reported.
     pub(crate) reported: TxClock,
-    /// The newest of all these that lay in a gap, which proves that the site was rolled back.
+    /// The newest observed timestamp that fell within a gap, which proves that the site was rolled
+    /// back.
     pub(crate) lost: TxClock,
 }
 
@@ -136,7 +140,7 @@ impl SeenHistory {
         [self.last_write, self.reported, self.lost]
     }
 
-    /// The later of each timestamp.
+    /// Returns the field-wise maximum.
     pub(crate) fn max(self, other: SeenHistory) -> SeenHistory {
         SeenHistory {
             last_write: self.last_write.max(other.last_write),
@@ -145,7 +149,7 @@ impl SeenHistory {
         }
     }
 
-    /// Adds what another cell has seen, and keeps the proof of a rollback.
+    /// Merges in another cell's observations, preserving any evidence of a rollback.
     pub(crate) fn learn(self, theirs: SeenHistory, gaps: &Gaps) -> SeenHistory {
         let times = self.times().into_iter().chain(theirs.times());
         SeenHistory {

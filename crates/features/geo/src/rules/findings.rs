@@ -1,4 +1,4 @@
-//! The names of rows in the reports of checks and repairs: `table/key`, percent-encoded.
+//! Row names in check and repair reports, formatted as `table/key` and percent-encoded.
 
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
@@ -23,7 +23,7 @@ pub(crate) fn row_name(group: &GeoGroup, table: TableId, key: &[u8]) -> String {
     format!("{}/{}", range.map_or("", |range| &range.share.name), escape(key))
 }
 
-/// The position of the range and the key of a row with such a name, if it is in the group.
+/// Parses a row name into a range position and a key, if the row belongs to the group.
 pub(crate) fn named_row(group: &GeoGroup, name: &str) -> Option<(usize, Bytes)> {
     let (table, key) = name.split_once('/')?;
     let (range, key) = (group.ranges.iter().find(|range| range.share.name == table)?, unescape(key));

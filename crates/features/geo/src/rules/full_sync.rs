@@ -1,5 +1,5 @@
-//! Full sync by state-based merge: merges the rows of another cell into this one, without the
-//! history of either.
+//! Full sync by state-based merge: merges another cell's rows into this cell without using either
+//! cell's history.
 //!
 //! A full sync makes the initial copy, catches up a cell that was restored or is beyond retention,
 //! and replaces divergent writes. Watermarks distinguish a row that has not arrived from one that
@@ -19,66 +19,69 @@ use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
 const DELETIONS_MAX: u64 = 1_000;
 /// Up to this number, deletions never need approval, however small the table is.
 const DELETIONS_MIN: u64 = 10;
-/// The maximum number of these deletions whose keys are listed.
+/// The maximum number of keys to list for pending deletions.
 const LISTED_MAX: usize = 100;
 
-/// The newest version of a row in one cell. The greater one wins.
+/// The newest version of a row in one cell. The version that compares greater wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RowHead {
     pub(crate) origin: Origin,
     pub(crate) is_deletion: bool,
 }
 
-/// What to do with a row of this cell.
+/// The action to take on a local row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncAction {
     Keep,
-    /// Offer it the other cell's version.
+    /// Apply the other cell's version, subject to conflict resolution.
     Take,
     /// The other cell has deleted the row and purged the tombstone.
     Delete,
 }
 
-/// A running full sync of one range. It is stored with each page, so another peer can continue it.
+/// An in-progress full sync of one range. The state is saved with each page, so that another peer
+/// can resume the sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RangeSync {
-    /// The other cell.
+    /// The name of the source cell.
     pub(crate) source: String,
     pub(crate) site: SiteId,
     /// The timestamp at which the source's rows are read, and its coverage at that timestamp.
     pub(crate) at: TxClock,
     pub(crate) coverage: Coverage,
-    /// The [cleaning](skein_catalog::geo::group::GeoRange::cleaning) that this full sync does.
+    /// The [cleaning](skein_catalog::geo::group::GeoRange::cleaning) (removal of divergent writes)
+    /// that this full sync performs.
     pub(crate) cleans: Option<u64>,
-    /// Whether the sync only looks for deletions that this cell has missed. After a cell was beyond
-    /// retention, an old write may have reached a cell that had purged a later tombstone, while a
-    /// third cell still had it. Alternatively, the write loses in the other cell to a deletion that
-    /// the full sync from that cell no longer included.
+    /// Whether the sync only looks for deletions that this cell has missed. This can happen in two
+    /// ways after a cell has been beyond retention. An old write may reach a cell that has purged a
+    /// later tombstone, while a third cell still has the tombstone. Or the write may be superseded
+    /// in the other cell by a deletion that the full sync from that cell no longer included.
     pub(crate) is_anti_entropy: bool,
-    /// Whether it is an anti-entropy pass that also takes the rows which this cell has lost in a
-    /// rollback.
+    /// Whether this anti-entropy pass also recovers rows that this cell lost in a rollback.
     pub(crate) recovers: bool,
-    /// This cell's watermarks when it began. An anti-entropy pass may skip later versions.
+    /// This cell's watermarks at the start of the sync. An anti-entropy pass may skip later
+    /// versions.
     pub(crate) own_marks: Watermarks,
     /// The key at which the next page begins; `None` at the end of a pass.
     pub(crate) next: Option<Bytes>,
-    /// Whether this is the second pass, which deletes what the first one has counted.
+    /// Whether this is the second pass, which performs the deletions counted in the first pass.
     pub(crate) deletes: bool,
-    /// How many rows of the other cell, and of this one, the first pass has seen.
+    /// The numbers of remote and local rows scanned in the first pass.
     pub(crate) their_rows: u64,
     pub(crate) own_rows: u64,
-    /// How many rows are to be deleted, and the first of them.
+    /// The number of rows to delete, and the keys of the first few.
     pub(crate) deletions: u64,
     pub(crate) listed: Vec<Bytes>,
 }
 
-/// Whether the cell with this site and these watermarks has completed a full sync of the range.
+/// Whether a cell has completed a full sync of the range, given its site and watermarks.
 pub(crate) fn has_first_copy(own: SiteId, marks: &Watermarks) -> bool {
     marks.0.iter().any(|(site, time)| *site != own && *time != TxClock::ZERO)
 }
 
-/// The timestamps after which this cell and the other one have all tombstones of a range. The
-/// deletion of a later version would be visible, so a cell that lacks such a version has lost it.
+/// The timestamps after which the local and remote cells still have every tombstone in a range.
+/// Deleting a later version would leave a tombstone, so a later version that is missing must have
+/// been lost.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TombstonesAfter {
     pub(crate) own: TxClock,
@@ -86,7 +89,7 @@ pub(crate) struct TombstonesAfter {
 }
 
 impl RangeSync {
-    /// Compares the versions of a row. `have` is the coverage of this cell.
+    /// Compares the local and remote versions of a row. `have` is this cell's coverage.
     pub(crate) fn compare(
         &self,
         own: Option<RowHead>,
@@ -94,12 +97,12 @@ impl RangeSync {
         have: &Coverage,
         tombstones: TombstonesAfter,
     ) -> SyncAction {
-        // A cell has deleted a version if it has applied it, and nothing of it remains. A full sync
-        // stands in for a forgotten tombstone with an older one, which counts as nothing here.
+        // If a cell applied a version and has no trace of it left, the version was deleted. A full
+        // sync substitutes an older tombstone for a purged one; that placeholder is ignored here.
         let is_gone = |version: RowHead, head: Option<RowHead>| {
             head.is_none_or(|it| it.is_deletion && it < version && !version.is_deletion)
         };
-        // Before a cleaning, links may have skipped the version as a divergent write.
+        // Until the range is cleaned, links may have skipped this version as divergent.
         let is_deleted_here = |it: RowHead| {
             is_gone(it, own)
                 && have.covers(it.origin)
@@ -123,8 +126,8 @@ impl RangeSync {
             (_, Some(theirs)) if self.is_anti_entropy && !have.marks.cover(theirs.origin) => SyncAction::Keep,
             (_, Some(theirs)) if is_deleted_here(theirs) => SyncAction::Keep,
             (_, Some(_)) if own < theirs => SyncAction::Take,
-            // A new version that loses is offered, too, because that lists the conflict. The
-            // writes of one site have no conflicts with each other.
+            // Submit a new version even if it loses, so that the conflict is recorded. Writes from
+            // the same site never conflict.
             (Some(own), Some(theirs))
                 if own.origin.site != theirs.origin.site && !have.covers(theirs.origin) =>
             {
@@ -134,8 +137,8 @@ impl RangeSync {
         }
     }
 
-    /// Whether the other cell, which is in this state now, still has the history that this full
-    /// sync reads. It may have been restored or rolled back since.
+    /// Whether the source cell, given its current `state`, still has the history that this full
+    /// sync reads. The source may have been restored or rolled back since the sync began.
     pub(crate) fn can_continue(&self, state: &SourceState, position: usize) -> bool {
         let read = Origin { time: self.at, site: self.site };
         state.site == self.site
@@ -156,14 +159,14 @@ impl RangeSync {
         }
     }
 
-    /// Whether the first pass is over, and has found so many deletions that they may be a mistake.
+    /// Whether the first pass has finished and found enough deletions to require operator approval.
     pub(crate) fn needs_consent(&self) -> bool {
         let allowed = (self.own_rows / 1_000).clamp(DELETIONS_MIN, DELETIONS_MAX);
         self.next.is_none() && !self.deletes && allowed < self.deletions
     }
 }
 
-/// A divergent write that a full sync has replaced. Its value is in a row of its own.
+/// A divergent write that was replaced by a full sync. The value is stored in a separate row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DivergentWriteRecord {
     pub(crate) table: TableId,
@@ -174,8 +177,8 @@ pub(crate) struct DivergentWriteRecord {
 }
 
 impl DivergentWriteRecord {
-    /// The length of a [prefix](DivergentWriteRecord::row_prefix), and of a key after the group's
-    /// name.
+    /// The lengths of a [prefix](DivergentWriteRecord::row_prefix) and of a full key, excluding the
+    /// group name.
     pub(crate) const PREFIX_BYTES: usize = 16;
     pub(crate) const KEY_BYTES: usize = 32;
     /// The key suffix byte for the write's value, and for the note that it was reapplied or
@@ -183,12 +186,12 @@ impl DivergentWriteRecord {
     pub(crate) const VALUE: u8 = 0;
     pub(crate) const NOTE: u8 = 1;
 
-    /// What follows the group's name in the keys of all divergent writes of a row.
+    /// The key prefix, after the group name, shared by all divergent writes to a row.
     pub(crate) fn row_prefix(table: TableId, key: &[u8]) -> Vec<u8> {
         [table.0, xxhash_rust::xxh3::xxh3_64(key)].map(u64::to_be_bytes).concat()
     }
 
-    /// Its key in the table of divergent writes, which is the same in all cells.
+    /// The record's key in the divergent writes table. The key is the same in all cells.
     ///
     /// `| group's name | 00 | table u64 be | key's hash u64 be | time u64 be | site u64 be |`
     pub(crate) fn row_key(&self, group: &str) -> Bytes {

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 pub(crate) const ROWS_MAX: usize = 4_000;
 /// An interval also ends at the first transaction boundary after this many bytes.
 pub(crate) const BYTES_MAX: usize = 1 << 20;
-/// The corresponding limit on the versions examined for one response.
+/// The limit on the number of versions examined for one response.
 const EXAMINED_MAX: usize = 64 << 10;
 
 /// Builds intervals from versions supplied in origin timestamp order.
@@ -27,7 +27,8 @@ pub(crate) struct IntervalBuilder {
 }
 
 impl IntervalBuilder {
-    /// Announces the next version. Returns `false` if the response is full and ends before it.
+    /// Advances to the next version. Returns `false` if the response is full and cannot include
+    /// that version.
     ///
     /// The versions of a transaction share an origin timestamp. Versions that another link
     /// delivered here share a local timestamp, and omit any that were overwritten within that
@@ -48,7 +49,7 @@ impl IntervalBuilder {
         true
     }
 
-    /// Adds the version that was announced last. It replaces an earlier one of its row.
+    /// Adds the version last passed to `advance`, replacing any earlier version of the same row.
     pub(crate) fn add(&mut self, row: Copied) {
         self.bytes += row.bytes();
         let position = *self.positions.entry((row.table, row.key.clone())).or_insert(self.rows.len());
@@ -58,8 +59,8 @@ impl IntervalBuilder {
         }
     }
 
-    /// The intervals. `end` is the timestamp up to which all versions were added, unless the
-    /// response is full.
+    /// Returns the intervals. Unless the response is full, `end` is the timestamp up to which all
+    /// versions were added.
     pub(crate) fn finish(mut self, end: Option<TxClock>) -> Vec<Interval> {
         if let Some(end) = end {
             self.close(end);

@@ -1,4 +1,4 @@
-//! Lists of conflicts and of divergent writes. Each cell has a part of them.
+//! Listings of conflicts and divergent writes. Each cell stores a subset of the entries.
 
 use super::findings::row_name;
 use super::full_sync::DivergentWriteRecord;
@@ -18,7 +18,7 @@ pub(crate) struct ListPage<T> {
 }
 
 impl<T> ListPage<T> {
-    /// Joins the pages of several cells, up to the key that all of them have reached.
+    /// Merges pages from several cells, up to the last key that every page covers.
     pub(crate) fn join(pages: Vec<ListPage<T>>) -> ListPage<T> {
         let next = pages.iter().filter_map(|page| page.next.clone()).min();
         let mut entries: Vec<_> = pages.into_iter().flat_map(|page| page.entries).collect();
@@ -36,8 +36,9 @@ pub(crate) struct DivergentWriteEntry {
     pub(crate) is_note: bool,
 }
 
-/// The unresolved divergent writes of each row, oldest first. A note also resolves its row's
-/// earlier divergent writes, so that one that turns up late cannot replace a later one.
+/// The unresolved divergent writes for each row, oldest first. A resolution note also covers
+/// earlier divergent writes to the same row, so that a write that is discovered late cannot
+/// overwrite a newer one.
 pub(crate) fn open_divergent_writes(
     entries: Vec<(Bytes, DivergentWriteEntry)>,
 ) -> Vec<Vec<DivergentWriteEntry>> {
@@ -60,13 +61,13 @@ fn listed_write(group: &GeoGroup, origin: Origin) -> ListedWrite {
     ListedWrite { cell, time: origin.time.0, origin: origin.to_string() }
 }
 
-/// A conflict, for an operator.
+/// Formats a conflict for display to an operator.
 pub(crate) fn listed_conflict(group: &GeoGroup, conflict: &Conflict) -> ListedConflict {
     let [winner, loser] = [conflict.winner, conflict.loser].map(|origin| listed_write(group, origin));
     ListedConflict { row: row_name(group, conflict.table, &conflict.key), winner, loser }
 }
 
-/// A divergent write, for an operator.
+/// Formats a divergent write for display to an operator.
 pub(crate) fn listed_divergent_write(
     group: &GeoGroup,
     DivergentWriteEntry { record, value, .. }: &DivergentWriteEntry,

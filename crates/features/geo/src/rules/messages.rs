@@ -1,5 +1,5 @@
-//! The wire protocol of pull-based replication between the cells of a group. The target of a link
-//! sends requests, and the source responds. Each request can be retried, and changes no row.
+//! The wire protocol for pull-based replication between the cells in a group. The target of a link
+//! sends requests, and the source responds. Requests do not modify rows and are safe to retry.
 //!
 //! ```text
 //! | version u8 | 0: plain, 1: zstd | message, in postcard's encoding |
@@ -25,18 +25,19 @@ use skein_storage::rows::ScanRow;
 use std::collections::BTreeMap;
 use std::io::Read;
 
-/// The first byte of each message. It changes with their layout.
+/// The protocol version, sent as the first byte of each message. It changes whenever the message
+/// layout does.
 const VERSION: u8 = 4;
-/// Shorter messages are not compressed.
+/// Messages smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
-/// The longest response, before compression.
+/// The maximum uncompressed response size.
 pub const ANSWER_BYTES_MAX: usize = 96 << 20;
-/// The longest request, before compression.
+/// The maximum uncompressed request size.
 pub const QUESTION_BYTES_MAX: usize = 8 << 20;
 /// No more rows are added to a response once it holds this many bytes of rows.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
-/// Carries requests to other cells.
+/// The transport for requests to other cells.
 pub trait Links: Send + Sync {
     /// Sends the request to any peer of the named cell, which passes it to
     /// [`Geo::answer_link`](crate::Geo::answer_link), and returns the response. The caller drops
@@ -55,14 +56,14 @@ pub trait Links: Send + Sync {
     }
 }
 
-/// Whether a response only reports why its peer could not serve the request. Another peer may
-/// succeed.
+/// Whether a response indicates that the peer could not serve the request. Retrying on another peer
+/// may succeed.
 pub fn is_refusal(answer: &[u8]) -> bool {
     const BYTES_MAX: usize = 4 << 10;
     answer.len() <= BYTES_MAX && matches!(unpack::<Result<LinkReply, String>>(answer, BYTES_MAX), Ok(Err(_)))
 }
 
-/// A request of another cell.
+/// A request from another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LinkRequest {
     pub(crate) from: CellId,
@@ -77,13 +78,13 @@ pub(crate) struct LinkRequest {
 /// The body of a request from another cell. Ranges are identified by position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// Only the [`SourceState`].
+    /// Requests only the [`SourceState`].
     State,
-    /// A part of a check or of a listing.
+    /// One step of a check or listing.
     Check(CheckQuestion),
-    /// The next writes of one site.
+    /// Requests the next writes from one site.
     Changes(ChangesWanted),
-    /// The newest versions of the rows of a range, from a key on.
+    /// Requests the newest version of each row in a range, starting at a given key.
     Rows {
         range: usize,
         /// The timestamp of an earlier page; `None` reads the current state.
@@ -92,10 +93,11 @@ pub(crate) enum Question {
         /// Values are omitted for the versions that these watermarks cover.
         #[serde(deserialize_with = "few_marks")]
         have: Watermarks,
-        /// Whether the sender recovers from a rollback, and skips divergent writes itself.
+        /// Whether the sender is recovering from a rollback, in which case it filters out divergent
+        /// writes itself.
         recovers: bool,
     },
-    /// The newest versions of some rows.
+    /// Requests the newest versions of specific rows.
     Keys {
         at: Option<TxClock>,
         #[serde(deserialize_with = "few")]
@@ -103,7 +105,7 @@ pub(crate) enum Question {
     },
     /// The cell's receipts for this write's site. The cell waits briefly for the write to arrive.
     Receipts(Origin),
-    /// The cohorts of the cell, and its lag.
+    /// Requests the cell's cohorts and replication lag.
     Routes,
     /// A chunk of a row's large value.
     Chunk { table: TableId, key: Bytes, upload: UploadId, number: u32 },
@@ -113,18 +115,18 @@ pub(crate) enum Question {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangesWanted {
     pub(crate) site: SiteId,
-    /// For each range, the origin timestamp after which writes are wanted.
+    /// For each range, the origin timestamp after which to return writes.
     #[serde(deserialize_with = "few")]
     pub(crate) after: Vec<TxClock>,
     /// The latest origin timestamp that the target's clock accepts.
     pub(crate) until: TxClock,
-    /// Ranges with the exclusive start and the inclusive end of the site's divergent writes, in
-    /// ascending order.
+    /// The spans that contain the site's divergent writes, as (range, exclusive start, inclusive
+    /// end), in ascending order.
     #[serde(deserialize_with = "few")]
     pub(crate) divergent_writes: Vec<(usize, TxClock, TxClock)>,
-    /// The timestamp of the newest write that the target has received from that site itself.
+    /// The timestamp of the newest write that the target has received directly from the site.
     pub(crate) last_write: TxClock,
-    /// Whether to wait a moment if there are none.
+    /// Whether to wait briefly if there are no new writes (long polling).
     pub(crate) waits: bool,
 }
 
@@ -132,10 +134,10 @@ pub(crate) struct ChangesWanted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LinkReply {
     pub(crate) state: SourceState,
-    /// Present unless the request shows that its sender knows it.
+    /// Omitted if the request shows that the sender already knows this lineage.
     pub(crate) lineage: Option<Lineage>,
     pub(crate) answer: LinkAnswer,
-    /// The bytes of the request and of this reply, as its receiver has counted them.
+    /// The combined size of the request and this reply, as measured by the receiver.
     #[serde(skip)]
     pub(crate) bytes: u64,
 }
@@ -144,23 +146,23 @@ pub(crate) struct LinkReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SourceState {
     pub(crate) site: SiteId,
-    /// Its wall clock.
+    /// The cell's wall-clock time.
     pub(crate) wall: TxClock,
     pub(crate) cut: TxClock,
-    /// The watermarks of each range. That of its own site is the cut, or zero if it is rolled back.
+    /// The watermarks for each range. The watermark for the cell's own site is the cut, or zero if
+    /// the cell was rolled back.
     pub(crate) marks: Vec<Watermarks>,
     /// The gaps below the watermarks of each range.
     pub(crate) gaps: Vec<SiteGaps>,
-    /// The history that the cell has seen of each site. For its own site, it reports the last
-    /// heartbeat.
+    /// The cell's view of each site's history. For its own site, it reports the last heartbeat.
     pub(crate) seen: BTreeMap<SiteId, SeenHistory>,
-    /// For each range, the timestamp after which it can look up its own writes.
+    /// For each range, the timestamp after which the cell's own writes are indexed.
     pub(crate) indexed_after: Vec<TxClock>,
-    /// Whether it has lost writes, and is fetching them.
+    /// Whether the cell has lost writes and is recovering them.
     pub(crate) is_rolled_back: bool,
-    /// Whether it may have divergent writes.
+    /// Whether the cell may hold divergent writes.
     pub(crate) is_cleaning: bool,
-    /// The digest of its lineage.
+    /// The digest of the cell's lineage.
     pub(crate) lineage: u64,
 }
 
@@ -174,7 +176,7 @@ impl SourceState {
         self.seen.get(&site).copied().unwrap_or_default()
     }
 
-    /// Whether it has writes of a range that a cell with this coverage has
+    /// Whether the source holds writes to a range that a cell with the given coverage has
     /// [skipped](Coverage::has_skipped).
     pub(crate) fn has_writes_skipped_by(&self, coverage: &Coverage, position: usize) -> bool {
         !self.is_rolled_back && coverage.has_skipped(&self.coverage(position), &self.seen)
@@ -186,9 +188,9 @@ impl SourceState {
 pub(crate) enum LinkAnswer {
     /// The response to [`Question::State`].
     State,
-    /// The cells have different documents.
+    /// The two cells have different group documents.
     OtherLayout(Layout),
-    /// The history at the requested time is gone.
+    /// History is no longer available at the requested timestamp.
     Gone,
     /// The response to [`Question::Check`].
     Check(CheckAnswer),
@@ -197,7 +199,7 @@ pub(crate) enum LinkAnswer {
     /// The response to [`Question::Rows`]: rows in ascending order, and the key at which the next
     /// page begins. The rows include every tombstone after the timestamp `tombstones_after`.
     Rows { rows: Vec<Copied>, next: Option<Bytes>, tombstones_after: TxClock },
-    /// The response to [`Question::Keys`], for as many of the first rows as fit.
+    /// The response to [`Question::Keys`], truncated to the rows that fit.
     Keys(#[serde(deserialize_with = "few")] Vec<Option<Copied>>),
     /// The response to [`Question::Receipts`], for each range.
     Receipts(Vec<Receipt>),
@@ -207,26 +209,26 @@ pub(crate) enum LinkAnswer {
     Chunk(Bytes),
 }
 
-/// The writes of one site, in timestamp order.
+/// Writes from one site, in timestamp order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SiteChanges {
     pub(crate) intervals: Vec<Interval>,
-    /// For each range, the timestamp up to which the intervals may cover it.
+    /// For each range, the latest timestamp that the intervals may cover.
     pub(crate) limits: Vec<TxClock>,
-    /// The ranges whose history does not reach back far enough, so that they need a full sync.
+    /// The ranges that need a full sync because their history does not go back far enough.
     pub(crate) too_old: Vec<usize>,
     /// Whether more writes are ready.
     pub(crate) more: bool,
 }
 
-/// The writes of a site up to a timestamp, with only the newest version of each row.
+/// A site's writes up to a timestamp, keeping only the newest version of each row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Interval {
     pub(crate) rows: Vec<Copied>,
     pub(crate) end: TxClock,
 }
 
-/// A version on its way to another cell.
+/// A row version being replicated to another cell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Copied {
     pub(crate) table: TableId,
@@ -235,12 +237,12 @@ pub(crate) struct Copied {
     /// `None` for a deletion.
     pub(crate) value: Option<Value>,
     pub(crate) ttl: Option<Ttl>,
-    /// Whether the bytes of the value are left out.
+    /// Whether the value's contents are omitted.
     pub(crate) withheld: bool,
 }
 
 impl Copied {
-    /// A version that a scan in this cell has found.
+    /// Converts a row returned by a local scan.
     pub(crate) fn of(home: Home, table: TableId, row: ScanRow) -> Copied {
         let ScanRow { key, time, value, info } = row;
         let origin = home.origin(info.origin, time);
@@ -252,9 +254,9 @@ impl Copied {
         ScanRow::OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, |it| it.bytes.len())
     }
 
-    /// The operation that writes it under this fence, without a condition.
+    /// Converts the version into an unconditional write under the given fence.
     ///
-    /// Fails if no cell can have such a version, or if its timestamp is after `latest`.
+    /// Fails if the version is invalid or its timestamp is after `latest`.
     pub(crate) fn into_op(self, fence: u64, latest: TxClock) -> Result<RowOp, String> {
         let Copied { table, key, origin, value, ttl, withheld } = self;
         let fits = |value: &Value| {
@@ -273,7 +275,7 @@ impl Copied {
     }
 }
 
-/// Decodes a list whose elements take far more memory than bytes on the wire.
+/// Decodes a list whose elements are much larger in memory than on the wire.
 fn few<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
     at_most(256 << 10, from)
 }
@@ -282,7 +284,7 @@ fn few_marks<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Watermarks, D:
     Ok(Watermarks(few::<D, (SiteId, TxClock)>(from)?.into_iter().collect()))
 }
 
-/// Encodes a message. Blocks for as long as compression takes.
+/// Encodes a message. Blocks during compression.
 pub(crate) fn pack(message: &impl Serialize) -> Bytes {
     // Encoding these types cannot fail.
     let plain = codec::encode(message).unwrap_or_default();
@@ -293,7 +295,7 @@ pub(crate) fn pack(message: &impl Serialize) -> Bytes {
     }
 }
 
-/// Decodes a message of at most `bytes_max` bytes. Accepts any bytes.
+/// Decodes a message of at most `bytes_max` bytes. Safe to call on arbitrary input.
 pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, String> {
     let decode = |plain: &[u8]| codec::decode("message of a link", plain).map_err(|error| error.to_string());
     match bytes {

@@ -35,11 +35,11 @@ fn marks(times: &[(u64, u64)]) -> Watermarks {
     Watermarks(times.iter().map(|(site, time)| (SiteId(*site), TxClock(*time))).collect())
 }
 
-/// The catalog of the cell whose ID and site are this number.
+/// A test cell's catalog. The number serves as both the cell ID and the site ID.
 struct TestCell(u64, GeoState);
 
 impl TestCell {
-    /// Three cells that know each other. The first one writes the orders.
+    /// Creates three cells that know about each other. The first is the writer for `orders`.
     fn three() -> [TestCell; 3] {
         let mut cells = [1, 2, 3].map(|id| TestCell(id, GeoState::default()));
         for cell in &mut cells {
@@ -274,7 +274,7 @@ fn a_row_is_missing_because_it_was_deleted_only_if_the_watermark_covers_it() {
         // The version lies in a gap.
         (value(11), None, 99, Keep),
         (None, value(11), 99, Take),
-        // Its deletion would have left a tombstone.
+        // Deleting this version would have left a tombstone.
         (value(20), None, 19, Keep),
         (None, value(20), 19, Take),
         // An earlier full sync has deleted an older version.

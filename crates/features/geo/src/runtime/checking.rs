@@ -27,16 +27,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A step begins no further work after this time.
+/// The time budget for a step. No new work is started once it is used up.
 const STEP: Duration = Duration::from_secs(3);
 /// A step starts no more work once it has found this many differences.
 const DIFFERENCES_MAX: usize = 50_000;
-/// A span also ends after this many bytes of keys, or this time. The other cell allows for more.
+/// The limits on a span's total key size and read time. The other cell uses higher limits.
 const SPAN_BYTES: usize = 4 << 20;
 const SPAN_TIME: Duration = Duration::from_secs(1);
-/// How many more versions the other cell reads for a span before it ends the span early.
+/// The number of extra versions that the other cell reads before cutting a span short.
 const SPAN_SLACK: usize = 25_000;
-/// How many suspects are looked up and repaired together.
+/// The batch size for looking up and repairing suspect rows.
 const BATCH_ROWS: usize = 1_000;
 /// How many named rows are read at once.
 const KEYS_AT_ONCE: usize = 8;
@@ -45,13 +45,13 @@ const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for a request to the other cell.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// An interrupted repair begins anew after this time.
+/// An interrupted repair that is older than this restarts from the beginning.
 const RESUMED_WITHIN: Duration = Duration::from_secs(86_400);
 
 /// A repair's checkpoint: when it was stored, whether the repair is deep, and its progress.
 type StoredRepair = (u64, bool, CheckProgress);
 
-/// The comparison of one range at one cut of each cell.
+/// A comparison of one range, using one consistent cut in each cell.
 struct Comparison<'a> {
     cell: &'a Geo,
     group: Arc<GeoGroup>,
@@ -68,8 +68,8 @@ struct Comparison<'a> {
 }
 
 impl Geo {
-    /// Compares the next rows with those of another cell, for a few seconds. Changes no row of the
-    /// group. The last step records the result for the status.
+    /// Runs one step of a check: spends a few seconds comparing the next rows against another cell.
+    /// Does not modify the group's rows. The final step records the result for status reporting.
     pub fn check_group<'a>(
         &'a self,
         name: &'a str,
@@ -128,7 +128,7 @@ impl Geo {
         if next.is_none() && (postponed.is_empty() || 0 < differing) {
             let key = ProgressKey::Check(other.cell);
             let last: Option<CheckResult> = self.progress_row(&group, key, None).await?.value;
-            // Only a deep check can tell that damage is gone.
+            // Only a deep check can confirm that corruption has been fixed.
             let damaged = last.filter(|_| !request.deep).map_or(damaged, |last| last.damaged.max(damaged));
             let (ended, differing) = (self.wall().0, differing.max(damaged));
             self.put_progress(
@@ -158,7 +158,7 @@ impl Geo {
         let mut attempt = 0;
         loop {
             let mut reached = Some(from.clone());
-            // A smaller span is done before its cuts fall behind the horizon.
+            // Use a smaller span, so that it completes before its cuts fall behind the horizon.
             let span_rows = request.limit.unwrap_or(usize::MAX).clamp(1, SPAN_ROWS >> (2 * attempt));
             let outcome = async {
                 let mut comparison =
@@ -187,7 +187,7 @@ impl Geo {
         }
     }
 
-    /// Compares named rows, until the time of the step is over.
+    /// Compares the named rows until the step's time budget is used up.
     async fn compare_named(
         &self,
         group: &GeoGroup,
@@ -265,7 +265,7 @@ impl Geo {
             ));
         }
         let (own_cut, their_cut) = (now.state.cut, reply.state.cut);
-        // Rows that have not expired would count as deleted.
+        // Unexpired rows would otherwise be treated as deleted.
         let earlier_wall = now.state.wall.min(reply.state.wall);
         if AHEAD_MAX < Duration::from_micros(own_cut.max(their_cut).0.saturating_sub(earlier_wall.0)) {
             return Err(GeoError::Unfinished(format!("the clocks of {} and {with} are far apart", group.me)));
@@ -353,7 +353,7 @@ impl Geo {
         Ok(self.read_span(share, wanted, 2).await?)
     }
 
-    /// Reads and hashes rows, with `allowance` times the bytes and the time of a span.
+    /// Reads and hashes rows. The span's size and time limits are multiplied by `allowance`.
     async fn read_span(
         &self,
         share: &Share,
@@ -386,7 +386,7 @@ impl Geo {
         Ok(span)
     }
 
-    /// Whether all cohorts still have the tombstones of a table after this timestamp.
+    /// Whether all cohorts still retain the table's tombstones newer than this timestamp.
     pub(super) async fn remembers(
         &self,
         group: &GeoGroup,
@@ -426,8 +426,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// Compares span after span. `reached` is always the first key that is not done, and `None` at
-    /// the end of the range.
+    /// Compares successive spans. `reached` tracks the first unprocessed key, and is `None` at the
+    /// end of the range.
     async fn spans(
         &mut self,
         reached: &mut Option<Bytes>,
@@ -448,7 +448,7 @@ impl Comparison<'_> {
             };
             rows += span.size().0;
             let is_last = self.is_over() || limit.is_some_and(|limit| limit <= rows);
-            // This cell reads its next span while the other one reads this span.
+            // Read the next local span while the other cell reads the current span.
             let stop = span.stop.clone();
             let next = stop.clone().filter(|_| !is_last).map(|key| cell.read_span(&share, wanted(key), 1));
             let (done, next) = join(self.span(span, wanted(from), reached), OptionFuture::from(next)).await;
@@ -558,8 +558,8 @@ impl Comparison<'_> {
         Ok(suspects.len())
     }
 
-    /// Fetches the other cell's versions for a prefix of these rows, which is non-empty if there
-    /// are any rows.
+    /// Fetches the other cell's versions for a prefix of these rows. The prefix is empty only if
+    /// the input is.
     async fn fetch(
         &mut self,
         keys: impl Iterator<Item = &Bytes>,
@@ -587,7 +587,7 @@ impl Comparison<'_> {
     async fn settle(&mut self, suspects: &[SuspectRow]) -> Result<usize, GeoError> {
         let mut needed = Vec::new();
         for (at, row) in suspects.iter().enumerate() {
-            // The other cell may have a tombstone, which no sum shows.
+            // The other cell may have a tombstone, which checksums do not include.
             if let RowVerdict::Differs(kind) = self.marks.judge(row.own, row.theirs)
                 && (row.theirs.is_none() || (self.repairs && kind.is_repaired_here()))
             {
@@ -626,7 +626,8 @@ impl Comparison<'_> {
                     let [here, there] = [*own, theirs].map(|it| it.map(|it| it.origin.to_string()));
                     let row = row_name(&self.group, table, key);
                     differences.push(RowDifference { row, kind, here, there, repaired: copy.is_some() });
-                    // A value that has expired arrives as the deletion that it is about to become.
+                    // An expired value is replicated as a deletion, since it is about to be
+                    // deleted.
                     copies.extend(copy.map(|it| {
                         if is_live(theirs) { it } else { Copied { value: None, ttl: None, ..it } }
                     }));
@@ -647,8 +648,8 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Fails if a row may be missing because of a deletion that one cell has forgotten before the
-    /// other one received it. A full sync settles that.
+    /// Fails if a row may be missing because one cell purged its tombstone before the other cell
+    /// received it. That case is resolved by a full sync.
     async fn rule_out_deletions(&mut self, differences: &[RowDifference]) -> Result<(), GeoError> {
         let has = |kind| differences.iter().any(|it| it.kind == kind);
         let behind = |cell: &str| {
@@ -670,7 +671,7 @@ impl Comparison<'_> {
         }
     }
 
-    /// Writes the other cell's versions, except into rows that have changed since the cut.
+    /// Writes the other cell's versions, skipping rows that have changed since the cut.
     async fn write(&mut self, copies: Vec<Copied>) -> Result<(), GeoError> {
         let (mut ops, mut bytes, count) = (Vec::new(), 0, copies.len());
         for (at, row) in copies.into_iter().enumerate() {
@@ -689,7 +690,8 @@ impl Comparison<'_> {
                 self.cell.throttle(std::mem::take(&mut bytes), rows).await;
             }
         }
-        // Behind the horizon, a row without a version counts as changed, so it was skipped.
+        // If the cut fell behind the horizon, rows without a version were treated as changed and
+        // skipped.
         if 0 < count && !self.cell.remembers(&self.group, self.position, self.own_cut).await? {
             return Err(GeoError::Changed);
         }

@@ -1,5 +1,5 @@
-//! Write concern and read-your-writes across cells: waits until other cells have a write of this
-//! cell, or until this cell has a write of another.
+//! Write concern and read-your-writes across cells: waits for a local write to reach other cells,
+//! or for a remote write to reach this cell.
 
 use super::progress::{ProgressKey, ProgressRow, SiteProgress};
 use super::source::GeoCut;
@@ -19,14 +19,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// The maximum time for which a request for receipts waits for a write.
+/// The maximum time that a receipt request waits for a write.
 const HOLD: Duration = Duration::from_millis(500);
-/// The timeout for such a request.
+/// The timeout for a receipt request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// The minimum and maximum interval between polls of a watermark.
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(3)..Duration::from_millis(100);
 
-/// The copies that a write is going to wait for. See [`Geo::plan_copies`].
+/// The acknowledgements that a write will wait for. See [`Geo::plan_copies`].
 #[derive(Debug, Clone)]
 pub struct CopiesPlan {
     group: Arc<GeoGroup>,
@@ -43,8 +43,8 @@ impl CopiesPlan {
 }
 
 impl Geo {
-    /// Checks, before a transaction runs, that it can get these copies. All rows that it writes
-    /// must be in one group.
+    /// Checks in advance that a transaction's write concern can be satisfied. All rows that the
+    /// transaction writes must belong to one group.
     pub fn plan_copies(&self, ops: &[RowOp], wanted: CopiesWanted) -> Result<CopiesPlan, GeoError> {
         let state = self.state();
         let (mut found, mut rows) = (None::<&Arc<GeoGroup>>, Vec::new());
@@ -108,7 +108,7 @@ impl Geo {
         })
     }
 
-    /// `None` if the group changes meanwhile.
+    /// Returns `None` if the group is modified concurrently.
     async fn gather_receipts(
         &self,
         group: &Arc<GeoGroup>,
@@ -193,7 +193,7 @@ impl Geo {
         });
     }
 
-    /// Only the peer that runs the links knows for how long a cell has been away.
+    /// Only the peer that runs the links knows how long a cell has been unreachable.
     async fn mark_beyond_retention(&self, group: &GeoGroup, report: &mut CopiesReport) {
         let read = timeout(LOOK.end, self.progress_row(group, ProgressKey::Report, None)).await;
         let progress_row: Option<ProgressRow<(u64, Vec<LinkStatus>)>> = read.ok().and_then(Result::ok);
@@ -207,7 +207,7 @@ impl Geo {
         }
     }
 
-    /// Holds a request for receipts until the write has arrived in some range, or for a moment.
+    /// Holds a receipt request until the write arrives in any range or a short timeout expires.
     pub(super) async fn hold_for(&self, name: &str, write: Origin) -> Result<(), GeoError> {
         let (group, began) = (self.group(name)?, Instant::now());
         loop {
@@ -220,8 +220,8 @@ impl Geo {
         }
     }
 
-    /// Waits until this cell has a write in all ranges of groups that have some of these keys. A
-    /// later read of the current state shows that write or a newer one.
+    /// Waits until a write has reached this cell in every replicated range that overlaps these
+    /// keys. Subsequent reads of the current state return that write or a newer version.
     pub fn await_write<'a>(
         &'a self,
         keys: &'a [(TableId, KeyRange)],
@@ -231,7 +231,7 @@ impl Geo {
         Box::pin(async move {
             let began = Instant::now();
             loop {
-                // This peer may not have heard of the group yet.
+                // This peer may not know about the group yet.
                 let is_known = write.site == self.home().site
                     || self.groups().iter().flat_map(|it| &it.ranges).any(|it| is_read(it, keys));
                 let mut arrivals = Vec::from_iter((!is_known).then_some(Arrival::Behind));
@@ -246,7 +246,8 @@ impl Geo {
         })
     }
 
-    /// The origin of the version that a read has found in a group; `None` if there is none.
+    /// Returns the origin of the version that a read found in a replicated range, or `None` if
+    /// there is no such version.
     pub async fn origin_of(
         &self,
         table: TableId,
@@ -334,13 +335,14 @@ fn is_read(range: &GeoRange, keys: &[(TableId, KeyRange)]) -> bool {
     keys.iter().any(|(table, keys)| range.share.table == *table && range.share.keys.overlaps(keys))
 }
 
-/// The states of all cells while no other one has confirmed a write.
+/// The initial cell states, before any other cell has acknowledged the write.
 fn unconfirmed(group: &GeoGroup, own: CopyState) -> BTreeMap<String, CopyState> {
     let other = if own == CopyState::Divergent { own } else { CopyState::Behind { lag: None } };
     group.others().map(|cell| (cell.clone(), other)).chain([(group.me.clone(), own)]).collect()
 }
 
-/// Pauses, for longer as the wait goes on. Returns false if the deadline has passed.
+/// Sleeps for an interval that grows with the time already waited. Returns `false` if the deadline
+/// has passed.
 async fn pause(began: Instant, deadline: Instant) -> bool {
     let now = Instant::now();
     if now < deadline {

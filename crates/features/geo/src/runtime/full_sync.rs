@@ -1,4 +1,4 @@
-//! Runs the full sync of a range, page by page. `rules/full_sync.rs` has the rules.
+//! Runs the full sync of a range, page by page. See `rules/full_sync.rs` for the merge rules.
 
 use super::link::{GeoLink, TURN};
 use super::progress::{ProgressKey, ProgressRow};
@@ -34,7 +34,7 @@ struct TheirPage {
     tombstones_after: TxClock,
 }
 
-/// A full sync while one link works on it.
+/// The in-memory state of a full sync that a link is running.
 struct FullSync<'a> {
     link: &'a GeoLink<'a>,
     group: &'a GeoGroup,
@@ -42,17 +42,17 @@ struct FullSync<'a> {
     position: usize,
     /// The coverage of this cell.
     have: Coverage,
-    /// The operations of the next transaction, and their size.
+    /// The operations buffered for the next transaction, and their total size.
     ops: Vec<RowOp>,
     bytes: usize,
-    /// Rows whose values were withheld, each with this cell's version if that is divergent.
+    /// Rows whose values were withheld, each paired with the local version if it is divergent.
     lacking: Vec<(Bytes, Option<ScanRow>)>,
 }
 
 impl GeoLink<'_> {
-    /// Begins or continues the full sync of a range for one turn. Returns whether a needed one is
-    /// done; `None` if it is the turn of another link. Unless the link needs a full sync, a new one
-    /// is an anti-entropy pass.
+    /// Starts or resumes the full sync of a range, and runs it for one turn. Returns whether a
+    /// required sync has completed, or `None` if it is another link's turn. If the link does not
+    /// require a full sync, a newly started sync is an anti-entropy pass.
     pub(super) async fn full_sync(
         &self,
         group: &GeoGroup,
@@ -67,8 +67,9 @@ impl GeoLink<'_> {
         let have = progress.marks(range.id);
         let recovers = group.recovers_from(range, self.source);
         let is_cleaner = !recovers && range.is_cleaned_from(self.source, &group.me);
-        // A writer adopts its divergent writes only when it is filled, which may take a full sync.
-        // If it was restored, that replaces the ones in its backup.
+        // A writer adopts its divergent writes only once it has its initial copy, which may require
+        // a full sync. If the writer was restored, that sync replaces the divergent writes from its
+        // backup.
         let fills_writer = !range.filled && range.adopts_divergent_writes(&group.me);
         let cleans = range.cleaning.filter(|_| is_cleaner || fills_writer && !recovers && !have.has_any());
         let is_other_turn = group.rollback.is_some()
@@ -80,8 +81,8 @@ impl GeoLink<'_> {
         }
         let is_anti_entropy_due = (progress.0.get(&state.site))
             .is_some_and(|it| it.of(range.id).is_anti_entropy_due(&state.marks[position]));
-        // The first full sync also brings back this cell's own rows: it may have been in the group
-        // before.
+        // The first full sync also fetches rows that originated here, because this cell may be
+        // rejoining the group.
         let (own, mut gaps) = (self.run.home.site, progress.gaps(range.id));
         if !have.has_any() {
             gaps.entry(own).or_default().add(TxClock::ZERO, TxClock::MAX);
@@ -99,7 +100,7 @@ impl GeoLink<'_> {
         let mut full_sync = match progress_row.value.take().filter(is_current) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
             other
-                // A cleaning from a former writer would never continue.
+                // A cleaning sync from a former writer would never resume.
                 if other.as_ref().is_some_and(|it| !is_cleaner && !self.run.is_silent(it.site))
                     || !(is_needed || is_anti_entropy_due) =>
             {
@@ -110,7 +111,7 @@ impl GeoLink<'_> {
                 source: self.source.to_owned(),
                 site: state.site,
                 at: state.cut,
-                // In a cell with divergent writes, a missing row is no evidence of a deletion.
+                // If a cell has divergent writes, a missing row does not imply a deletion.
                 coverage: if recovers && state.is_cleaning { Coverage::default() } else { state.coverage(position) },
                 cleans,
                 is_anti_entropy: !is_needed || recovers,
@@ -177,7 +178,8 @@ own_marks: have.marks.clone(),
         Ok(Some(!full_sync.is_anti_entropy))
     }
 
-    /// Records what the other cell has seen of each site, and its own newest write in a page.
+    /// Records the other cell's view of each site's history, and that cell's newest write in the
+    /// page.
     async fn record_seen(
         &self,
         group: &GeoGroup,
@@ -200,7 +202,7 @@ own_marks: have.marks.clone(),
         if ops.is_empty() { Ok(()) } else { self.cell.commit(ops).await.map(drop) }
     }
 
-    /// Stores the full sync's row in one transaction with `ops`.
+    /// Saves the full sync's progress row in the same transaction as `ops`.
     async fn store(
         &self,
         progress_row: &mut ProgressRow<RangeSync>,
@@ -213,7 +215,7 @@ own_marks: have.marks.clone(),
         Ok(())
     }
 
-    /// `None` if the other cell no longer has the history at that time.
+    /// Returns `None` if the other cell no longer has history at the sync's timestamp.
     async fn page(
         &self,
         group: &GeoGroup,
@@ -249,7 +251,7 @@ own_marks: have.marks.clone(),
         }
     }
 
-    /// Raises the watermarks to those of the other cell, and ends the full sync.
+    /// Advances the watermarks to match the other cell's, and ends the full sync.
     async fn finish(
         &self,
         group: &GeoGroup,
@@ -258,7 +260,8 @@ own_marks: have.marks.clone(),
         progress_row: ProgressRow<RangeSync>,
     ) -> Result<(), GeoError> {
         let home = self.run.home;
-        // A restored cell vouches for the rows of its backup only now: some may have been deleted.
+        // Only now can a restored cell claim to cover the rows from its backup, because some may
+        // have been deleted since.
         let former =
             home.former.into_iter().filter(|(site, _)| full_sync.coverage.marks.of(*site) != TxClock::ZERO);
         let marks =
@@ -286,7 +289,8 @@ own_marks: have.marks.clone(),
                 (arrived.watermark, arrived.synced) = (marks.of(site), marks.of(site));
             }
             if full_sync.cleans.is_some() {
-                // A lost cell's watermark never gets that far, and its uncovered rows are gone now.
+                // A lost cell's watermark will never reach this timestamp, and its uncovered rows
+                // have now been removed.
                 arrived.abandoned = TxClock::ZERO;
             }
             if is_beyond_retention {
@@ -369,10 +373,10 @@ impl FullSync<'_> {
                     self.take(full_sync, key, their, own).await?
                 }
                 (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
-                // The cleaning keeps its value.
+                // The cleaning sync preserves the divergent value.
                 (SyncAction::Delete, ..) if is_divergent => {}
                 (SyncAction::Delete, Some(own), Some(head)) if full_sync.deletes => {
-                    // With the value's own origin, the deletion wins over nothing else.
+                    // Reuse the value's origin, so that the deletion supersedes only this value.
                     self.push(self.deletion(key, head.origin), &own);
                 }
                 (SyncAction::Delete, ..) => full_sync.count_deletion(&key),
@@ -389,8 +393,8 @@ impl FullSync<'_> {
         Ok(())
     }
 
-    /// Writes the other cell's version of a row. With `divergent_write`, it replaces that version
-    /// of this cell, which is listed.
+    /// Writes the other cell's version of a row. If `divergent_write` is given, that local version
+    /// is replaced and recorded as a divergent write.
     async fn take(
         &mut self,
         full_sync: &RangeSync,
@@ -438,9 +442,9 @@ impl FullSync<'_> {
                 ..RowOp::new(DIVERGENT_WRITES, key, WriteOp::Update(value))
             });
         }
-        // This deletion must lose to whatever the writer does with the row later.
+        // Any later change that the writer makes to the row must supersede this deletion.
         let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: TxClock(1), ..origin }));
-        // If the row has changed meanwhile, the record is wrong, and the page is retried.
+        // If the row was modified concurrently, the record is stale and the page is retried.
         self.push(RowOp { or_skip: false, ..op }, &divergent_write);
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! Replica consistency check: computes checksums of a group's rows in this peer's own replicas, so
-//! that an operator can compare the replicas of one cell. They have the same rows at a timestamp
-//! that is closed in all of them.
+//! Replica consistency check: computes checksums of a group's rows in this peer's replicas, so that
+//! an operator can compare replicas within a cell. Replicas hold identical rows at any timestamp
+//! that they have all closed.
 
 use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};

@@ -16,13 +16,14 @@ use tokio::time::Instant;
 
 /// The newest version of a row among the cells that have responded.
 pub(crate) struct Latest {
-    /// `None` if no cell knows of the row. An expired value counts as a deletion.
+    /// `None` if no cell has a version of the row. An expired value counts as a deletion.
     pub(crate) version: Option<Copied>,
     pub(crate) cells: BTreeMap<String, CopyState>,
 }
 
 impl Geo {
-    /// Asks all cells of a group until the deadline. Fails only if none has a complete copy.
+    /// Queries all cells in a group, waiting at most until the deadline. Fails only if no cell has
+    /// a complete copy.
     pub(crate) async fn latest(
         &self,
         name: &str,
@@ -42,8 +43,8 @@ impl Geo {
         }
         let rank = |it: &Copied| (it.origin, it.value.is_none());
         let mut newest = valid().filter_map(|(version, _)| version.clone()).max_by_key(rank);
-        // A cell that has applied a write and lacks its row has deleted it, unless it would still
-        // have the tombstone.
+        // If a cell applied a write but lacks the row, the row was deleted, unless the cell should
+        // still have the tombstone.
         for (cell, found) in names.iter().zip(&found) {
             if let (Ok((version, coverage)), Some(Copied { origin, .. })) = (found, &newest)
                 && version.as_ref().is_none_or(|it| it.value.is_none() && it.origin < *origin)
@@ -67,7 +68,7 @@ impl Geo {
         Ok(Latest { version: newest, cells })
     }
 
-    /// Whether a cell is known to have all tombstones of a range after a timestamp.
+    /// Whether a cell is known to retain all of a range's tombstones after a timestamp.
     async fn remembers_in(
         &self,
         group: &GeoGroup,
@@ -84,7 +85,7 @@ impl Geo {
         reply.is_ok_and(|it| matches!(it.answer, LinkAnswer::Check(CheckAnswer::Remembers(true))))
     }
 
-    /// The version of a row in one cell, and the writes that this cell has certainly applied.
+    /// Returns one cell's version of a row, and the writes that the cell is known to have applied.
     async fn version_in(
         &self,
         name: &str,

@@ -1,4 +1,4 @@
-//! Pull-based asynchronous replication: fetches the changes of one other cell, and applies them.
+//! Pull-based asynchronous replication: fetches changes from one other cell and applies them.
 
 use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
@@ -22,12 +22,12 @@ pub(super) const AHEAD_MAX: Duration = Duration::from_secs(10);
 const ROUND_MIN: Duration = Duration::from_millis(20);
 /// The approximate time that a link spends on one task before switching to the others.
 pub(super) const TURN: Duration = Duration::from_secs(1);
-/// The pause after a failure.
+/// The retry delay after a failure.
 const RETRY: Duration = Duration::from_millis(500);
 /// The bounds of the request timeout, which grows on a slow network.
 const TIMEOUT: std::ops::Range<Duration> = Duration::from_secs(5)..Duration::from_secs(160);
 
-/// The link from one other cell to this one.
+/// An inbound replication link from another cell.
 pub(super) struct GeoLink<'a> {
     pub(super) cell: &'a Geo,
     pub(super) run: &'a GeoRun,
@@ -52,7 +52,7 @@ impl Geo {
 }
 
 impl GeoLink<'_> {
-    /// Never returns.
+    /// Runs the link forever.
     pub(super) async fn run(self) {
         let mut memory = LinkMemory::default();
         let mut completed = Instant::now();
@@ -91,8 +91,9 @@ impl GeoLink<'_> {
         let own = self.run.home.site;
         let is_silent =
             |it: &&SiteId| (**it != own || planted::is(Bug::OwnWritesAgain)) && self.run.is_silent(**it);
-        // The other cell lacks any writes that lost a conflict to its own. Relayed writes are
-        // therefore limited to those it had at a cut up to which its own writes have arrived here.
+        // The source lacks any writes that lost a conflict to its own writes. Relayed writes are
+        // therefore accepted only up to a cut for which the source's own writes have already
+        // arrived here.
         let has_own = !memory.is_busy && !state.is_rolled_back;
         for site in group.sites.keys().filter(|_| has_own).filter(is_silent) {
             let progress = self.cell.progress_row(&group, ProgressKey::Site(*site), None).await?;
@@ -109,7 +110,7 @@ impl GeoLink<'_> {
             .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
         let progress = self.cell.progress(&group, None).await?;
         full_syncs.extend((0..group.ranges.len()).filter(|position| {
-            // This cell fetches its own lost writes in a recovery.
+            // This cell's own lost writes are fetched during rollback recovery.
             let mut coverage = progress.coverage(group.ranges[*position].id);
             coverage.gaps.remove(&own);
             group.rollback.is_none() && state.has_writes_skipped_by(&coverage, *position)
@@ -185,8 +186,8 @@ impl GeoLink<'_> {
 
     /// For each range, the timestamp after which this cell needs a site's writes.
     fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
-        // A valid write might lose to a divergent one, so such a range waits for its full
-        // sync.
+        // A valid write might lose to a divergent write, so a range with divergent writes waits for
+        // its full sync.
         let after = |it: &GeoRange| {
             if it.awaits_cleaning(&group.me) { TxClock::MAX } else { progress.of(it.id).watermark }
         };
@@ -266,7 +267,7 @@ impl GeoLink<'_> {
             {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
                     let after = self.after(group, &progress).into_iter().enumerate();
-                    // The watermark of a former site never passes `oldest`, only its limit.
+                    // A former site's watermark can reach its limit, but never passes `oldest`.
                     let behind = after.filter(|(position, after)| *after < oldest.min(limits[*position]));
                     memory.beyond_retention.extend(behind.map(|(position, _)| position));
                     return Ok((state, too_old));
@@ -303,7 +304,8 @@ impl GeoLink<'_> {
                 let watermark = interval.end.min(changes.limits[position]);
                 if arrived.watermark < watermark && !range.awaits_cleaning(&group.me) {
                     let theirs = state.gaps[position].get(&site).cloned().unwrap_or_default();
-                    // The site has found its other gaps empty, or it would demand a full sync.
+                    // The site must have found its other gaps to be empty; otherwise it would
+                    // require a full sync.
                     if is_direct && !is_rolled_back && seen.lost <= state.indexed_after[position] {
                         arrived.gaps.fill(watermark, &theirs);
                     }
@@ -335,7 +337,8 @@ impl GeoLink<'_> {
         state: &SourceState,
         reported: SeenHistory,
     ) -> Result<SeenHistory, GeoError> {
-        // The gaps of a cell in recovery may be its own losses, which say nothing about the site.
+        // A recovering cell's gaps may reflect its own lost data, so they are not evidence about
+        // the site.
         let is_rolled_back = self.cell.group(&group.name)?.rollback.is_some();
         let own = progress.value.iter().flatten().map(|(_, it)| &it.gaps).filter(|_| !is_rolled_back);
         let theirs = state.gaps.iter().filter_map(|it| it.get(&site)).filter(|_| !state.is_rolled_back);
@@ -356,8 +359,8 @@ impl GeoLink<'_> {
         self.cell.commit_copies(group, self.source, ops).await
     }
 
-    /// The operation that writes a copy unless the row has a later version. `needs_history` as in
-    /// [`Precedes`].
+    /// Builds an operation that writes a replicated version unless the row has a later one. See
+    /// [`Precedes`] for `needs_history`.
     pub(super) fn copy_op(
         &self,
         group: &GeoGroup,

@@ -84,7 +84,8 @@ impl Geo {
         decision: DivergentWriteDecision,
     ) -> BoxFuture<'a, Result<GeoListing<DecidedDivergentWrite>, GeoError>> {
         Box::pin(async move {
-            // If this cell is the current writer, it has all the notes of previous writers.
+            // If this cell is the current writer, it has all resolution notes from previous
+            // writers.
             self.refresh(step_deadline()).await?;
             let group = self.group(name)?;
             let only = decision.row.as_ref().map(|row| {
@@ -143,7 +144,8 @@ impl Geo {
         })
     }
 
-    /// Writes divergent values. Each cell that has replaced a large one keeps its chunks.
+    /// Writes divergent values. The chunks of a large value are retained by each cell that replaced
+    /// it.
     ///
     /// Each operation is paired with its row's position in `decided`. A row that an index rejects
     /// is marked there and skipped.
@@ -316,7 +318,8 @@ impl Geo {
         Ok((ListPage::join(pages), missing))
     }
 
-    /// A page of this cell's divergent writes and notes. Keys lack the group's name.
+    /// Returns a page of this cell's divergent writes and resolution notes. Keys omit the group
+    /// name.
     pub(super) async fn own_divergent_writes(
         &self,
         group: &GeoGroup,

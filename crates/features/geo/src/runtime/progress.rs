@@ -22,18 +22,18 @@ use skein_model::system_tables::GEO_PROGRESS;
 use skein_model::{CellId, Expect, KeyRange, Origin, RowOp, SiteId, TxClock, WriteOp};
 use std::collections::BTreeMap;
 
-/// Names a row of a group in [`GEO_PROGRESS`].
+/// Identifies one of a group's rows in [`GEO_PROGRESS`].
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ProgressKey {
     /// The replication progress for a site.
     Site(SiteId),
     /// The running full sync of the range with this ID.
     Merge(u64),
-    /// The last report about the links.
+    /// The latest link status report.
     Report,
-    /// The numbers of conflicts and of open divergent writes.
+    /// The counts of conflicts and unresolved divergent writes.
     Counts,
-    /// The last result of a check with this cell.
+    /// The result of the latest check against the given cell.
     Check(CellId),
     /// The progress of the repair from the given cell.
     Repair(CellId),
@@ -57,7 +57,7 @@ impl ProgressKey {
     }
 }
 
-/// A row of [`GEO_PROGRESS`] as it was read.
+/// A row read from [`GEO_PROGRESS`].
 #[derive(Debug, Clone)]
 pub(super) struct ProgressRow<T> {
     key: Bytes,
@@ -67,7 +67,7 @@ pub(super) struct ProgressRow<T> {
 }
 
 impl<T: Serialize> ProgressRow<T> {
-    /// The same row, to be deleted.
+    /// Clears the value, so that storing the row deletes it.
     pub(super) fn without_value(self) -> ProgressRow<T> {
         ProgressRow { value: None, ..self }
     }
@@ -97,7 +97,7 @@ pub(super) struct Arrived {
 }
 
 impl Arrived {
-    /// Whether the site's cell, which has these watermarks, is ready for an anti-entropy pass.
+    /// Whether the site's cell is ready for an anti-entropy pass, given its watermarks.
     pub(super) fn is_anti_entropy_due(&self, marks: &Watermarks) -> bool {
         self.anti_entropy.is_some_and(|writes| writes.iter().all(|write| marks.cover(*write)))
     }
@@ -116,8 +116,8 @@ impl SiteProgress {
         self.value.iter().flatten().map(|(_, it)| it.seen).fold(SeenHistory::default(), SeenHistory::max)
     }
 
-    /// Edits each range, which is named by its position. Returns the operation that stores the
-    /// row, if anything has changed.
+    /// Calls `edit` with the position and progress of each range. If anything changed, returns the
+    /// operation that stores the row.
     pub(super) fn edit(&mut self, group: &GeoGroup, edit: &dyn Fn(usize, &mut Arrived)) -> Option<RowOp> {
         let mut has_changed = false;
         for (position, range) in group.ranges.iter().enumerate() {
@@ -143,7 +143,7 @@ impl SiteProgress {
 pub(super) struct GeoProgress(pub(super) BTreeMap<SiteId, SiteProgress>);
 
 impl GeoProgress {
-    /// The watermarks of a range, without that of this cell's own site.
+    /// A range's watermarks, excluding this cell's own site.
     pub(super) fn marks(&self, range: u64) -> Watermarks {
         Watermarks(self.0.iter().map(|(site, it)| (*site, it.of(range).watermark)).collect())
     }
@@ -154,7 +154,7 @@ impl GeoProgress {
         gaps
     }
 
-    /// The coverage of a range, without the watermark of this cell's own site.
+    /// A range's coverage, excluding the watermark for this cell's own site.
     pub(super) fn coverage(&self, range: u64) -> Coverage {
         Coverage { marks: self.marks(range), gaps: self.gaps(range) }
     }
@@ -165,8 +165,8 @@ impl GeoProgress {
         self.0.values().map(|site| site.of(range)).any(|it| it.watermark < it.abandoned)
     }
 
-    /// The operations that record how far an unfinished full sync may have got. They belong in the
-    /// transaction that replaces or deletes the full sync's row.
+    /// Returns operations that record how far an unfinished full sync may have progressed. Commit
+    /// them in the transaction that replaces or deletes the sync's progress row.
     pub(super) fn abandon(
         self,
         group: &GeoGroup,
@@ -185,7 +185,7 @@ impl GeoProgress {
         others.filter_map(record).collect()
     }
 
-    /// The watermarks of all ranges. This cell has its own writes up to `own`.
+    /// The watermarks for all ranges. `own` is the watermark for this cell's own writes.
     pub(super) fn all_marks(&self, group: &GeoGroup, site: SiteId, own: TxClock) -> Vec<Watermarks> {
         group.ranges.iter().map(|range| self.marks(range.id).with(site, own)).collect()
     }
@@ -229,8 +229,8 @@ impl Geo {
         Ok(GeoProgress(group.sites.keys().copied().zip(sites.await?).collect()))
     }
 
-    /// The timestamp after which this cell has all tombstones of a range. It only rises, so it
-    /// holds for all rows that were read before the call.
+    /// The timestamp after which this cell retains all of a range's tombstones. It never decreases,
+    /// so it is valid for all rows read before the call.
     pub(super) fn tombstones_after<'a>(
         &'a self,
         group: &'a GeoGroup,
@@ -263,7 +263,7 @@ impl Geo {
         Ok(try_join_all(full_syncs).await?.into_iter().map(|full_sync| full_sync.value).collect())
     }
 
-    /// Copies the progress of earlier ranges to the ranges that were split from them.
+    /// Copies progress from each parent range to the ranges that were split from it.
     pub(super) async fn inherit_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let mut ops = Vec::new();
         for mut site in self.progress(group, None).await?.0.into_values() {
@@ -276,7 +276,7 @@ impl Geo {
         if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
     }
 
-    /// Deletes the rows of a group that this cell has left.
+    /// Deletes the progress rows for a group that this cell has left.
     pub(super) async fn forget_progress(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let sites = group.sites.keys().map(|site| ProgressKey::Site(*site));
         let keys = sites.chain(group.ranges.iter().map(|range| ProgressKey::Merge(range.id)));

@@ -1,5 +1,5 @@
-//! Tracks other cells' acknowledgements of this cell's writes, with request coalescing. All writes
-//! that wait on this peer share the requests to one cell, and their responses.
+//! Tracks other cells' acknowledgements of this cell's writes. Requests are coalesced: all writes
+//! waiting on this peer share the same requests to each cell.
 
 use crate::rules::copies::{Arrival, CopyState, Receipt};
 use skein_model::{SiteId, TxClock, locked};
@@ -21,10 +21,10 @@ const SILENT_AFTER: Duration = Duration::from_millis(1500);
 /// A response older than this is stale.
 const ANSWER_LASTS: Duration = Duration::from_secs(5);
 
-/// Names the receipts of one cell for one site, under one document of a group.
+/// Identifies one cell's receipts for one site, under one version of the group document.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReceiptKey {
-    /// The group's ID and number.
+    /// The group ID and document version.
     pub(crate) document: (u64, u64),
     pub(crate) cell: String,
     pub(crate) site: SiteId,
@@ -43,7 +43,7 @@ impl ReceiptBooks {
     }
 }
 
-/// The requests to one cell, and its responses.
+/// Tracks the receipt requests sent to one cell and the responses received.
 pub(crate) struct ReceiptBook {
     /// The receipt for each range, with the cell's lag when the receipt arrived.
     receipts: Vec<(Receipt, Duration)>,
@@ -51,7 +51,7 @@ pub(crate) struct ReceiptBook {
     wanted: TxClock,
     /// The timestamps that the in-flight requests are waiting for.
     asking: Vec<TxClock>,
-    /// The earliest start of the next request.
+    /// The earliest time at which the next request may be sent.
     ask_at: Instant,
     /// When the cell will be considered unreachable, unless it responds first.
     silent_at: Option<Instant>,

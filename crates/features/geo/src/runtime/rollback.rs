@@ -1,8 +1,9 @@
-//! Detects that this cell was rolled back, by a check like Raft's log matching (section 5.3).
+//! Detects that this cell was rolled back, using a check similar to Raft's log matching (section
+//! 5.3).
 //!
-//! Each cell remembers the newest write that it has received from every other one, and names it in
-//! its requests and responses. A cell that lacks its own write has lost a part of its history. It
-//! fences its ranges, and recovers them by a full sync from each other cell.
+//! Each cell tracks the newest write that it has received from every other cell, and reports it in
+//! requests and responses. A cell that is missing one of its own writes has lost part of its
+//! history. It fences its ranges and recovers them with a full sync from each of the other cells.
 //!
 //! Until it has heard from all other cells, a cell treats each downtime as a possible rollback,
 //! and reports it as a gap. `rules/coverage.rs` explains gaps.
@@ -25,16 +26,16 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a starting server waits for the other cells.
+/// How long the server waits for the other cells at startup.
 const STARTUP_WITHIN: Duration = Duration::from_secs(3);
 const REMEMBERED: usize = 256;
-/// A longer gap between two heartbeats may include downtime. In microseconds.
+/// A gap between heartbeats that exceeds this many microseconds may include downtime.
 const HEARTBEAT_LATE: u64 = 3_000_000;
-/// A shorter period without writes does not count as downtime, unless this process started during
-/// it. In microseconds.
+/// The minimum period without writes that counts as downtime, in microseconds. A shorter period
+/// counts only if this process started during it.
 const DOWNTIME_MIN: u64 = 1_000_000;
 
-/// What this process knows of its cell's history.
+/// This process's view of the cell's history.
 pub(super) struct ProcessHistory {
     started: TxClock,
     /// A cache of timestamps of writes that this process has seen, which avoids lookups.
@@ -83,7 +84,7 @@ impl Geo {
                 return Ok(());
             };
             tracing::error!(group = group.name, %time, "this cell was rolled back: it lacks a write that it has replicated");
-            // The snapshots of several cohorts may be from different moments.
+            // Different cohorts may have been snapshotted at different times.
             let is_partial = 1 < self.slices(step_deadline()).await?.len();
             self.change_group(&group.name, GeoChange::RolledBack { lost: time, is_partial }, step_deadline())
                 .await?;
@@ -91,7 +92,8 @@ impl Geo {
         })
     }
 
-    /// Whether this cell lacks its own write with this timestamp, and is not recovering yet.
+    /// Whether this cell is missing its own write at this timestamp and has not started recovery
+    /// yet.
     pub(super) fn has_lost<'a>(
         &'a self,
         group: &'a GeoGroup,
@@ -102,7 +104,8 @@ impl Geo {
                 return Ok(false);
             }
             match self.has_own_write(time).await {
-                // Beyond the retention of the index, the other cell finds a lost write in a gap.
+                // If the write is older than the index retains, the other cell detects the loss by
+                // finding the write in a gap.
                 Ok(true) | Err(RequestError::Gone { .. }) => {
                     self.history.add(time);
                     Ok(false)
@@ -159,8 +162,9 @@ impl Geo {
         Ok(())
     }
 
-    /// Adds the downtime since the last heartbeat to `own`, the row of this cell's site at the cut.
-    /// Stores nothing, so that a cell with a full disk can serve its links. Returns that heartbeat.
+    /// Adds the downtime since the last heartbeat to `own`, the local site's progress row as of the
+    /// cut, and returns that heartbeat. Writes nothing, so that a cell with a full disk can still
+    /// serve its links.
     pub(super) fn add_downtime<'a>(
         &'a self,
         group: &'a GeoGroup,
@@ -212,7 +216,7 @@ impl Geo {
         })
     }
 
-    /// Records what this cell may have lost, if it was rolled back and has not done so yet.
+    /// After a rollback, records what this cell may have lost, unless that is already recorded.
     pub(super) async fn begin_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let Some(rollback) = group.rollback.as_ref().filter(|it| !it.has_begun) else { return Ok(()) };
         self.heartbeat(group, TxClock::ZERO, Vec::new()).await?;
@@ -222,7 +226,7 @@ impl Geo {
         if rollback.is_partial { self.edit_progress(group, &distrust).await } else { Ok(()) }
     }
 
-    /// Closes the gaps of the rollback, because no other cell has any further write in them.
+    /// Closes the gaps left by the rollback, once no other cell has any more writes in them.
     pub(super) async fn end_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let is_partial = group.rollback.as_ref().is_some_and(|it| it.is_partial);
         let close = |is_own, it: &mut Arrived| {
@@ -233,7 +237,8 @@ impl Geo {
         self.edit_progress(group, &close).await
     }
 
-    /// Edits each range of each site. `edit` is told whether the site is this cell's own.
+    /// Calls `edit` for every range of every site, with a flag that indicates whether the site is
+    /// local.
     async fn edit_progress(
         &self,
         group: &GeoGroup,
@@ -247,7 +252,7 @@ impl Geo {
     }
 }
 
-/// Whether the loss of this cell's write with this timestamp would need a new recovery.
+/// Whether losing the local write at this timestamp would require a new recovery.
 fn needs_check(group: &GeoGroup, time: TxClock) -> bool {
     group.indexed_after() < time && group.rollback.is_none() && !planted::is(Bug::UnnoticedRollback)
 }
@@ -265,7 +270,7 @@ mod tests {
     use skein_model::{CellId, Cohort, HostId};
     use std::sync::{Arc, OnceLock};
 
-    /// The other cell, which is down until it has a response.
+    /// A fake remote cell, which is unreachable until its response is set.
     #[derive(Default)]
     struct Forger(OnceLock<Bytes>);
 

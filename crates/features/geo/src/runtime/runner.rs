@@ -1,5 +1,5 @@
-//! Runs the links of a group on the peer that leads the cohort with the group's progress. That peer
-//! also completes the group's changes, keeps history for the other cells, and reports.
+//! Runs a group's links on the leader of the cohort that stores the group's progress. That peer
+//! also completes changes to the group, retains history for the other cells, and reports status.
 
 use super::link::GeoLink;
 use super::progress::{GeoProgress, ProgressKey, ProgressRow};
@@ -37,22 +37,22 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const REPORT_LASTS: Duration = Duration::from_secs(10);
 /// If a cell has not responded for this long, its writes are requested from the other cells.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
-/// A link that waits for this long raises an alert.
+/// An alert is raised if a link is stalled for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// A clock that is further ahead raises an alert.
+/// An alert is raised if another cell's clock is ahead by more than this.
 const AHEAD_ALARM: Duration = Duration::from_secs(1);
-/// The maximum time between two changes of the pinned history.
+/// The maximum interval between updates to the history pin.
 const PIN_EVERY: Duration = Duration::from_secs(60);
 const ALERTS: [AlertKind; 3] =
     [AlertKind::LinkStalled, AlertKind::CellClockAhead, AlertKind::CellBeyondRetention];
 
-/// The job `replicate`.
+/// The `replicate` job.
 pub(crate) struct Replicate {
     links: Arc<dyn Links>,
     receipts: Arc<ReceiptBooks>,
     history: Arc<ProcessHistory>,
     tasks: JoinSet<((), ())>,
-    /// The runs, by the ID of the group and the number of its document.
+    /// The running tasks, keyed by group ID and document version.
     running: BTreeMap<(u64, u64), AbortHandle>,
 }
 
@@ -123,12 +123,12 @@ pub(super) struct LinkFacts {
     pub(super) heard: Instant,
     /// Whether the cell responded to the last request.
     pub(super) answers: bool,
-    /// How far its wall clock was ahead.
+    /// How far ahead the cell's wall clock was.
     pub(super) ahead: Duration,
     pub(super) timeout: Duration,
     /// The rows applied since the last report.
     pub(super) rows: u64,
-    /// Why the link waits, and since when.
+    /// The reason that the link is blocked, and when it became blocked.
     waits: Option<(String, Instant)>,
     /// The positions of the ranges for which the link is running a full sync.
     full_syncs: BTreeSet<usize>,
@@ -164,7 +164,7 @@ impl GeoRun {
         locked(&self.links).get_mut(source).map(act).unwrap_or_default()
     }
 
-    /// Records how a round of a link has ended.
+    /// Records the outcome of a replication round.
     pub(super) fn record(&self, source: &str, error: Option<GeoError>) {
         error.iter().for_each(|error| self.job.error(format!("{}: {error}", self.subject(source))));
         self.with(source, |it| {
@@ -244,7 +244,7 @@ impl GeoRun {
         for range in &group.ranges {
             let marks = progress.marks(range.id);
             let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
-            // A restored writer may have written nothing that the other cells know of.
+            // The other cells may not have seen any writes from a restored writer.
             if !range.filled
                 && (writer != group.me || group.may_open(range, &marks))
                 && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
@@ -285,7 +285,7 @@ impl GeoRun {
         Ok(())
     }
 
-    /// Sets the group's fence in all cohorts, and records when.
+    /// Sets the group's fence in all cohorts, and records the timestamp.
     async fn settle(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let (cell, fence) = (&self.cell, group.fence);
         let slices = cell.slices(step_deadline()).await?;
@@ -297,7 +297,7 @@ impl GeoRun {
         let time = cell.commit(ops).await?;
         cell.inherit_progress(group).await?;
         cell.begin_recovery(group).await?;
-        // The full syncs come first, because the end of one raises watermarks.
+        // Read the full syncs first, because completing a sync advances the watermarks.
         let (full_syncs, progress) = (cell.full_syncs(group, None).await?, cell.progress(group, None).await?);
         let progress = group.ranges.iter().zip(full_syncs).map(|(it, full_sync)| {
             (progress.marks(it.id), full_sync.is_some() || progress.has_uncovered_rows(it.id))
@@ -411,7 +411,7 @@ impl GeoRun {
         }
     }
 
-    /// The timestamp up to which all other cells have followed this cell's history.
+    /// The timestamp up to which all other cells have replicated this cell's history.
     fn confirmed(&self) -> TxClock {
         let reached = |it: &LinkFacts| it.state.as_ref()?.marks.iter().map(|it| it.of(self.home.site)).min();
         locked(&self.links).values().map(reached).min().flatten().unwrap_or_default()
@@ -485,7 +485,7 @@ impl GeoRun {
 }
 
 impl Drop for GeoRun {
-    /// Another peer reports from now on.
+    /// Another peer takes over reporting.
     fn drop(&mut self) {
         self.group_alert(AlertKind::CellRolledBack, None);
         self.group_alert(AlertKind::GroupStuck, None);

@@ -32,7 +32,7 @@ pub(super) struct ScheduledCheck {
 }
 
 impl ScheduledCheck {
-    /// Never returns.
+    /// Runs the checks forever.
     pub(super) async fn run(self) {
         let checks = self.group.others().map(|with| self.check_on_schedule(with));
         join(join_all(checks), self.report_often()).await;
@@ -145,7 +145,7 @@ impl ScheduledCheck {
 }
 
 impl Drop for ScheduledCheck {
-    /// Another peer reports from now on.
+    /// Another peer takes over reporting.
     fn drop(&mut self) {
         self.group.others().for_each(|with| self.show_differing(with, 0, false));
         self.show_counts((0, 0));
@@ -157,7 +157,7 @@ impl Geo {
         Ok(self.progress_row(group, ProgressKey::Check(with), None).await?.value)
     }
 
-    /// The stored counts and results of checks.
+    /// Returns the stored counts and check results.
     pub(super) async fn findings(&self, group: &GeoGroup) -> Result<GeoFindings, RequestError> {
         let (conflicts_today, open_divergent_writes) =
             self.progress_row(group, ProgressKey::Counts, None).await?.value.unwrap_or_default();

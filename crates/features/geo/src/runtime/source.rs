@@ -1,5 +1,5 @@
-//! The source side of replication: serves the requests of the other cells of a group, with long
-//! polling for changes. Any peer can serve them, and none keeps state between requests.
+//! The source side of replication: serves requests from the other cells in a group, with long
+//! polling for changes. Request handling is stateless, so any peer can serve any request.
 
 use super::progress::GeoProgress;
 use super::{Geo, GeoError, copied_scan};
@@ -33,7 +33,7 @@ const HOLD: Duration = Duration::from_secs(1);
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(15)..Duration::from_millis(100);
 /// How many bytes of rows are read at once.
 pub(super) const CHUNK_BYTES: usize = 512 << 10;
-/// How many single rows are read at once.
+/// The number of concurrent single-row reads.
 const KEYS_AT_ONCE: usize = 8;
 
 /// The prefix of the error message for a request that was meant for another cell.
@@ -185,8 +185,9 @@ impl Geo {
             Question::Rows { range, at, from, have, recovers } => {
                 let range = now.group.ranges.get(*range).filter(|it| it.share.keys.contains(from));
                 let range = range.ok_or_else(malformed)?;
-                // A restored writer must serve, because its own initial copy may have to come from
-                // a cell that it must clean. The receiver rejects divergent writes.
+                // A restored writer must serve requests, because its initial copy may have to come
+                // from a cell whose divergent writes it must clean up. The receiver rejects
+                // divergent writes.
                 let is_restored_writer = !range.filled && range.adopts_divergent_writes(&now.group.me);
                 if range.cleaning.is_some() && !recovers && !is_restored_writer {
                     return Err(GeoError::Refused(format!(
@@ -217,13 +218,14 @@ impl Geo {
         if after.len() != group.ranges.len() {
             return Err(malformed());
         }
-        // The sender may only read, so its claim fences nothing. This cell's own link does that.
+        // The sender has read-only access, so its claim does not trigger fencing. That is left to
+        // this cell's own link.
         if site == now.state.site && self.has_lost(group, wanted.last_write).await? {
             return Err(GeoError::Refused("it was rolled back, and has yet to reach this cell".to_owned()));
         }
         let mut limits: Vec<TxClock> =
             now.state.marks.iter().map(|it| it.of(site).min(wanted.until)).collect();
-        // The index has all versions of each range after these timestamps.
+        // For each range, the timestamp after which the index is complete.
         let mut floors: Vec<TxClock> = (group.ranges.iter())
             .map(|range| match now.progress.0.get(&site).filter(|_| site != now.state.site) {
                 Some(progress) => progress.of(range.id).synced,
@@ -253,8 +255,8 @@ impl Geo {
         }
     }
 
-    /// Reads the wanted writes up to the limit of each range. The inner error is the position of a
-    /// range of which retention has dropped a version.
+    /// Reads the requested writes up to each range's limit. The inner error is the position of a
+    /// range in which a version is no longer retained.
     async fn intervals(
         &self,
         now: &GeoCut,
@@ -365,7 +367,7 @@ impl Geo {
         at: TxClock,
     ) -> Result<Option<Copied>, RequestError> {
         let keys = KeyRange { start: key.clone(), end: Some([&key[..], &[0]].concat().into()) };
-        // Only the row's cohort is asked.
+        // Query only the row's cohort.
         let slice = Slice::around(row_hash(table, key));
         let mut scan = self
             .scan(ScanRequest { slice, ..copied_scan(table, keys, Some(at), false) }, step_deadline())

@@ -20,7 +20,8 @@ impl StallDetector {
         full_syncs: &[Option<RangeSync>],
         now: Instant,
     ) -> Option<String> {
-        // Ranges wait for their turn, so the progress of any full sync counts for all.
+        // Ranges are synced in turn, so progress in any full sync counts as progress for all
+        // ranges.
         let positions: Vec<_> =
             full_syncs.iter().flatten().map(|it| (&it.next, it.deletes, it.their_rows)).collect();
         let (positions, before, mut stuck) = (digest(&positions), std::mem::take(&mut self.0), None);

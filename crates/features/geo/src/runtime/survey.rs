@@ -1,5 +1,5 @@
-//! Read-only inspection of all cells of a group for an operator: the dry run of a change, and the
-//! routes of each cell.
+//! Read-only inspection of the cells in a group, for operators: dry runs of changes, and each
+//! cell's routes.
 
 use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
 use super::{Geo, GeoError};
@@ -17,9 +17,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// The timeout for another cell's response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// The timeout for the reports of this cell's leaders.
+/// The timeout for reports from this cell's leaders.
 const REPORTS_WITHIN: Duration = Duration::from_secs(1);
-/// The number of rows from which the size of a range is estimated.
+/// The number of rows sampled to estimate the size of a range.
 const SAMPLE_ROWS: usize = 1000;
 
 fn invalid(detail: String) -> GeoError {
@@ -85,7 +85,7 @@ impl Geo {
         })
     }
 
-    /// The number of rows of a range, and an estimate of their bytes.
+    /// Returns a range's row count and estimated size in bytes.
     async fn measure(&self, share: &Share, deadline: Instant) -> Result<(u64, u64), RequestError> {
         let keys = ScanRequest::keys(share.table, share.keys.start.clone(), share.keys.end.clone());
         let values = ScanRequest { keys_only: false, ..keys.clone() };
@@ -96,8 +96,8 @@ impl Geo {
         Ok((rows, rows.saturating_mul(mean as u64)))
     }
 
-    /// Whether another cell has the layout of a planned group. Fails on problems that applying a
-    /// document would not fix.
+    /// Checks whether another cell's layout matches the planned group. Fails on problems that
+    /// applying a document would not fix.
     async fn probe_member(&self, group: &GeoGroup, cell: &str, member: &GeoMember) -> Result<bool, String> {
         let (layout, question) = (group.layout(), Question::State);
         let request = LinkRequest {

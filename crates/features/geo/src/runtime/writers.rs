@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep};
 
 /// The timeout for a cell whose response is required.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// The maximum replication lag of the target of a switchover.
+/// The maximum replication lag allowed for a switchover target.
 const LAG_MAX: Duration = Duration::from_secs(15);
-/// The interval at which a failover checks whether it has all writes of the lost cells.
+/// The interval at which a failover checks whether all writes from the lost cells have arrived.
 const LOOK: Duration = Duration::from_millis(50);
 
 impl Geo {
@@ -251,8 +251,8 @@ impl Geo {
         .await
     }
 
-    /// Approves the deletions of the full syncs that are awaiting approval. Returns the number of
-    /// rows to be deleted.
+    /// Approves the pending deletions in all full syncs that are awaiting approval. Returns the
+    /// number of rows to be deleted.
     pub fn allow_deletions<'a>(
         &'a self,
         name: &'a str,

@@ -18,7 +18,8 @@ async fn fill(cell: &Geo, table: TableId, count: usize) -> TxClock {
     world::write(cell, ops.collect()).await.unwrap()
 }
 
-/// Changes rows so that no link notices. A deletion without an origin leaves no trace in a group.
+/// Modifies rows without the links noticing. A deletion without an origin leaves no trace in a
+/// group.
 async fn tamper(
     cell: &Geo,
     table: TableId,
@@ -34,7 +35,7 @@ async fn tamper(
     world::write(cell, rows.into_iter().map(op).chain([pass]).collect()).await.unwrap();
 }
 
-/// Waits until the links have brought all writes so far.
+/// Waits until all writes so far have been replicated.
 async fn catch_up(world: &World) {
     let now = world.cells.iter().map(|cell| cell.now().0).max();
     for cell in &world.cells {
@@ -50,7 +51,7 @@ fn with(cell: &str) -> CheckRequest {
     CheckRequest { with: cell.into(), ..CheckRequest::default() }
 }
 
-/// Runs a check or a repair to its end.
+/// Runs a check or repair to completion.
 async fn run(
     cell: &Geo,
     mut request: CheckRequest,
@@ -123,7 +124,7 @@ async fn a_check_under_load_names_exactly_the_rows_that_differ_and_repairs_end_t
     assert_eq!(lasting(ams).await, before);
     assert_eq!(run(ams, with("nyc"), true).await.0.repaired, 1);
 
-    // A check that does not read the values cannot clear the damage.
+    // A check that does not read values cannot clear the corruption report.
     let differing = async || nyc.group_status("shop", soon()).await.unwrap().findings.checks[0].differing;
     assert_eq!((run(nyc, with("ams"), false).await.0.differing, differing().await), (0, 1));
     world::put(ams, ORDERS, &key(3), Some("1")).await.unwrap();

@@ -1,4 +1,4 @@
-//! Cells of one host each that form a group, with links that the test can cut.
+//! Tests a replication group of single-host cells, whose links can be disconnected.
 #![allow(clippy::unwrap_used, reason = "a helper of a test that cannot go on says where")]
 
 mod checks;
@@ -31,7 +31,8 @@ async fn rows_from_before_and_after_the_group_reach_all_cells() {
     let refusal = Tables(ams.admin()).empty_table(CARTS, false, soon()).await.unwrap_err();
     assert!(refusal.to_string().contains("is in group shop"), "{refusal}");
 
-    // A value expires in all cells, and the third cell passes on what the second one cannot get.
+    // A value expires in all cells, and the third cell relays writes that the second cannot fetch
+    // directly.
     world.cut(0, 1, true);
     let ttl = Some(Ttl::fixed(1));
     world::write(ams, vec![RowOp { ttl, ..RowOp::new(ORDERS, "0".into(), WriteOp::Update(json("5"))) }])

@@ -7,7 +7,7 @@ use skein_storage::rows::Rows;
 const AMS: usize = 0;
 const NYC: usize = 1;
 const OSL: usize = 2;
-/// The rows after all writes.
+/// The expected rows once all writes have completed.
 const EXPECTED: [&str; 2] = ["after", "lost"];
 
 async fn gets(cell: &Geo, keys: &[&str]) {

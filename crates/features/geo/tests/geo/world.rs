@@ -1,4 +1,5 @@
-//! The cells of the group `shop`. The first one writes the orders, and all write the carts.
+//! The cells in the `shop` group. Only the first cell writes to `orders`; all cells write to
+//! `carts`.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -55,7 +56,7 @@ pub struct World {
 }
 
 impl World {
-    /// Opens cells with these numbers of cohorts.
+    /// Opens one cell for each entry in `cohorts`, with that number of cohorts.
     pub async fn open(cohorts: &[usize]) -> World {
         let mut world = World { cells: Vec::new(), network: Arc::default(), dirs: Vec::new() };
         for (id, cohorts) in (0..).map(CellId).zip(cohorts) {
@@ -84,8 +85,8 @@ impl World {
         cell
     }
 
-    /// Stops a cell, and starts it on a new copy of its first directory. So the first call takes a
-    /// snapshot, and later calls return to it.
+    /// Restarts a cell on a fresh copy of its original directory. In effect, the first call takes a
+    /// snapshot and later calls roll back to it.
     pub async fn restart_from_snapshot(&mut self, at: usize) {
         let (id, copy) = (self.cells[at].cell(), tempfile::tempdir().unwrap());
         self.network.lock().unwrap().cells.remove(&id);
@@ -190,7 +191,7 @@ pub async fn write(cell: &Cell, ops: Vec<RowOp>) -> Result<TxClock, RequestError
     }
 }
 
-/// Writes a row, or deletes it.
+/// Writes or deletes a row.
 pub async fn put(
     cell: &Cell,
     table: TableId,

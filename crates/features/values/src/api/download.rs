@@ -88,12 +88,12 @@ fn read_next(mut download: Box<Download>) -> BoxFuture<'static, ChunkRead> {
     })
 }
 
-/// Reads one chunk ahead of the connection, and no further.
+/// A response body that prefetches at most one chunk.
 struct DownloadBody {
     /// The chunk to send next.
     ready: Option<Bytes>,
     reading: Option<BoxFuture<'static, ChunkRead>>,
-    /// The result of `reading`, if it has come while the previous chunk was sent.
+    /// The result of `reading`, if it completed while the previous chunk was being sent.
     read: Option<ChunkRead>,
     left: u64,
     permission: LongRead,

@@ -53,7 +53,7 @@ pub(crate) async fn begin_upload(
     Ok(values(view)?.begin_upload(table, key.clone(), is_resumable)?)
 }
 
-/// A session, and its upload while that is open.
+/// Returns a session, along with its upload if the upload is still open.
 pub(crate) async fn resume_upload(
     view: &View<'_>,
     (table, key): (TableId, &Bytes),
@@ -64,7 +64,7 @@ pub(crate) async fn resume_upload(
     Ok(Box::pin(values(view)?.resume_upload((table, key.clone()), name, upload_of, view.deadline())).await?)
 }
 
-/// Reads bytes of a large value that a read has returned.
+/// Downloads part or all of a large value returned by an earlier read.
 pub(crate) fn download(
     view: &View<'_>,
     table: TableId,
@@ -75,7 +75,8 @@ pub(crate) fn download(
     Ok(values(view)?.download(table, key.clone(), manifest, at)?)
 }
 
-/// The current version of a row, for a user who may write it. This does not extend a sliding TTL.
+/// Reads the current version of a row on behalf of a user with write permission. Does not extend a
+/// sliding TTL.
 pub(crate) async fn read_for_write(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<ReadReply> {
     view.check(&Action::Write(TableRef::Table(table), key))?;
     Ok(Box::pin(view.cell()?.read_boxed(table, key.clone(), None, view.deadline())).await?)
@@ -87,7 +88,8 @@ pub async fn restore_chunk(view: &View<'_>, table: TableId, chunk: SavedChunk) -
     Ok(Box::pin(values(view)?.restore_chunk(table, chunk)).await?)
 }
 
-/// The operations that keep the chunks of old large values, so that `ops` may write them again.
+/// Returns operations that retain the chunks of old large values, so that `ops` can write those
+/// values again.
 pub(crate) async fn recover_chunks(view: &View<'_>, mut ops: Vec<RowOp>) -> Answer<Vec<RowOp>> {
     let count = ops.len();
     for op in &ops {

@@ -1,5 +1,4 @@
-//! Secondary index queries: `GET /T?by=NAME`. Their responses have the same format as those of
-//! scans.
+//! Secondary index queries: `GET /T?by=NAME`. The response format is the same as for scans.
 
 use super::permissions;
 use bytes::Bytes;
@@ -99,7 +98,7 @@ async fn index_named(view: &View<'_>, table: TableId, name: &str) -> Answer<Inde
     })
 }
 
-/// The index key of a parameter. Text that is not JSON is a string.
+/// Parses a parameter as an index key. Text that is not valid JSON is treated as a string.
 fn index_key(name: &str, raw: &str) -> Answer<IndexKey> {
     let text = text(name, raw)?;
     let json = serde_json::from_str::<&RawValue>(&text).ok().map(RawValue::get);

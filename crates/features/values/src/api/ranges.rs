@@ -27,7 +27,7 @@ fn number(text: &str) -> Option<u64> {
     is_number.then(|| text.parse().unwrap_or(u64::MAX))
 }
 
-/// The result is empty if no byte of the range exists.
+/// Returns an empty range if the requested range lies entirely outside the value.
 fn parse(header: &str, size: u64) -> Option<Range<u64>> {
     let (_, range) = header.split_once('=').filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
     match range.trim().split_once('-')? {
@@ -57,12 +57,12 @@ pub(super) fn content_range(range: &Range<u64>, size: u64) -> Option<HeaderValue
     HeaderValue::try_from(format!("bytes {}-{}/{size}", range.start, range.end - 1)).ok()
 }
 
-/// The header `Content-Range` of a PUT.
+/// The `Content-Range` header of a PUT.
 #[derive(Debug, Clone)]
 pub(super) struct WrittenRange {
     /// The bytes to overwrite.
     pub bytes: Range<u64>,
-    /// The size that the value must have afterwards, unless the header has `*`.
+    /// The required size of the value after the write, or `None` if the header specifies `*`.
     pub total: Option<u64>,
 }
 

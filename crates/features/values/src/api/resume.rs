@@ -1,7 +1,7 @@
 //! Resumable uploads, modelled on the IETF draft "Resumable Uploads for HTTP".
 //!
-//! A *session* is a hidden row that holds the options of the first request and the size so far. It
-//! is updated in the same transaction as each chunk, and finally as the row itself.
+//! A *session* is a hidden row that holds the first request's options and the size uploaded so far.
+//! It is updated atomically with each chunk, and with the final write to the target row.
 
 use super::{StoredBytes, check_early, permissions, repeated, standing_for, store, too_large};
 use crate::Upload;
@@ -32,11 +32,11 @@ struct Session {
     /// `None` once the row is written.
     upload: Option<UploadId>,
     stored: StoredBytes,
-    /// The size that the client has announced.
+    /// The total size declared by the client.
     length: Option<u64>,
     content_type: ContentType,
     options: WriteOptions,
-    /// The header `Copies` of the first request.
+    /// The `Copies` header from the first request.
     copies: Option<Vec<u8>>,
 }
 
@@ -134,7 +134,7 @@ fn number(name: &str, header: Option<&HeaderValue>) -> Answer<Option<u64>> {
     header.map(|header| parse(header).ok_or_else(bad)).transpose()
 }
 
-/// One upload, as a request knows it.
+/// The per-request state of a resumable upload.
 struct Resumed<'a> {
     view: &'a View<'a>,
     row: RowName,
@@ -143,13 +143,13 @@ struct Resumed<'a> {
 
 impl<'a> Resumed<'a> {
     async fn new(view: &'a View<'a>, row: RowName, id: &TxId) -> Answer<Resumed<'a>> {
-        // Naming the session may give the user a number, which changes the catalog.
+        // Deriving the session name may assign the user a number, which modifies the catalog.
         permissions::check_upload(view, row.table, &row.key).await?;
         Ok(Resumed { name: view.session_name(id).await?, view, row })
     }
 
-    /// The session, and its upload unless that is complete. `None` if the session has expired or
-    /// never existed.
+    /// Returns the session, along with its upload if still incomplete. Returns `None` if the
+    /// session has expired or never existed.
     async fn find(&self) -> Answer<Option<(Session, Option<Upload>)>> {
         let row = (self.row.table, &self.row.key);
         let found =
@@ -159,7 +159,7 @@ impl<'a> Resumed<'a> {
         Ok(found.filter(|(session, upload)| session.upload.is_some() == upload.is_some()))
     }
 
-    /// Adds a body to the upload, and writes the row if it is the last one.
+    /// Appends a request body to the upload. If this is the final request, also writes the row.
     async fn add(
         &self,
         mut session: Session,
@@ -201,7 +201,8 @@ impl<'a> Resumed<'a> {
         Ok(response)
     }
 
-    /// The value of a complete upload. A small one is read back, so that its row holds it.
+    /// Returns the value of a completed upload. A small value is read back so that it can be stored
+    /// inline.
     async fn value_of(&self, session: &Session, upload: &Upload) -> Answer<Value> {
         let extent = session.stored.extent(upload);
         if (VALUE_BYTES_MAX as u64) < session.stored.size {
@@ -218,13 +219,14 @@ impl<'a> Resumed<'a> {
         for number in extent.chunks() {
             bytes.extend_from_slice(&Box::pin(upload.chunk(number)).await?);
         }
-        // If another request has added more, the commit fails.
+        // If another request has appended more data, the commit will fail.
         bytes.truncate(session.stored.size as usize);
         checked_value(session.content_type.clone(), permit.hold(bytes.into()))
     }
 }
 
-/// Begins an upload with a PUT or POST that has `Upload-Complete`. `path` is that of the request.
+/// Starts an upload from a PUT or POST with an `Upload-Complete` header. `path` is the request
+/// path.
 pub(crate) async fn begin(
     view: &View<'_>,
     (row, path): (RowName, &str),

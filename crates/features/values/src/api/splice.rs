@@ -1,7 +1,8 @@
-//! Copy-on-write updates of a value: appends to it, or overwrites a range of it.
+//! Copy-on-write updates to a value: appends and range overwrites.
 //!
-//! Only the new bytes are stored as chunks, together with small neighbours. The new manifest also
-//! refers to the old chunks, so the write requires that the row is still as it was read.
+//! Only the new bytes and any small adjacent extents are stored as new chunks. The new manifest
+//! also refers to the old chunks, so the write is conditional on the row being unchanged since it
+//! was read.
 
 use super::download::manifest_of;
 use super::ranges;
@@ -34,7 +35,8 @@ enum Piece {
     Stored(Extent),
 }
 
-/// Overwrites the `Content-Range` with the body, or else appends it. A new row gets `media_type`.
+/// Writes the body at the `Content-Range`, or appends it if there is no range. `media_type` is used
+/// if the row is new.
 pub(crate) async fn splice(
     view: &View<'_>,
     row: RowName,
@@ -79,7 +81,7 @@ pub(crate) async fn splice(
             match Box::pin(row::change(view, row.clone(), Patch::Append(added), options.clone(), headers))
                 .await
             {
-                // The value has become large meanwhile.
+                // A concurrent write has turned the value into a large value.
                 Err(problem)
                     if problem.kind == Kind::ChangeRefused
                         && options.id.is_none()
@@ -140,8 +142,8 @@ fn is_json(read: &ReadReply) -> bool {
     read.value.as_ref().is_some_and(|value| value.content_type == ContentType::Json)
 }
 
-/// The pieces of the new value. Small extents beside the new bytes are read, so that they are
-/// merged with them and the manifest stays short.
+/// Returns the pieces of the new value. Small extents adjacent to the new bytes are read and merged
+/// with them, to keep the manifest short.
 async fn pieces_of(
     view: &View<'_>,
     row: &RowName,
@@ -185,7 +187,7 @@ async fn pieces_of(
     Ok(pieces)
 }
 
-/// Assembles a value from pieces, and returns it with the uploads that this required.
+/// Assembles a value from pieces. Returns the value and any uploads created for it.
 async fn assemble(
     view: &View<'_>,
     row: &RowName,

@@ -30,29 +30,29 @@ const PERIOD: Duration = Duration::from_millis(500);
 const REST: Duration = Duration::from_secs(30);
 /// The minimum delay before retrying an index that is waiting for an operator.
 const STUCK_PAUSE: Duration = Duration::from_secs(2);
-/// A build stores its progress after this time.
+/// The interval at which a build saves its progress.
 const TURN: Duration = Duration::from_secs(1);
-/// The size of one chunk of a build, and of one of its transactions.
+/// The batch and transaction size limits for a build.
 const ROWS_AT_ONCE: usize = 500;
 const BYTES_AT_ONCE: usize = 256 << 10;
 const KEY_BYTES_AT_ONCE: usize = 64 << 10;
-/// The most duplicate index keys that are listed.
+/// The maximum number of duplicate index keys to report.
 const DUPLICATES_LISTED: usize = 10;
 
 /// The work that remains after a round.
 #[derive(Default)]
 struct BuildRound {
     has_work: bool,
-    /// Why indexes wait for an operator, by table and pointer.
+    /// The reason that each blocked index needs operator action, keyed by table and pointer.
     stuck: BTreeMap<String, String>,
     /// The states of the indexes that are not ready.
     progress: Vec<String>,
 }
 
-/// The job `build-indexes`.
+/// The `build-indexes` job.
 #[derive(Default)]
 pub(crate) struct BuildIndexes {
-    /// The version of the schema, and until when there is nothing to do for it.
+    /// A schema version that needs no work, and the time at which to check it again.
     rests: Option<(u64, Instant)>,
 }
 
@@ -89,7 +89,7 @@ impl Job for BuildIndexes {
 }
 
 impl Values {
-    /// Whether there is, or was, anything to configure.
+    /// Whether any table needs, or has previously needed, a configuration.
     fn has_configured_tables(&self) -> bool {
         let is_configured = |(_, cohort): &(_, Cohort)| {
             cohort.rows().table_states().values().any(|state| *state.config() != TableConfig::default())
@@ -110,7 +110,7 @@ impl Values {
         })
     }
 
-    /// Returns when each index is ready, or waits for an operator.
+    /// Returns once every index is either ready or waiting for operator action.
     pub async fn build_indexes(&self) -> Result<(), RequestError> {
         while self.advance_indexes().await?.has_work {}
         Ok(())
@@ -127,8 +127,8 @@ impl Values {
         Ok(known.chain(self.schema().configs().keys().copied()).collect())
     }
 
-    /// Gives the cohorts the configuration that the schema has for a table. Returns the table's
-    /// state with its version; `None` if another peer has changed it meanwhile.
+    /// Applies a table's configuration from the schema to the cohorts. Returns the table's state
+    /// and its version, or `None` if another peer modified the state concurrently.
     async fn configure(
         &self,
         table: TableId,
@@ -159,7 +159,7 @@ impl Values {
         self.write_ops(markers, step_deadline()).await.map(TxOutcome::committed)
     }
 
-    /// Takes each index that is not ready one step further.
+    /// Advances each unfinished index by one step.
     fn advance_indexes(&self) -> BoxFuture<'_, Result<BuildRound, RequestError>> {
         Box::pin(async move {
             let mut round = BuildRound::default();
@@ -190,8 +190,8 @@ impl Values {
                 IndexState::Building(build) => match self.build_for_a_turn(table, &index, build).await? {
                     Some(build) => IndexState::Building(build),
                     None => {
-                        // The markers give this step a timestamp later than all rows of the build.
-                        // They also end the reservations that searched the incomplete index.
+                        // The markers give this step a later timestamp than any row written by the
+                        // build. They also end any reservations that searched the incomplete index.
                         markers = indexes.markers(table, &[], &self.slices(step_deadline()).await?);
                         if index.is_unique { IndexState::Checking(Vec::new()) } else { IndexState::Ready }
                     }
@@ -218,7 +218,7 @@ impl Values {
         Ok(())
     }
 
-    /// Adds the index keys of the next rows. `None` at the end of the table.
+    /// Indexes the next batch of rows. Returns `None` at the end of the table.
     ///
     /// The step is unconditional: a concurrent write that removes an index key leaves a stale index
     /// row, which queries skip.
@@ -296,7 +296,7 @@ impl Values {
         Ok(())
     }
 
-    /// Pairs of keys whose rows share an index key, for the first such index keys.
+    /// Finds the first few duplicate index keys, and returns a pair of row keys for each.
     async fn find_duplicates(&self, table: TableId, index: &Index) -> Result<Vec<Vec<Bytes>>, RequestError> {
         let query = |keys, at| IndexQuery {
             table,

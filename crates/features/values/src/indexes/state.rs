@@ -1,5 +1,5 @@
-//! The state machine of online index builds: the state of a table's indexes, and the transitions by
-//! which it follows the schema.
+//! The state machine for online index builds: the state of a table's indexes, and the transitions
+//! that bring it in line with the schema.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// The build state of an index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IndexState {
-    /// Writes maintain it, and older rows are being added.
+    /// New writes update the index, and existing rows are being backfilled.
     Building(IndexBuild),
     /// A unique index covers all rows and is being checked for duplicates. Holds the duplicates
     /// found so far, as lists of keys whose rows share an index key.
@@ -25,10 +25,10 @@ pub enum IndexState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndexBuild {
     pub(crate) slice: Slice,
-    /// The first key of that slice that is not done.
+    /// The first unprocessed key in the current slice.
     pub(crate) next: Bytes,
     pub(crate) rows_done: u64,
-    /// The number of rows when the build began, once they are counted.
+    /// The row count at the start of the build, or `None` if the rows have not been counted yet.
     pub(crate) rows: Option<u64>,
     pub(crate) blocker: Blocker,
 }
@@ -39,12 +39,12 @@ pub(crate) enum Blocker {
     #[default]
     None,
     TooManyElements(Bytes),
-    /// The value is JSON under another media type, so it would bypass a unique index.
+    /// The value is JSON but has a non-JSON media type, so it would bypass a unique index.
     WrongMediaType(Bytes),
 }
 
 impl IndexState {
-    /// Whether only an operator can make the index ready.
+    /// Whether the build is blocked until an operator intervenes.
     pub fn is_stuck(&self) -> bool {
         match self {
             IndexState::Building(build) => build.blocker != Blocker::None,
@@ -53,7 +53,8 @@ impl IndexState {
         }
     }
 
-    /// Completes the sentence "The index …". Names keys only if `may_show_keys`.
+    /// Returns a phrase that completes the sentence "The index …". Includes row keys only if
+    /// `may_show_keys` is set.
     pub fn describe(&self, may_show_keys: bool) -> String {
         let shown = |keys: &[Bytes]| {
             let quoted = |key: &Bytes| format!("\"{}\"", key[..key.len().min(100)].escape_ascii());
@@ -88,8 +89,8 @@ impl IndexState {
     }
 }
 
-/// The row of a table in [`INDEX_STATES`]. It changes in one transaction with the configuration
-/// that the cohorts have.
+/// A table's row in [`INDEX_STATES`]. It is updated in the same transaction as the table's
+/// configuration in the cohorts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TableIndexes {
     pub(crate) states: BTreeMap<Index, IndexState>,
@@ -122,7 +123,7 @@ impl TableIndexes {
         changed
     }
 
-    /// The operation that stores it.
+    /// Returns the operation that stores this state.
     pub(crate) fn op(&self, table: TableId) -> RowOp {
         let op = if *self == TableIndexes::default() {
             WriteOp::Delete
@@ -132,7 +133,8 @@ impl TableIndexes {
         RowOp::new(INDEX_STATES, TableIndexes::key(table), op)
     }
 
-    /// The markers that give all cohorts its configuration, and purge some hidden tables.
+    /// Returns markers that apply this configuration to all cohorts and purge the given hidden
+    /// tables.
     pub(crate) fn markers(&self, table: TableId, purged: &[TableId], slices: &[Slice]) -> Vec<RowOp> {
         let purges = purged.iter().map(|hidden| (*hidden, TableEvent::Purged, Marker::value()));
         let events = purges.chain([(table, TableEvent::Configured, self.config().value())]);

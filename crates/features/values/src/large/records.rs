@@ -1,4 +1,4 @@
-//! The rows in the hidden table of chunks. Each has the hash of the row that it belongs to.
+//! Rows in the hidden chunk table. Each has the same hash as the row that owns it.
 //!
 //! ```text
 //! record   | 00 | upload u128 be | placement |                 -> UploadRecord
@@ -19,20 +19,20 @@ const RECORD: u8 = 0;
 const SESSION: u8 = 1;
 const CHUNK: u8 = 2;
 
-/// A row that has a large value, or is going to get one.
+/// A row that holds, or is about to hold, a large value.
 #[derive(Debug, Clone)]
 pub struct LargeRow {
     /// The table.
     pub table: TableId,
     /// The key.
     pub key: Bytes,
-    /// The hidden table of chunks.
+    /// The hidden chunk table.
     pub(crate) chunks: TableId,
     hash: u32,
 }
 
 impl LargeRow {
-    /// Fails for a table whose ID is too high to have large values.
+    /// Fails if the table ID is too high to support large values.
     pub fn new(table: TableId, key: Bytes) -> Result<LargeRow, RequestError> {
         let chunks = table.chunks().ok_or_else(|| RequestError::TooLarge {
             detail: format!(
@@ -42,7 +42,7 @@ impl LargeRow {
         Ok(LargeRow { hash: row_hash(table, &key), table, key, chunks })
     }
 
-    /// The smallest slice that has the row, so that a scan asks only its cohort.
+    /// The smallest slice that contains the row, so that a scan queries only the row's cohort.
     pub(crate) fn slice(&self) -> Slice {
         Slice::around(self.hash)
     }
@@ -64,7 +64,7 @@ impl LargeRow {
         self.hidden_key(CHUNK, upload, &number.to_be_bytes())
     }
 
-    /// The keys of the chunks of an extent.
+    /// The key range that holds an extent's chunks.
     pub(crate) fn chunk_keys(&self, extent: &Extent) -> KeyRange {
         let Range { start, end } = extent.chunks();
         KeyRange {
@@ -73,18 +73,19 @@ impl LargeRow {
         }
     }
 
-    /// Holds the row. That also orders a transaction with the events of the row's table.
+    /// Returns a hold on the row. The hold also orders the transaction relative to events on the
+    /// row's table.
     pub(crate) fn hold(&self) -> RowOp {
         RowOp::new(self.table, self.key.clone(), WriteOp::Hold)
     }
 }
 
-/// The keys of all records.
+/// The key range that holds all upload records.
 pub(crate) fn record_keys() -> KeyRange {
     KeyRange::of_prefix(&[RECORD])
 }
 
-/// The upload that the key of a record names.
+/// Extracts the upload ID from a record key.
 pub(crate) fn upload_of(record_key: &[u8]) -> Option<UploadId> {
     Some(u128::from_be_bytes(*record_key.strip_prefix(&[RECORD])?.first_chunk()?))
 }
@@ -94,7 +95,7 @@ pub(crate) fn upload_of(record_key: &[u8]) -> Option<UploadId> {
 pub(crate) struct UploadRecord {
     /// The key of the row.
     pub(crate) key: Bytes,
-    /// The numbers of the chunks, as ascending ranges with gaps between them.
+    /// The chunk numbers, as non-adjacent ranges in ascending order.
     pub(crate) chunks: Vec<Range<u32>>,
     /// The chunks are retained for this many seconds after this version, even if the row does not
     /// refer to them.
@@ -127,7 +128,7 @@ impl UploadRecord {
         self.has(number) && !self.short_end.is_some_and(is_short)
     }
 
-    /// Adds a chunk of this size, or replaces it.
+    /// Adds or replaces a chunk of the given size.
     pub(crate) fn add(&mut self, number: u32, size: usize) {
         let start = u64::from(number) * CHUNK_BYTES as u64;
         let other = self.short_end.filter(|end| end / CHUNK_BYTES as u64 != u64::from(number));
@@ -135,7 +136,7 @@ impl UploadRecord {
         self.set(number, true);
     }
 
-    /// Adds a chunk, or removes it.
+    /// Adds or removes a chunk.
     pub(crate) fn set(&mut self, number: u32, exists: bool) {
         let sides = |it: Range<u32>| [it.start..it.end.min(number), it.start.max(number + 1)..it.end];
         let mut ranges: Vec<_> = self.chunks.drain(..).flat_map(sides).filter(|it| !it.is_empty()).collect();

@@ -1,8 +1,8 @@
-//! Garbage collection of the chunks that their row no longer refers to, in the slices that this
-//! peer leads.
+//! Garbage collection of unreferenced chunks in the slices that this peer leads.
 //!
-//! The deletion is an ordinary write after the row's change, so a read of an older version finds
-//! its chunks in the history, and retention frees both at about the same time.
+//! Chunks are deleted by an ordinary write after the row has changed. A read of an older row
+//! version therefore finds its chunks in the history, and retention removes the version and its
+//! chunks at about the same time.
 
 use super::{Upload, UploadError};
 use crate::handle::Values;
@@ -23,7 +23,7 @@ const PAUSE_PER_RECORD: Duration = Duration::from_millis(2);
 /// history.
 const CHUNKS_AT_ONCE: usize = 2;
 
-/// The job `delete-chunks`.
+/// The `delete-chunks` job.
 pub(crate) struct DeleteChunks;
 
 impl Job for DeleteChunks {
@@ -36,7 +36,7 @@ impl Job for DeleteChunks {
         for chunks in tables {
             for led in cell.led_slices() {
                 match cell.sweep(chunks, led.slice, &mut records).await {
-                    // The chunks of a dropped table stay as they are.
+                    // A dropped table's chunks are left untouched.
                     Ok(()) | Err(RequestError::TableDropped { .. }) => {}
                     Err(error) => report.error(error),
                 }
@@ -48,7 +48,7 @@ impl Job for DeleteChunks {
 }
 
 impl Values {
-    /// Adds the number of records that it finds to `records`.
+    /// Sweeps one slice, and adds the number of upload records found to `records`.
     async fn sweep(&self, chunks: TableId, slice: Slice, records: &mut u32) -> Result<(), RequestError> {
         let (Some(table), KeyRange { start, end }) = (chunks.owner_of_chunks(), record_keys()) else {
             return Ok(());
@@ -93,7 +93,7 @@ impl Values {
         }
         let unchanged =
             RowOp { expect: vec![Expect::unchanged(read.value.map(|_| read.time))], ..row.hold() };
-        // An upload that has expired without any chunk still has a record.
+        // An expired upload has a record even if it has no chunks.
         for numbers in unused.chunks(CHUNKS_AT_ONCE).chain(unused.is_empty().then_some(&[][..])) {
             let mut record = upload.record.clone();
             record.open_seconds = 0;

@@ -15,27 +15,27 @@ use crate::frames;
 
 /// The maximum size of a log line or an error. Longer text is truncated.
 const LINE_BYTES_MAX: usize = 8 << 10;
-/// The worker drops further log lines when this many bytes of them wait for a report.
+/// The maximum size of the log lines buffered for a report. Additional lines are dropped.
 const LOG_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a report, excluding its log lines.
 const REPORT_BYTES_MAX: usize = frames::BYTES_MAX - 2 * LOG_BYTES_MAX;
 /// The CPU time allowed for compilation, unless the per-call limit is higher.
 const COMPILE_TIME: Duration = Duration::from_secs(2);
 
-/// The lists of a report.
+/// The names of the list fields in a report.
 const LISTS: [&str; 4] = ["write", "emit", "replies", "log"];
 const LOG: usize = 3;
 
 /// The error for a report that does not fit into a frame.
 pub const TOO_LARGE: &str = "the writes, events and replies of the call take more than 46 MiB";
 
-/// The first frame.
+/// The worker settings, sent in the first frame.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Settings {
     /// The name of the app.
     pub name: String,
-    /// The limit of the app's heap.
+    /// The maximum size of the app's heap.
     pub memory_bytes: usize,
     /// The CPU time limit for a transaction, or for a workflow between two steps.
     pub cpu_millis: u64,
@@ -56,7 +56,7 @@ impl Settings {
 /// Output buffered for the next report.
 #[derive(Default)]
 struct Outbox {
-    /// The items of [`LISTS`] as JSON, with commas between them.
+    /// The items for each of [`LISTS`], as comma-separated JSON.
     lists: [String; 4],
     /// Whether the host has responded with `stop` during this call.
     stopped: bool,
@@ -75,7 +75,7 @@ impl Outbox {
         list.push_str(item);
     }
 
-    /// Sends the lists, and `members`, which is a JSON object without its braces.
+    /// Sends the buffered lists along with `members`, which is a JSON object without its braces.
     fn send(&mut self, members: &str) {
         let mut report = String::with_capacity(256);
         report.push('{');
@@ -92,7 +92,8 @@ impl Outbox {
     }
 }
 
-/// The host, as an engine sees it. When the host has gone, any method may end the process.
+/// An engine's interface to the host. If the host has disconnected, any method may terminate the
+/// process.
 #[derive(Default)]
 pub struct Host {
     settings: OnceLock<Settings>,
@@ -109,7 +110,7 @@ impl Host {
         self.settings.get_or_init(|| settings)
     }
 
-    /// The settings, while the app's code compiles or runs.
+    /// Returns the settings if the app's code is currently compiling or running.
     pub fn busy(&self) -> Option<&Settings> {
         self.settings.get().filter(|_| self.deadline.load(Relaxed) != 0)
     }
@@ -119,7 +120,7 @@ impl Host {
         self.allow(Duration::ZERO);
     }
 
-    /// Gives the engine time to compile the code.
+    /// Starts the CPU time budget for compilation.
     pub fn start_compiling(&self) {
         self.allow(COMPILE_TIME);
     }
@@ -132,7 +133,7 @@ impl Host {
 
     /// Whether the app has exceeded its CPU time limit by more than `grace`.
     pub fn is_overdue(&self, grace: Duration) -> bool {
-        // The clock comes first: a deadline that is read later is at worst too generous.
+        // Read the clock first, so that a race can only make the deadline more lenient.
         let now = processor_micros();
         let deadline = self.deadline.load(Relaxed);
         deadline != 0 && deadline.saturating_add(grace.as_micros() as u64) < now
@@ -142,7 +143,7 @@ impl Host {
         self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a call, and starts its clock.
+    /// Waits for a call, and starts its CPU timer.
     pub fn next_call(&self) -> Vec<u8> {
         let call = receive();
         self.start_clock();
@@ -182,7 +183,7 @@ impl Host {
         Ok((!outbox.stopped).then_some(answer))
     }
 
-    /// Sends the manifest. It has no place for the log lines of top-level code.
+    /// Sends the manifest. The manifest cannot carry log lines from top-level code.
     pub fn announce(&self, manifest: &str) -> Result<(), &'static str> {
         let mut outbox = self.outbox();
         *outbox = Outbox::default();
@@ -194,7 +195,7 @@ impl Host {
         Ok(())
     }
 
-    /// Ends the call with a report that has these JSON fields.
+    /// Ends the call with a report containing the given JSON fields.
     pub fn finish(&self, members: &str) {
         let mut outbox = self.outbox();
         if outbox.has_room(members.len()) {
@@ -215,12 +216,13 @@ impl Host {
         self.end_badly(&mut self.outbox(), &format!(r#""error":{}"#, json!(shortened(error))));
     }
 
-    /// Ends the call, or the loading of the code, with an error. Then ends the process.
+    /// Reports an error for the current call or for loading the code, then terminates the process.
     pub fn give_up(&self, error: &str) -> ! {
         self.leave(self.outbox(), error)
     }
 
-    /// Gives up if `verdict` has an error. The call cannot end while `verdict` runs.
+    /// Calls `give_up` if `verdict` returns an error. The call cannot complete while `verdict` is
+    /// running.
     pub fn give_up_if(&self, verdict: impl FnOnce(&Settings) -> Option<String>) {
         let outbox = self.outbox();
         if let Some(error) = self.busy().and_then(verdict) {
@@ -254,7 +256,7 @@ fn is_stop(answer: &[u8]) -> bool {
     struct Stop {
         stop: bool,
     }
-    // Rows are not parsed twice.
+    // Check the length first, to avoid parsing rows twice.
     answer.len() < 64
         && answer.windows(6).any(|it| it == b"\"stop\"")
         && serde_json::from_slice(answer).is_ok_and(|it: Stop| it.stop)
@@ -265,12 +267,12 @@ fn shortened(text: &str) -> &str {
 }
 
 fn processor_micros() -> u64 {
-    // With a deadline for the whole process, the watchdog can read the same clock.
+    // Use the process-wide CPU clock, so that the watchdog thread can read it too.
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
 }
 
-/// Reads a frame, or ends the process.
+/// Reads a frame. Terminates the process on failure.
 pub fn receive() -> Vec<u8> {
     frames::read().unwrap_or_else(|error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => exit(0),

@@ -42,7 +42,7 @@ const HARMLESS: &[i64] = &[
 ///
 /// # Errors
 ///
-/// The kernel does not support seccomp filters, or rejects one of the other steps.
+/// Fails if the kernel does not support seccomp filters or rejects another setup step.
 pub fn enter_sandbox() -> Result<(), Box<dyn Error>> {
     step_back()?;
     filter(None)

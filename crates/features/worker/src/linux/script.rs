@@ -1,4 +1,5 @@
-//! Runs a JavaScript module with QuickJS. `prelude.js` has the objects that handlers see.
+//! Runs a JavaScript module with QuickJS. `prelude.js` defines the objects that are exposed to
+//! handlers.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -39,7 +40,7 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
     })
 }
 
-/// Why a call has no result.
+/// The reason that a call failed.
 enum Failure {
     Refused(u16, String),
     Thrown(String),
@@ -51,12 +52,12 @@ struct Script<'a, 'js> {
     ctx: Ctx<'js>,
     host: &'a Arc<Host>,
     settings: &'a Settings,
-    /// The name of the module in errors.
+    /// The module name shown in error messages.
     file: String,
     interrupted: Rc<Cell<bool>>,
 }
 
-/// The functions of the prelude that run a call.
+/// The prelude functions that drive a call.
 struct Driver<'js> {
     begin: Function<'js>,
     advance: Function<'js>,
@@ -101,7 +102,8 @@ impl<'js> Script<'_, 'js> {
 
     fn load(&self, code: Vec<u8>) -> rquickjs::Result<(Driver<'js>, String)> {
         self.host.start_compiling();
-        // No import can name this module: QuickJS removes a leading `./` before it looks one up.
+        // Apps cannot import this module, because QuickJS strips a leading `./` before resolving an
+        // import.
         let (prelude, _) =
             Module::declare(self.ctx.clone(), "./<skein>", include_str!("prelude.js"))?.eval()?;
         prelude.get::<_, Function>("connect")?.call::<_, ()>((self.natives()?,))?;
@@ -119,7 +121,8 @@ impl<'js> Script<'_, 'js> {
         Ok((driver, manifest))
     }
 
-    /// The functions through which the prelude reaches the host. The app cannot see them.
+    /// The native functions that the prelude uses to call the host. They are not visible to the
+    /// app.
     fn natives(&self) -> rquickjs::Result<Object<'js>> {
         let ctx = || self.ctx.clone();
         let natives = Object::new(ctx())?;
@@ -161,7 +164,7 @@ impl<'js> Script<'_, 'js> {
         }
     }
 
-    /// Runs callbacks of promises until none is left, or one throws.
+    /// Runs promise callbacks until the queue is empty or a callback throws.
     fn run_jobs(&self) -> rquickjs::Result<()> {
         match self.ctx.drain_jobs() {
             Ok(()) => Ok(()),
@@ -186,7 +189,7 @@ impl<'js> Script<'_, 'js> {
             return Failure::Fatal(format!("{place}: {}", self.settings.too_slow()));
         }
         let message = self.property::<String>(&thrown, "message");
-        // QuickJS throws `null` if it has no memory for an error.
+        // QuickJS throws `null` if it cannot allocate an error object.
         if thrown.is_null() || message.as_ref().is_some_and(|it| it.starts_with("out of memory")) {
             return Failure::Fatal(format!("{place}: {}", self.settings.too_big()));
         }
@@ -208,13 +211,14 @@ impl<'js> Script<'_, 'js> {
         self.quietly(value.as_object()?.get(name))
     }
 
-    /// Drops an exception. The getters of a thrown object may throw, too.
+    /// Discards any exception. This is needed because getters on a thrown object can themselves
+    /// throw.
     fn quietly<T>(&self, result: rquickjs::Result<T>) -> Option<T> {
         result.inspect_err(|_| drop(self.ctx.catch())).ok()
     }
 }
 
-/// The innermost `shop.js:3:7` of a stack trace.
+/// Returns the innermost location in a stack trace, such as `shop.js:3:7`.
 fn place<'a>(file: &str, stack: &'a str) -> Option<&'a str> {
     let rest = &stack[stack.find(&format!("{file}:"))?..];
     rest.split([')', '\n']).next()

@@ -26,11 +26,11 @@ const WITHIN_STEPS: [&str; 4] = ["get", "scan", "id", "fetch"];
 struct Exchange {
     host: Arc<Host>,
     limits: StoreLimits,
-    /// The call or the latest response, for `read`.
+    /// The message that `read` returns: either the call or the latest response.
     incoming: Vec<u8>,
     /// Whether the module may send requests to the host.
     in_call: bool,
-    /// The argument of `finish`.
+    /// The report passed to `finish`.
     last: Option<Report>,
 }
 

@@ -1,7 +1,7 @@
 //! A watchdog thread that terminates the process when the app uses too much CPU time or memory.
 //!
-//! An engine cannot check its limits everywhere: not while it compiles, and not within a long
-//! built-in function. The watchdog also saves WebAssembly the cost of counting fuel.
+//! An engine cannot check its limits during compilation or inside a long-running built-in function.
+//! The watchdog also avoids the overhead of fuel metering for WebAssembly.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -13,12 +13,13 @@ use std::{io, thread};
 use super::host::Host;
 
 const PAUSE: Duration = Duration::from_millis(25);
-/// Time for QuickJS to stop on its own, because it can report the location in the script.
+/// A grace period for QuickJS to stop on its own, which lets it report the location in the script.
 const GRACE: Duration = Duration::from_millis(100);
-/// Memory beside the app's heap: the program, compiled code, and copies of large frames.
+/// The memory allowed on top of the app's heap, for the executable, compiled code, and copies of
+/// large frames.
 const OVERHEAD_BYTES: usize = 256 << 20;
 
-/// Starts the thread. Returns the descriptor of a file that it needs to read.
+/// Starts the watchdog thread. Returns a file descriptor that the thread must be able to read.
 pub fn start(host: Arc<Host>) -> io::Result<Option<i32>> {
     let statm = File::open("/proc/self/statm").ok();
     let descriptor = statm.as_ref().map(File::as_raw_fd);
@@ -31,7 +32,7 @@ pub fn start(host: Arc<Host>) -> io::Result<Option<i32>> {
         loop {
             thread::sleep(PAUSE);
             let Some(settings) = host.busy() else { continue };
-            // A heap that grows may be copied.
+            // Growing the heap may require copying it.
             let allowed = settings.memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
             if statm.as_ref().and_then(resident_pages).is_some_and(|pages| allowed / page_bytes < pages) {
                 host.give_up_if(|settings| Some(settings.too_big()));

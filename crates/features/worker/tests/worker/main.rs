@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 const SEED: &str = "000102030405060708090a0b0c0d0e0f";
 
-/// The example `worker`, which `cargo test` builds unless it gets `--test`.
+/// The path to the `worker` example, which `cargo test` builds unless `--test` is given.
 fn program() -> PathBuf {
     let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/worker");
     assert!(program.exists(), "run `cargo build -p skein-worker --example worker` first");

@@ -1,4 +1,4 @@
-//! The example of `skein-app-sdk`, compiled to WebAssembly.
+//! Tests the `skein-app-sdk` example, compiled to WebAssembly.
 
 use skein_testkit::skip;
 use std::path::Path;
@@ -10,7 +10,8 @@ use crate::{SEED, Worker, assert_error};
 
 const TARGET: &str = "wasm32-unknown-unknown";
 
-/// Builds the example, if the compiler has the target. `SKEIN_WASM_RUSTC` names another compiler.
+/// Builds the example if the WebAssembly target is installed. Set `SKEIN_WASM_RUSTC` to use a
+/// different compiler.
 fn build() -> Option<Vec<u8>> {
     let rustc = std::env::var_os("SKEIN_WASM_RUSTC").unwrap_or_else(|| "rustc".into());
     let libraries =
@@ -34,7 +35,7 @@ fn handlers_in_rust_run_in_a_worker() {
     let Some(code) = build() else {
         return skip("wasm-target", format_args!("rustc has no target {TARGET}"));
     };
-    // Neither the module nor its compiler in the worker is optimised.
+    // Both the module and the worker's compiler are unoptimised builds.
     let (mut worker, manifest) = Worker::load_within(code, 30_000);
     let on = json!({"order": [], "picture": [], "count": ["every 1h"]});
     assert_eq!(manifest, json!({"table": "stock", "on": on, "workflows": []}));

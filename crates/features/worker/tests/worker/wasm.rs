@@ -1,4 +1,4 @@
-//! WebAssembly, written as text.
+//! Tests with modules written in the WebAssembly text format.
 
 use serde_json::json;
 
@@ -109,7 +109,7 @@ fn sixteen_mebibytes_of_nested_blocks_are_refused() {
             &code,
         ];
         let (_, report) = Worker::load(module.concat());
-        // Which limit comes first depends on the machine.
+        // Which limit is hit first depends on the machine.
         assert_error(&report, "the app ");
     }
 }

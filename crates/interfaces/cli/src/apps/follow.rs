@@ -25,7 +25,7 @@ const OVERLAP: u64 = 3_000_000;
 struct LogCursor(BTreeMap<String, u64>);
 
 impl LogCursor {
-    /// The lines that earlier calls have not returned.
+    /// Returns the log lines that are new since the previous call.
     async fn next(&mut self, admin: &mut AppAdmin, app: &str) -> Result<Vec<LogLine>, CliError> {
         let after = self.0.values().max().map_or(0, |newest| newest.saturating_sub(OVERLAP));
         let call = call(Method::GET, app, &format!("/log?after={after}"));
@@ -51,7 +51,7 @@ fn print(lines: &[LogLine]) -> io::Result<()> {
     })
 }
 
-/// The last error of a repeated step, so that a persistent error is printed only once.
+/// The last error from a polling step, kept so that a persistent error is printed only once.
 #[derive(Default)]
 struct LastTrouble(Option<CliError>);
 
@@ -97,7 +97,7 @@ fn stamp(file: &Path) -> Option<(SystemTime, u64)> {
 pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, CliError> {
     let (app, file) = (app_name(args), &args.file);
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
-    // A wrong path, address or token ends the command, but an error in the code does not.
+    // An invalid path, address or token is fatal, but an error in the app's code is not.
     read(file)?;
     let mut exists = admin.apps().await?.iter().any(|it| it.name == app);
     if exists {

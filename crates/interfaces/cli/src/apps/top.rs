@@ -1,4 +1,4 @@
-//! `skein app top`: a live view of the metrics of apps and their handlers.
+//! `skein app top`: a live view of app and handler metrics.
 
 use super::{AppAdmin, NO_APPS, call, harmless};
 use crate::error::{CliError, Exit};
@@ -10,7 +10,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
-/// Moves the cursor to the top, and erases all below it.
+/// Moves the cursor to the top left and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 
 /// The status of an app, whether the peers start its workers, and whether it is paused.

@@ -22,7 +22,7 @@ struct CheckedDocument {
     name: String,
     text: Bytes,
     document: GeoDocument,
-    /// In the order of the cells.
+    /// One plan per cell, in the same order as the cells.
     plans: Vec<GeoPlan>,
 }
 
@@ -133,7 +133,7 @@ fn copies(plans: &[GeoPlan], limit: Option<u64>) -> Vec<Vec<String>> {
     let mut lines = Vec::new();
     for (position, source) in plans.iter().enumerate() {
         for range in source.ranges.iter().filter(|range| range.rows != Some(0)) {
-            // Cells that have had the range have the same rows, so one of them is enough.
+            // Cells that already replicate the range hold the same rows, so count only one of them.
             if !range.is_new && plans[..position].iter().any(|earlier| has_had(earlier, &range.range)) {
                 continue;
             }

@@ -32,7 +32,7 @@ struct PairReport {
     seconds: f64,
     #[serde(flatten)]
     totals: CheckProgress,
-    /// How many rows differ in each way, without the repaired ones.
+    /// The number of unrepaired differences of each kind.
     kinds: BTreeMap<DifferenceKind, u64>,
     differences: Vec<RowDifference>,
     unknown: Vec<String>,
@@ -221,7 +221,7 @@ impl PairReport {
         lines.join("\n")
     }
 
-    /// What to do about the differences that remain.
+    /// Returns advice on resolving the remaining differences.
     fn advice(&self, name: &str) -> BTreeSet<String> {
         let advice = |kind: &DifferenceKind| match kind {
             DifferenceKind::Damaged => {

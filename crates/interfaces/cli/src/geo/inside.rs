@@ -1,4 +1,4 @@
-//! `skein group check --inside`: compares the replicas of each cohort of one cell.
+//! `skein group check --inside`: compares each cohort's replicas within one cell.
 
 use super::{CellAdmin, call, thousands};
 use crate::args::{AdminArgs, GeoArgs};
@@ -17,7 +17,7 @@ pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, CliError> 
     let ask_all = async |query: &str| {
         let mut asked = JoinSet::new();
         for url in &args.admin_url {
-            // The peers of a cell have the same users, so one token serves all of them.
+            // All peers in a cell share the same users, so one token works for all of them.
             let mut peer = CellAdmin::new(AdminArgs { admin_url: url.clone() })?;
             let (what, call) = (what.clone(), call(Method::GET, name, &format!("/sums{query}")).slow());
             asked.spawn(async move { peer.ask::<PeerSums>(&what, call).await });
@@ -36,7 +36,7 @@ pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, CliError> 
     Ok(if is_equal { Exit::Done } else { Exit::Failed })
 }
 
-/// The lines of the report, and whether all replicas were read and are equal.
+/// Returns the report lines, and whether all replicas were read and found to match.
 fn compare(peers: &[PeerSums]) -> (Vec<String>, bool) {
     let (mut lines, mut unread, mut rows, mut replicas) = (Vec::new(), BTreeSet::new(), 0, 0);
     for (index, (cohort, hosts)) in peers.first().iter().flat_map(|it| it.cohorts.iter().enumerate()) {

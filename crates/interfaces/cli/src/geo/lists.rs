@@ -14,10 +14,10 @@ use skein_api::geo::listings::{
 };
 use std::collections::BTreeMap;
 
-/// How many characters of a value the text shows.
+/// The maximum number of characters shown per value in text output.
 const SHOWN_MAX: usize = 200;
 
-/// Visits the entries of all pages. Reports a failure at the end if a cell did not respond.
+/// Visits every entry on every page. Reports a failure at the end if a cell did not respond.
 async fn walk<T: DeserializeOwned>(
     cell: &mut CellAdmin,
     what: &str,

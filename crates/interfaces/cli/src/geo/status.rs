@@ -18,8 +18,8 @@ fn list_call() -> Call {
     Call::new(Method::GET, "/admin/groups")
 }
 
-/// The line about replication groups in `skein status`. `None` if the cell has none, or does not
-/// report them.
+/// The replication group summary for `skein status`. Returns `None` if the cell has no groups or
+/// does not report them.
 pub async fn summary(admin: &mut Connection) -> Option<String> {
     let groups: Vec<GeoLine> = serde_json::from_slice(&admin.call(list_call()).await.ok()?.body).ok()?;
     let groups: Vec<String> = groups
@@ -70,7 +70,7 @@ async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<()
 fn render(status: &GeoStatus) -> String {
     let lines: Vec<Vec<String>> = status.links.iter().map(|link| link_line(status, link)).collect();
     let mut text = String::new();
-    // Writing to a String does not fail.
+    // Writing to a `String` cannot fail.
     for (line, link) in columns(&lines).lines().zip(&status.links) {
         let _ = writeln!(text, "{line}");
         if let Some(why) = &link.waits {

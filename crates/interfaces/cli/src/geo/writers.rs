@@ -32,7 +32,7 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
     let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot take over", args);
     if !yes {
         let status: GeoStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
-        // Otherwise the cell rejects the request with an explanation.
+        // If there is no warning, the cell will reject the request with an explanation.
         if let Some(warning) = warning(&status, args) {
             output::out(warning);
             if !confirmed()? {

@@ -1,9 +1,9 @@
 //! `skein serve --import`: uses a lease to load a file once for the whole cell, even if several
 //! peers are started with that flag.
 //!
-//! A key in the catalog names the peer that loads the file and its progress. The peer that creates
-//! the key loads the file and updates the key regularly. If the key is not updated for a while,
-//! another peer takes over.
+//! A catalog key records which peer is loading the file and how far it has got. The peer that
+//! creates the key loads the file and updates the key periodically. If the updates stop for a
+//! while, another peer takes over.
 
 use super::{Import, Notes, format_of, report};
 use crate::client::{Call, Connection, Target};
@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// A file to load after the start: `TABLE:KEY=FILE`.
+/// A file to load at startup, specified as `TABLE:KEY=FILE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Load {
     /// Table name or ID.
@@ -28,11 +28,11 @@ pub struct Load {
     pub file: PathBuf,
 }
 
-/// A peer that has not updated the key for this long counts as stopped. If it continues after all,
-/// its batches have the same transaction IDs and are applied once.
+/// The lease duration: a peer that has not updated the key for this long is presumed dead. If it is
+/// in fact still running, its batches have the same transaction IDs and are applied only once.
 const RESTS_FOR: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// When to report what the import is waiting for.
+/// The delay before reporting what the import is waiting for.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 
 /// The value of the catalog key.
@@ -40,7 +40,7 @@ const REPORT_AFTER: Duration = Duration::from_secs(10);
 struct Note {
     /// The value of the `--import` flag.
     import: String,
-    /// The peer that loads or has loaded the file.
+    /// The peer that is loading or has loaded the file.
     host: String,
     /// The progress. `None` when the import is complete.
     progress: Option<Progress>,
@@ -130,8 +130,8 @@ impl ImportLock {
     }
 }
 
-/// Loads a file for `skein serve --import`. Returns the message to print, or `None` if the file was
-/// loaded before.
+/// Loads a file for `skein serve --import`. Returns the message to print, or `None` if the file has
+/// already been loaded.
 pub async fn load(
     load: &Load,
     host: HostId,
@@ -152,8 +152,8 @@ pub async fn load(
         lanes: 4,
         retry_for: Duration::from_secs(60),
         file: load.file.clone(),
-        // No user is present to decide. While the cell knows the outcomes of the last batches, it
-        // does not write them again.
+        // There is no user to ask. The last batches are not reapplied as long as the cell retains
+        // their outcomes.
         late: true,
     };
     let started = Instant::now();

@@ -1,4 +1,4 @@
-//! The per-cell request context that a [`Client`] uses while it works for a
+//! The per-cell request context that a [`Client`] uses when acting on behalf of a
 //! [`GroupClient`](super::GroupClient).
 
 use super::Cells;
@@ -22,24 +22,24 @@ pub(super) const IN_GROUP: &str = "in-group";
 /// The context of a group client's requests to one cell.
 pub(crate) struct CellContext {
     pub(super) cells: Arc<Cells>,
-    /// The position of the cell.
+    /// The cell's index in the configuration.
     pub(super) cell: usize,
     pub(super) failover: Failover,
-    /// Why the cell has not served a read. The body of a transaction may hide that.
+    /// The error from a read that the cell failed to serve. It is recorded here because a
+    /// transaction body may swallow it.
     pub(super) trouble: Mutex<Option<Error>>,
 }
 
-/// When a request may move on to another cell.
+/// When a request may fail over to another cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Failover {
-    /// The application has chosen the cell.
+    /// The application chose the cell explicitly.
     Never,
-    /// The client has chosen the cell, and may try another one unless a write may have been
-    /// applied.
+    /// The client chose the cell, and may fail over unless a write may have been applied.
     IfNotApplied,
-    /// The request is idempotent, so it may move on even if a write may have been applied.
+    /// The request is idempotent, so it may fail over even if a write may have been applied.
     Always,
-    /// A read that compares all cells, and so waits for no write.
+    /// A read that compares all cells, and therefore does not wait for earlier writes.
     NeverAndNoWait,
 }
 
@@ -50,7 +50,7 @@ impl CellContext {
         self.cell != 0 && self.failover != Failover::Never
     }
 
-    /// When the request gives up on this cell.
+    /// The time at which the request gives up on this cell.
     fn leaves(&self, after: Duration, deadline: Instant) -> Instant {
         if self.failover == Failover::Never { deadline } else { deadline.min(Instant::now() + after) }
     }
@@ -140,7 +140,7 @@ impl CellContext {
         result
     }
 
-    /// Remembers a write of a row.
+    /// Records a write to a row.
     pub(crate) fn wrote(&self, table: &Table, key: &[u8], written: &Written) {
         if let Some(origin) = written.origin {
             let failures = self.cells.failures.load(Ordering::Acquire);

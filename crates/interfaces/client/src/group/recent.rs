@@ -1,5 +1,5 @@
-//! Read-your-writes consistency across cells: tracks a client's latest writes, which its reads in
-//! other cells wait for.
+//! Read-your-writes consistency across cells: tracks a client's latest writes, so that reads in
+//! other cells can wait for them.
 //!
 //! Writes are tracked per row, so a write that a lost cell never replicated blocks only reads of
 //! its own row.
@@ -8,14 +8,14 @@ use skein_model::Origin;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher as _;
 
-/// At least this many rows are remembered one by one.
+/// At least this many rows are tracked individually.
 const ROWS_MIN: usize = 10_000;
 
-/// A write, and where it happened.
+/// A write and the cell that accepted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PastWrite {
     pub(super) origin: Origin,
-    /// The position of the cell.
+    /// The cell's index in the configuration.
     pub(super) cell: usize,
     /// The number of cell failures before this write.
     pub(super) failures: u64,
@@ -27,7 +27,7 @@ pub(super) struct RecentWrites {
     /// Keyed by the hashes of the table and the key.
     newer: HashMap<(u64, u64), PastWrite>,
     older: HashMap<(u64, u64), PastWrite>,
-    /// For each table and cell, the newest write that is no longer remembered by its row.
+    /// For each table and cell, the newest write that is no longer tracked individually.
     rest: BTreeMap<(u64, usize), PastWrite>,
 }
 
@@ -47,8 +47,8 @@ impl RecentWrites {
         keep_later(self.newer.entry(name).or_insert(known), write);
     }
 
-    /// The write for which a read of this row in this cell must wait. A cell has its own writes,
-    /// unless a failover excluded them.
+    /// The write that must reach the given cell before this row is read there. A cell always has
+    /// its own writes, unless a failover excluded them.
     pub(super) fn awaited(&self, table: &str, key: &[u8], cell: usize, failures: u64) -> Option<Origin> {
         let name = self.name(table, key);
         let is_open = |write: &&PastWrite| write.cell != cell || write.failures != failures;

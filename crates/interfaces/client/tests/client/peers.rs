@@ -20,7 +20,7 @@ fn config(peers: &[&Peer]) -> Config {
     config
 }
 
-/// A read that finds `1`, and a write, both at time 7.
+/// Responds to a read with the value `1`, and acknowledges a write, both at timestamp 7.
 fn row(asked: &Asked) -> Reply {
     match asked.method.as_str() {
         "GET" => Reply::ok("1").header("value-txclock", 7).header("read-txclock", 9),
@@ -113,7 +113,7 @@ async fn a_refusal_after_a_lost_answer_is_settled_by_asking_what_became_of_the_t
 async fn a_peer_of_another_cell_gets_no_rows() {
     let ours = Peer::start(row).await;
     let theirs = Peer::start(row).await;
-    // The topology even names it as the leader.
+    // The topology even lists the foreign peer as the leader.
     ours.set_topology(&topology_json(
         "0xC",
         &[("0x1", &ours.address()), ("0x2", &theirs.address())],
@@ -316,7 +316,8 @@ async fn a_transaction_that_only_reads_misses_nothing_though_a_cohort_has_a_cloc
 
 #[tokio::test]
 async fn a_transaction_that_only_reads_is_never_overtaken_however_busy_its_rows_are() {
-    // Every row has a new version after each request, and another one for each time in the past.
+    // Every row gets a new version after each request, and has a different version at each past
+    // timestamp.
     let clock = std::sync::atomic::AtomicU64::new(1_000);
     let peer = Peer::start(move |asked| {
         let now = clock.fetch_add(10, Ordering::SeqCst);
@@ -415,7 +416,7 @@ async fn a_transaction_that_is_always_overtaken_ends_and_one_of_unknown_outcome_
 
 #[tokio::test]
 async fn the_cache_serves_a_snapshot_only_from_rows_that_were_true_together() {
-    // Row a is valid from 10 and was read until 50. Row b changed at 60.
+    // Row a is known to be valid from 10 to 50. Row b changed at 60.
     let peer = Peer::start(|asked| {
         let at = asked.header("read-txclock").map(|at| at.parse::<u64>().unwrap());
         let (time, now) = if asked.target.ends_with("=a") { (10, 50) } else { (60, 70) };
@@ -460,7 +461,7 @@ async fn the_cache_serves_a_snapshot_only_from_rows_that_were_true_together() {
 
 #[tokio::test]
 async fn a_cached_row_that_has_changed_since_does_not_overtake_a_transaction_again_and_again() {
-    // Row a is valid from 10, row b changed at 200, and it is 300 now.
+    // Row a is valid from 10, row b changed at 200, and the current timestamp is 300.
     let peer = Peer::start(|asked| {
         if asked.method == "POST" {
             let condition: u64 = asked.header("condition-txclock").unwrap().parse().unwrap();
@@ -502,7 +503,7 @@ async fn a_cached_row_that_has_changed_since_does_not_overtake_a_transaction_aga
 
 #[tokio::test]
 async fn operations_on_one_row_add_up() {
-    // Row "there" has a value; all others have none.
+    // Only the row "there" has a value.
     let peer = Peer::start(|asked| match asked.method.as_str() {
         "GET" if asked.target.ends_with("=there") => {
             Reply::ok("1").header("value-txclock", 7).header("read-txclock", 9)
@@ -533,7 +534,7 @@ async fn operations_on_one_row_add_up() {
         let ops = last.map(|asked| serde_json::from_slice::<serde_json::Value>(&asked.body).unwrap());
         (ended, ops.map_or(serde_json::Value::Null, |ops| ops[0]["op"].clone()))
     };
-    // A deleted row may be created: together this is an update.
+    // A delete followed by a create becomes an update.
     let (ended, op) = run(
         |tx, table| {
             tx.delete(table, "there");
@@ -543,10 +544,11 @@ async fn operations_on_one_row_add_up() {
     )
     .await;
     assert!(ended.is_ok() && op == "update", "{ended:?} {op}");
-    // A row that was read and exists cannot be created, however often the transaction runs.
+    // Creating a row that was read as existing fails, regardless of retries.
     let (ended, _) = run(|tx, table| tx.create(table, "there", json(&1).unwrap()), Some("there")).await;
     assert!(matches!(ended, Err(Error::Collision(_))), "{ended:?}");
-    // Created and deleted again: the row must not have existed, and only a read can tell.
+    // A create followed by a delete requires that the row did not exist, which only a read can
+    // establish.
     let undo = |tx: &skein_client::Transaction, table: &Table| {
         tx.create(table, "gone", json(&1).unwrap());
         tx.delete(table, "gone");
@@ -571,7 +573,7 @@ async fn a_scan_goes_on_after_a_broken_connection_without_repeating_or_skipping_
         let from = asked.target.split("&key=").nth(1).unwrap().split('&').next().unwrap().to_owned();
         let line = |n| format!("{{\"key\":\"{}\",\"time\":{n},\"value\":{n}}}\n", key(n));
         let body: String = (0..ROWS).filter(|n| from <= key(*n)).map(line).collect();
-        // Breaks off in the middle of a row, seven times.
+        // Drop the connection in the middle of a row, seven times.
         match turn.fetch_add(1, Ordering::SeqCst) {
             broken @ 0..7 => Reply::ok(&body).cut_at(body.len() / (5 + broken as usize)),
             _ => Reply::ok(&body),

@@ -102,12 +102,12 @@ async fn watches_resume_by_the_shared_rules() {
     play("watch").await;
 }
 
-/// The peer's side of one case.
+/// The server side of one test case.
 #[derive(Default)]
 struct Dialogue {
     case: Json,
     done: usize,
-    /// The transaction IDs by their labels.
+    /// The transaction IDs, keyed by label.
     ids: BTreeMap<String, String>,
     unexpected: Vec<Asked>,
 }
@@ -198,7 +198,7 @@ fn describe(error: &Error, ids: &BTreeMap<String, String>, result: &mut Json) {
     }
 }
 
-/// Makes the call of a case, and notes what it returns.
+/// Performs a test case's call and records the result.
 async fn call(client: &Client, call: &Json, result: &mut Json) -> Result<(), Error> {
     let table = &Table::named("t");
     let value = skein_client::json(&call["value"])?;

@@ -25,8 +25,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Longest head of a request in bytes: room for the longest key, percent-encoded, and other
-/// headers.
+/// The maximum size of a request head, in bytes: enough for the longest percent-encoded key plus
+/// other headers.
 const HEAD_BYTES_MAX: usize = 96 << 10;
 /// The delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -36,8 +36,8 @@ const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-type: appli
     {\"type\":\"urn:skein:problem:overloaded\",\"title\":\"The server is overloaded\",\"status\":503,\
     \"detail\":\"Too many connections. Try another peer.\"}  \n";
 
-/// Accepts connections on a port until `stop` changes, and passes their requests to `handler`. With
-/// a certificate, clients may use TLS.
+/// Accepts connections on a port until `stop` changes, and passes their requests to `handler`.
+/// Clients may use TLS if a certificate is configured.
 pub(crate) async fn accept<H: Handler>(
     handler: Arc<H>,
     connections: Arc<Connections>,
@@ -79,7 +79,7 @@ fn refuse(stream: TcpStream) {
     let _ = stream.into_std().and_then(|mut stream| stream.write(REFUSAL));
 }
 
-/// Finds out whether the client uses TLS, and serves the connection.
+/// Detects whether the client is using TLS, and serves the connection.
 async fn open<H: Handler>(handler: Arc<H>, https: Option<Https>, stream: TcpStream, slot: Slot) {
     let Some(https) = https else {
         return serve(handler, Box::new(stream) as Box<dyn ByteStream>, slot).await;
@@ -90,7 +90,7 @@ async fn open<H: Handler>(handler: Arc<H>, https: Option<Https>, stream: TcpStre
     }
 }
 
-/// Serves one connection until it ends or is cut.
+/// Serves one connection until it ends or is forcibly closed.
 async fn serve<H: Handler, S: ByteStream>(handler: Arc<H>, stream: S, slot: Slot) {
     let (handler, conn) = (&*handler, &slot.conn);
     let upgrade = Mutex::new(None);

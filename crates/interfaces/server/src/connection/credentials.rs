@@ -1,9 +1,9 @@
 //! Per-connection authentication state.
 //!
-//! A proxy sends the requests of many clients over one connection, so an earlier request says
-//! nothing about the next. A user can therefore be obtained from this module only by presenting its
-//! token. The connection itself contributes two things: the certificate of its TLS handshake and,
-//! once it is shared, the headers of the request that upgraded it.
+//! A proxy sends requests from many clients over one connection, so authenticating one request
+//! implies nothing about the next. This module therefore returns a user only when given that user's
+//! token. The connection itself contributes two things: the TLS client certificate and, for a
+//! shared connection, the headers of the upgrade request.
 
 use crate::http::headers::RequestHeaders;
 use http::header::{HeaderMap, HeaderValue};
@@ -17,16 +17,16 @@ use subtle::ConstantTimeEq as _;
 /// The credentials that belong to a connection, and a cache of its last token lookup.
 #[derive(Default)]
 pub(crate) struct Credentials {
-    /// The last value of `Authorization` that was valid, and its user.
+    /// The most recent valid `Authorization` value, and the user it authenticated.
     cache: Mutex<Option<(Box<[u8]>, Principal)>>,
-    /// Requests with a token that is not valid.
+    /// The number of requests with an invalid token.
     refused: AtomicU32,
     certificate: OnceLock<ClientCertificate>,
     upgrade: OnceLock<UpgradeHeaders>,
 }
 
-/// The headers of an upgrade request that apply to all frames after it. From the upgrade on, a
-/// proxy relays the bytes of this one client, and adds no headers.
+/// The upgrade request headers that apply to all subsequent frames. After the upgrade, a proxy
+/// relays raw bytes from a single client and adds no headers.
 pub(crate) struct UpgradeHeaders {
     authorization: Option<HeaderValue>,
     /// The cached lookup of `authorization`, which most frames use.
@@ -67,15 +67,16 @@ impl Credentials {
         }
     }
 
-    /// The upgrade request, if this is its own header. The bytes then need no comparison.
+    /// Returns the upgrade headers if `authorization` was inherited from them, in which case no
+    /// byte comparison is needed.
     fn inherited_from(&self, authorization: &HeaderValue) -> Option<&UpgradeHeaders> {
         let upgrade = self.upgrade.get()?;
         std::ptr::eq(upgrade.authorization.as_ref()?, authorization).then_some(upgrade)
     }
 
-    /// Records that the connection is shared from now on.
+    /// Records that the connection has been upgraded to a shared connection.
     pub(crate) fn upgraded(&self, headers: UpgradeHeaders) {
-        // A connection is upgraded once.
+        // A connection is upgraded at most once.
         let _ = self.upgrade.set(headers);
     }
 
@@ -84,8 +85,8 @@ impl Credentials {
         self.upgrade.get().is_some()
     }
 
-    /// Adds the headers of the upgrade request to those of a frame. A frame may send a token of its
-    /// own, but cannot hide that it came through a proxy.
+    /// Adds the upgrade request's headers to a frame's headers. A frame may supply its own token,
+    /// but cannot hide that it came through a proxy.
     pub(crate) fn inherit<'a>(&'a self, headers: &mut RequestHeaders<'a>) {
         if let Some(upgrade) = self.upgrade.get() {
             headers.authorization = headers.authorization.or(upgrade.authorization.as_ref());
@@ -95,7 +96,7 @@ impl Credentials {
 
     /// Records the certificate that the client presented.
     pub(crate) fn certified(&self, certificate: ClientCertificate) {
-        // A connection has one handshake.
+        // A connection performs only one handshake.
         let _ = self.certificate.set(certificate);
     }
 
@@ -104,13 +105,14 @@ impl Credentials {
         self.certificate.get()
     }
 
-    /// Counts a token that is not valid, and returns how many there were on this connection.
+    /// Records an invalid token, and returns the total count for this connection.
     pub(crate) fn refuse(&self) -> u32 {
         self.refused.fetch_add(1, Ordering::Relaxed) + 1
     }
 }
 
-/// Compares eight bytes at a time, because every authenticated request pays for it.
+/// Compares in constant time, eight bytes at a time because this runs for every authenticated
+/// request.
 fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     let ((a_words, a_rest), (b_words, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
     let words = a_words.iter().zip(b_words).map(|(a, b)| u64::from_ne_bytes(*a) ^ u64::from_ne_bytes(*b));

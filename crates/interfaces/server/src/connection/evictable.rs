@@ -1,15 +1,17 @@
-//! The bounded pool of connections that no user's quota covers, mostly unauthenticated ones.
+//! A bounded pool for connections that are not covered by a user's quota. Most are unauthenticated.
 //!
-//! The server cannot tell a health check or an administrator from an attacker before it has read a
-//! request. So a full pool never rejects a new connection, but evicts an old one: the oldest of the
-//! source that has the most (longest queue drop, as in fair queueing).
+//! The server cannot distinguish a health check or an administrator from an attacker until it has
+//! read a request. A full pool therefore never rejects a new connection. Instead, it evicts the
+//! oldest connection from the source with the most connections (longest queue drop, as in fair
+//! queueing).
 
 use crate::http::route::Port;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
-/// Each class has its own limit, so a flood of one kind of connections evicts no other kind.
+/// A connection class. Each class has its own limit, so a flood in one class cannot evict
+/// connections in another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Class {
     /// The connection has completed neither a TLS handshake nor a request head.
@@ -20,7 +22,7 @@ pub(super) enum Class {
     Large,
 }
 
-/// Connections that compete with each other first.
+/// Identifies a group of connections that are accounted together for eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct PoolSource {
     pub(super) port: Port,
@@ -76,7 +78,7 @@ impl<T> EvictablePool<T> {
         PoolKey { source, sequence }
     }
 
-    /// Removes a connection. `None` if it has been evicted.
+    /// Removes a connection. Returns `None` if it was already evicted.
     pub(super) fn remove(&mut self, PoolKey { source, sequence }: PoolKey) -> Option<T> {
         let connections = self.sources.get_mut(&source)?;
         let (bytes, conn) = connections.remove(&sequence)?;
@@ -87,7 +89,7 @@ impl<T> EvictablePool<T> {
         Some(conn)
     }
 
-    /// Removes the oldest connection of the largest source that matches.
+    /// Evicts the oldest connection from the largest matching source.
     pub(super) fn evict(&mut self, matches: impl Fn(&PoolSource) -> bool) -> Option<T> {
         let sources = self.sources.iter().filter(|(source, _)| matches(source));
         let oldest = sources.filter_map(|(source, connections)| {
@@ -108,7 +110,8 @@ mod tests {
         PoolSource { port: Port::Data, address: [10, 0, 0, host].into(), class }
     }
 
-    /// Inserts connections of one byte, and returns the positions of those that are evicted.
+    /// Inserts connections that cost one byte each, and returns the indices of the evicted
+    /// connections.
     fn evictions(sources: impl IntoIterator<Item = PoolSource>) -> Vec<usize> {
         let (mut pool, evicted) = (EvictablePool::new([3, 1, 1]), RefCell::new(Vec::new()));
         for (position, source) in sources.into_iter().enumerate() {

@@ -1,8 +1,8 @@
-//! Connection limits and timeouts: how many connections there may be, and how long each may keep
-//! the server waiting (the defence against Slowloris and slow-read attacks).
+//! Connection limits and timeouts, which defend against Slowloris and slow-read attacks.
 //!
-//! Requests set no timers. Each connection notes what it waits for and since when, in ticks of
-//! [`TICK`]. One sweeper for the whole server cuts the connections that take too long.
+//! There are no per-request timers. Each connection records what it is waiting for and when the
+//! wait began, in units of [`TICK`]. A single server-wide sweeper closes connections that have
+//! timed out.
 
 use crate::config::ServerConfig;
 use crate::connection::credentials::Credentials;
@@ -21,7 +21,7 @@ use std::task::Context;
 use std::time::{Duration, SystemTime};
 use tokio::sync::Notify;
 
-/// The unit in which waiting is measured, and the interval of the sweeper.
+/// The resolution of connection timeouts, and the interval between sweeps.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The minimum average rate at which a client must read while the server waits for it: 16 KiB per
 /// second. An unread response holds memory.
@@ -36,28 +36,30 @@ const RUN: u8 = Order::Run as u8;
 const DRAIN: u8 = Order::Drain as u8;
 const CUT: u8 = Order::Cut as u8;
 
-/// What a connection waits for.
+/// What a connection is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The first byte of a request.
+    /// Waiting for the first byte of a request.
     Idle,
-    /// The rest of a request's head.
+    /// Waiting for the rest of the request head.
     Head,
-    /// The server.
+    /// Waiting for the server to handle a request.
     Busy,
 }
 
-/// One connection, as its task, its requests and the sweeper see it.
+/// Connection state shared by the connection's task, its requests and the sweeper.
 pub(crate) struct Connection {
-    /// The phase in the low two bits, above them the tick in which it began.
+    /// The low two bits hold the phase; the remaining bits hold the tick at which it began.
     phase: AtomicU64,
     /// Requests being handled. Only shared connections have more than one.
     requests: AtomicU32,
-    /// One more than the tick since which a write has been waiting for the client; 0 if none waits.
+    /// The tick at which a write became blocked on the client, plus one. Zero if no write is
+    /// blocked.
     blocked: AtomicU32,
-    /// The ticks in which the sweeper saw a write waiting, since the last check for slow readers.
+    /// The number of ticks in which the sweeper saw a blocked write, since the last slow-reader
+    /// check.
     lag: AtomicU32,
-    /// The bytes that the client has taken since that check.
+    /// The number of bytes that the client has read since the last slow-reader check.
     taken: AtomicUsize,
     order: AtomicU8,
     waker: AtomicWaker,
@@ -73,7 +75,7 @@ pub(crate) struct Connection {
     pub(super) account: Mutex<Account>,
 }
 
-/// An instruction to a connection. An order never replaces one that comes later in this list.
+/// An instruction to a connection. Later variants take precedence over earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
     Run,
@@ -140,7 +142,7 @@ impl Connection {
         phase
     }
 
-    /// Notes that a TLS handshake is complete. The next byte begins a request.
+    /// Records that the TLS handshake has completed. The next byte begins a request.
     pub(crate) fn encrypted(&self, client: Option<ClientCertificate>) {
         if let Some(certificate) = client {
             self.credentials.certified(certificate);
@@ -162,14 +164,14 @@ impl Connection {
     /// Records that a write is blocked on the client.
     pub(crate) fn write_waits(&self) {
         let since = self.tick() + 1;
-        // Only the first wait counts. It ends when bytes move.
+        // Keep the earliest start time. It is cleared when the write makes progress.
         let _ = self.blocked.compare_exchange(0, since, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Records that the client has read some bytes.
     pub(crate) fn write_moved(&self, bytes: usize) {
-        // Only the connection's own task adds. A sweep that resets the sum between load and store
-        // is undone, which at worst gives a slow reader one more period.
+        // Only the connection's own task increments this counter. A reset by the sweeper between
+        // the load and the store is lost, which at worst gives a slow reader one extra period.
         self.taken.store(self.taken.load(Ordering::Relaxed).saturating_add(bytes), Ordering::Relaxed);
         if self.blocked.load(Ordering::Relaxed) != 0 {
             self.blocked.store(0, Ordering::Relaxed);
@@ -181,7 +183,7 @@ impl Connection {
         self.waker.wake();
     }
 
-    /// Closes the connection after the requests in flight.
+    /// Closes the connection once its in-flight requests have completed.
     pub(super) fn drain(&self) {
         if self.order.load(Ordering::Relaxed) == RUN {
             self.give(DRAIN);
@@ -208,7 +210,7 @@ impl Connection {
         }
     }
 
-    /// Notes that the request that is arriving has a `#` in its first line.
+    /// Records that the incoming request line contains a `#`.
     pub(crate) fn note_fragment(&self) {
         self.fragment.store(true, Ordering::Relaxed);
     }
@@ -225,7 +227,7 @@ impl Connection {
             return Some("the client stopped reading");
         }
         if blocked != 0 && limits.write <= self.lag.fetch_add(1, Ordering::Relaxed) {
-            // The server has waited for this client as long as for one that reads nothing.
+            // The cumulative wait for this client has reached the write timeout.
             let taken = self.taken.swap(0, Ordering::Relaxed);
             self.lag.store(0, Ordering::Relaxed);
             if taken < ANSWER_BYTES_PER_TICK_MIN * limits.write as usize {
@@ -253,7 +255,7 @@ impl Drop for Busy {
     }
 }
 
-/// Numbers of connections, and time limits in ticks.
+/// Connection count limits, and timeouts in ticks.
 struct Limits {
     data: usize,
     admin: usize,
@@ -266,7 +268,7 @@ fn ticks(limit: Duration) -> u32 {
     u32::try_from(limit.as_millis().div_ceil(TICK.as_millis())).unwrap_or(u32::MAX)
 }
 
-/// All connections of a server.
+/// The set of a server's open connections.
 pub(crate) struct Connections {
     quotas: Arc<Quotas>,
     clock: Arc<AtomicU32>,
@@ -317,8 +319,9 @@ impl Connections {
         locked(&self.live)
     }
 
-    /// Advances the clock by one tick, cuts overdue connections, and reviews who pays for the
-    /// others. `renew` returns a user with its current permissions, if its credentials are valid.
+    /// Advances the clock by one tick, closes connections that have timed out, and re-evaluates
+    /// quota charges for the rest. `renew` returns a user with up-to-date permissions if the user's
+    /// credentials are still valid.
     pub(crate) fn sweep(&self, requires_users: bool, renew: impl Fn(&Principal) -> Option<Principal>) {
         let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
         for conn in self.live().values() {
@@ -329,7 +332,8 @@ impl Connections {
                 tracing::debug!(reason, "a connection is cut");
                 conn.give(CUT);
             } else if let Some(span) = stranger_for {
-                // Requests in progress may finish, but a watch never does.
+                // Allow a grace period for in-flight requests, then force a close, because a watch
+                // never finishes.
                 conn.give(if span < CERTIFICATE_GRACE { DRAIN } else { CUT });
             }
         }
@@ -351,8 +355,8 @@ impl Connections {
     /// Takes a slot on a port for a new connection. Returns `None` if the port is full and all its
     /// connections were used recently, which happens only in a cell without users.
     pub(crate) fn open(self: &Arc<Self>, port: Port, from: IpAddr, requires_users: bool) -> Option<Slot> {
-        // Only the port's accept task adds connections, so the count cannot grow between check and
-        // addition. A connection that makes room may count for a moment longer.
+        // Only the port's accept task adds connections, so the count cannot grow between the check
+        // and the insert. An evicted connection may still be counted briefly.
         let has_room = || self.quotas.evict_from(port) || self.is_clearing(port) || self.make_room(port);
         if self.is_full(port) && !has_room() {
             self.refused.increment(1);
@@ -366,7 +370,8 @@ impl Connections {
         Some(Slot { connections: self.clone(), id, conn })
     }
 
-    /// Whether connections that are being cut leave room on a port. Their tasks end in a moment.
+    /// Whether a port will have room once the connections that are being closed have exited, which
+    /// happens shortly.
     fn is_clearing(&self, port: Port) -> bool {
         self.live().values().filter(|conn| conn.port == port && !conn.is_cut()).count() < self.max(port)
     }
@@ -391,8 +396,8 @@ impl Connections {
         self.live().values().filter(|conn| conn.port == port).for_each(|conn| conn.give(order));
     }
 
-    /// Lets the requests in flight on a port finish for at most `grace`, then cuts the rest. Call
-    /// it after the port's accept task has ended.
+    /// Waits up to `grace` for a port's in-flight requests to finish, then closes the remaining
+    /// connections. Call this after the port's accept task has ended.
     pub(crate) async fn drain(&self, port: Port, grace: Duration) {
         self.give_all(port, DRAIN);
         let all_closed = async {

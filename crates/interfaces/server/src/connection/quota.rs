@@ -1,10 +1,10 @@
-//! Admission control: who pays for the memory of a request, and for the connection that carries it.
+//! Admission control: charges request memory and connections against per-user quotas.
 //!
-//! Each user has a quota, which consists of shares of the request memory and of each port's
-//! connections. A connection counts against the quota of its latest request, because a proxy uses
-//! it for one user after another. A connection that no quota covers, because it has no user or the
-//! quota is exhausted, is still served, but from the [`EvictablePool`]. Quotas never cover all
-//! connections of a port, so there is always room for a new one.
+//! Each user has a quota: a share of the request memory and of each port's connections. A
+//! connection is charged to the user who made its latest request, because a proxy reuses
+//! connections for different users. If a connection has no user or the quota is exhausted, it is
+//! still served, but is placed in the [`EvictablePool`]. Quotas never cover all of a port's
+//! connections, so there is always room for a new one.
 //!
 //! A cell without users has no quotas. Nothing in this module grants a permission.
 
@@ -20,43 +20,43 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
-/// The memory of a connection with the smallest buffers.
+/// The memory used by a connection with minimum-size buffers.
 const CONNECTION_BYTES: usize = 16 << 10;
 /// The additional charge for a connection whose I/O buffers have grown. They never shrink.
 const GROWTH_BYTES: usize = 128 << 10;
 
-/// Who makes a request.
+/// The identity to which a request is charged.
 #[derive(Clone, Copy)]
 pub(crate) enum Requester<'a> {
     /// Any client of a cell without users.
     OpenCell,
-    /// A client that has not authenticated, although the cell requires it.
+    /// An unauthenticated client in a cell that requires authentication.
     Unauthenticated,
     User(&'a Principal),
 }
 
 impl<'a> Requester<'a> {
-    /// The requester of a request that has passed authentication.
+    /// The requester for an authenticated request.
     pub(crate) fn of(user: &'a Principal) -> Self {
         if user.is_anonymous() && !user.is_internal() { Requester::OpenCell } else { Requester::User(user) }
     }
 
-    /// The requester of any other request.
+    /// The requester for a request that has not been authenticated.
     pub(crate) fn unknown(requires_users: bool) -> Self {
         if requires_users { Requester::Unauthenticated } else { Requester::OpenCell }
     }
 }
 
-/// A buffer of a connection that counts against the request memory.
+/// A connection buffer that is charged against the request memory.
 #[derive(Clone, Copy)]
 pub(super) enum Buffer {
-    /// The keys and buffers of TLS.
+    /// TLS keys and buffers.
     Tls,
-    /// A long head or frame that is still arriving.
+    /// A large, partially received request head or frame.
     Head,
 }
 
-/// The shares of one user.
+/// One user's resource quota.
 struct Quota {
     memory: MemoryBudget,
     /// Indexed by [`Port`].
@@ -70,8 +70,8 @@ pub(super) struct Quotas {
     unauthenticated_memory: MemoryBudget,
     /// The connections that quotas may cover, at [`CONNECTION_BYTES`] each. Indexed by [`Port`].
     connections: [MemoryBudget; 2],
-    /// The grown I/O buffers that quotas may cover. Idle connections hold them, so they must not
-    /// take the memory of requests.
+    /// The budget for enlarged I/O buffers. It is separate from the request memory, because idle
+    /// connections keep these buffers.
     growth: MemoryBudget,
     /// The quotas of ordinary users and of administrators, keyed by name.
     users: [Mutex<HashMap<String, Arc<Quota>>>; 2],
@@ -126,14 +126,16 @@ impl Quotas {
         }
     }
 
-    /// Forgets the quotas of users that hold nothing. A write may outlive its connection.
+    /// Removes the quotas of users that hold no resources. Note that a write may outlive its
+    /// connection.
     pub(super) fn prune(&self) {
         for users in &self.users {
             locked(users).retain(|_, quota| 1 < Arc::strong_count(quota) || 0 < quota.memory.used());
         }
     }
 
-    /// Closes a connection on this port that no quota covers. False if there is none.
+    /// Closes a connection on this port that is not covered by a quota. Returns `false` if there is
+    /// none.
     pub(super) fn evict_from(&self, port: Port) -> bool {
         let conn = locked(&self.pool).evict(|source| source.port == port);
         conn.map(|conn| self.evict(&conn)).is_some()
@@ -145,13 +147,13 @@ impl Quotas {
     }
 }
 
-/// Whom a connection is charged to.
+/// The party to which a connection is charged.
 #[derive(Default)]
 enum Payer {
     #[default]
     OpenCell,
     Unauthenticated,
-    /// The principal is kept only to notice when its credentials end.
+    /// The principal is kept only to detect when its credentials become invalid.
     User(Principal, Arc<Quota>),
 }
 
@@ -170,15 +172,15 @@ impl Payer {
     }
 }
 
-/// What one connection holds, and who pays for it.
+/// The resources that a connection holds, and the party charged for them.
 #[derive(Default)]
 pub(super) struct Account {
     payer: Payer,
-    /// One of the payer's connections.
+    /// A slot in the payer's connection quota.
     slot: Option<Permit>,
     /// The size of each [`Buffer`], and its reservation if the payer had room for it.
     buffers: [(usize, Option<Permit>); 2],
-    /// The position in the pool, and what the connection counts as there.
+    /// The connection's key in the evictable pool, with its class and charged size.
     pooled: Option<(PoolKey, (Class, usize))>,
     /// See [`Class::Established`].
     is_established: bool,
@@ -188,7 +190,7 @@ pub(super) struct Account {
 }
 
 impl Account {
-    /// Reserves whatever is not reserved yet. False if the payer does not cover everything.
+    /// Acquires any missing reservations. Returns `false` if the payer cannot cover them all.
     fn reserve(&mut self, quotas: &Quotas, port: Port) -> bool {
         match &self.payer {
             Payer::OpenCell => {}
@@ -224,14 +226,14 @@ impl Account {
 }
 
 impl Connection {
-    /// Begins to count a connection that has just been accepted.
+    /// Starts accounting for a newly accepted connection.
     pub(super) fn open_account(self: &Arc<Self>, requires_users: bool) {
         let mut account = locked(&self.account);
         account.payer = self.quotas.payer(Requester::unknown(requires_users));
         self.settle(&mut account);
     }
 
-    /// Notes that the TLS handshake is complete.
+    /// Records that the TLS handshake has completed.
     pub(super) fn note_handshake(self: &Arc<Self>) {
         let mut account = locked(&self.account);
         account.is_established = true;
@@ -239,7 +241,8 @@ impl Connection {
     }
 
     /// Charges the connection to the requester, and returns the budget for the request. A shared
-    /// connection has concurrent requests, so it stays with its user while that one is valid.
+    /// connection carries concurrent requests, so it remains charged to the same user for as long
+    /// as that user's credentials are valid.
     pub(crate) fn charge(self: &Arc<Self>, requester: Requester<'_>) -> MemoryBudget {
         let mut account = locked(&self.account);
         if !account.payer.is(requester) || !account.is_established {
@@ -254,7 +257,7 @@ impl Connection {
         self.quotas.memory(&account.payer).clone()
     }
 
-    /// The budget for the frames of a shared connection, whose users are not known yet.
+    /// The budget for frames on a shared connection before they are authenticated.
     pub(super) fn frame_memory(&self) -> MemoryBudget {
         self.quotas.memory(&locked(&self.account).payer).clone()
     }
@@ -269,7 +272,7 @@ impl Connection {
         }
     }
 
-    /// Notes that the connection's I/O buffers have grown.
+    /// Records that the connection's I/O buffers have grown.
     pub(super) fn note_growth(self: &Arc<Self>) {
         let mut account = locked(&self.account);
         account.has_grown = true;
@@ -328,7 +331,7 @@ impl Connection {
             account.pooled = Some((key, (class, bytes)));
         }
         if class == Class::Large && matches!(account.payer, Payer::User(..)) {
-            // Closing between two requests frees the buffers, and is gentler than an eviction.
+            // Closing between requests frees the buffers and is less disruptive than eviction.
             self.drain();
         }
         true

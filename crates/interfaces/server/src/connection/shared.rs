@@ -1,10 +1,10 @@
 //! Request multiplexing: a connection that many concurrent requests share.
 //!
-//! A client that sends [`PROTOCOL`] in the `Upgrade` header continues in frames
+//! A client that sends [`PROTOCOL`] in the `Upgrade` header switches to the framed protocol
 //! ([`skein_model::frames`]), provided that the request succeeds and its response is not streamed.
-//! The first frame, number 0, carries that response. Requests have their usual meaning, except that
-//! watches and unlimited scans are rejected, because they may never end. Responses are sent in the
-//! order in which they become ready, and all ready responses share one write.
+//! Frame 0 carries that response. Requests behave as usual, except that watches and unlimited scans
+//! are rejected because they may never end. Responses are sent as they become ready, and all ready
+//! responses are batched into one write.
 //!
 //! Frames inherit the token and the forwarding headers of the upgrade request ([`UpgradeHeaders`]).
 
@@ -43,7 +43,7 @@ const REQUESTS_MAX: usize = 1024;
 const REQUEST_BYTES: usize = 8 << 10;
 /// The connection queues no more responses while this many bytes are unsent.
 const ANSWERS_BYTES_MAX: usize = 256 << 10;
-/// Bodies of at least this length are sent without a copy.
+/// Bodies of at least this size are sent without copying.
 const BODY_BYTES_COPIED: usize = 16 << 10;
 /// Free space in the read buffer before each read.
 const READ_BYTES: usize = 16 << 10;
@@ -56,16 +56,16 @@ pub(crate) struct Upgrade {
     first: Response<Body>,
 }
 
-/// A request to share the connection.
+/// A request to upgrade to a shared connection.
 pub(crate) struct UpgradeRequest {
     socket: OnUpgrade,
     headers: UpgradeHeaders,
 }
 
-/// Takes the future socket out of a request whose client wants to share the connection.
+/// Extracts the pending upgrade from a request, if the client asked for a shared connection.
 pub(crate) fn requested<B>(request: &mut Request<B>) -> Option<UpgradeRequest> {
     let named = request.headers().get(UPGRADE)?;
-    // The first response is sent with its body.
+    // Exclude HEAD, because the first response is always sent with its body.
     if !named.as_bytes().eq_ignore_ascii_case(PROTOCOL.as_bytes()) || request.method() == Method::HEAD {
         return None;
     }
@@ -111,7 +111,7 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
     };
     line.outbox.put(0, upgrade.first, false)?;
     let mut in_flight = FuturesUnordered::new();
-    // Whether the requests that were ready have had their turn since the last write.
+    // Whether ready requests have had a chance to run since the last write.
     let mut gathered = false;
     poll_fn(move |cx| {
         loop {
@@ -158,7 +158,7 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
     .await
 }
 
-/// Both directions of a shared connection.
+/// The read and write state of a shared connection.
 struct Line<S> {
     socket: Watched<S>,
     inbox: BytesMut,
@@ -170,8 +170,8 @@ struct Line<S> {
 }
 
 impl<S: ByteStream> Line<S> {
-    /// Reads what has arrived, and passes at most `room` requests to `begin`, each with its memory.
-    /// Rejects those for which there is none.
+    /// Reads available data, and passes up to `room` requests to `begin`, each with its memory
+    /// reservation. Rejects any request for which memory cannot be reserved.
     fn poll_requests(
         &mut self,
         cx: &mut Context<'_>,
@@ -261,7 +261,7 @@ fn endless() -> Response<Body> {
     .into_response("")
 }
 
-/// Why a message is not a request.
+/// The reason that a message is not a valid request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
     #[error("its head is malformed ({0})")]
@@ -276,7 +276,7 @@ pub(crate) enum Malformed {
     Coding,
 }
 
-/// Reads a request out of a frame. Its body is everything after the head.
+/// Parses a request from a frame. Everything after the head is the body.
 pub(crate) fn parse(message: &Bytes) -> Result<Request<RequestBody>, Malformed> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut headers);
@@ -334,7 +334,7 @@ impl Outbox {
         out.extend_from_slice(b" ");
         out.extend_from_slice(head.status.canonical_reason().unwrap_or_default().as_bytes());
         out.extend_from_slice(b"\r\n");
-        // This header concerns the connection, which stays open.
+        // Omit the `Connection` header, because the shared connection stays open.
         for (name, value) in head.headers.iter().filter(|(name, _)| *name != CONNECTION) {
             put_header(out, name.as_str(), value.as_bytes());
         }
@@ -424,7 +424,7 @@ mod tests {
         assert_eq!(fault("GET http://[ HTTP/1.1\r\n\r\n"), Some(Malformed::Part));
     }
 
-    /// Everything in an outbox, as a client sees it.
+    /// Drains an outbox and decodes its contents as a client would.
     fn drained(mut outbox: Outbox) -> Vec<(u32, String)> {
         let mut bytes: BytesMut = outbox.whole.drain(..).flatten().collect();
         bytes.extend_from_slice(&outbox.tail);

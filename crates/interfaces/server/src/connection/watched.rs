@@ -1,5 +1,5 @@
-//! A stream that reports to its [`Connection`] when bytes arrive and when a write waits, and counts
-//! the memory of unfinished requests.
+//! A stream wrapper that notifies its [`Connection`] when data arrives or a write blocks, and
+//! accounts for the memory used by partially received requests.
 //!
 //! It also looks for a `#` in the request line. Some programs send a `#` in a key unescaped, and
 //! hyper then truncates the target, which selects a different row. A pipelined request, sent before
@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes of a head that do not count against the memory budget: the size of hyper's first buffer.
+/// The number of request head bytes that are exempt from the memory budget: the size of hyper's
+/// initial buffer.
 const HEAD_BYTES_FREE: usize = 8 << 10;
 /// The maximum size of a connection's read or write buffer.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
@@ -23,7 +24,7 @@ pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 pub(crate) struct Watched<S> {
     stream: S,
     conn: Arc<Connection>,
-    /// The bytes of the head or frame that is arriving.
+    /// The number of bytes received so far for the current head or frame.
     unfinished_bytes: usize,
     /// The connection is shared: requests arrive in frames, and [`Watched::unfinished`] counts
     /// them.
@@ -35,8 +36,8 @@ pub(crate) struct Watched<S> {
     has_grown: bool,
 }
 
-/// Looks for a `#` in the first line of a request. Lines before it belong to the unread body of an
-/// earlier request.
+/// Detects a `#` in the request line. Any preceding lines belong to the unread body of an earlier
+/// request.
 #[derive(Default)]
 struct FirstLine {
     /// The first line is complete.
@@ -47,7 +48,8 @@ struct FirstLine {
 }
 
 impl FirstLine {
-    /// Looks at bytes that arrived. True if they complete a first line with a `#`.
+    /// Scans newly received bytes. Returns `true` if they complete a request line that contains a
+    /// `#`.
     fn look(&mut self, phase: Phase, mut arrived: &[u8]) -> bool {
         const VERSION: &[u8] = b" HTTP/1.1\r";
         match phase {
@@ -88,15 +90,15 @@ impl<S> Watched<S> {
         }
     }
 
-    /// Sets the number of unfinished bytes of a shared connection. Fails if the memory budget has
-    /// no room for them.
+    /// Records the size of the partial frame on a shared connection. Fails if it does not fit in
+    /// the memory budget.
     pub(crate) fn unfinished(&mut self, bytes: usize) -> io::Result<()> {
         self.framed = true;
         self.hold(bytes)
     }
 
-    /// Sets the number of unfinished bytes. Only unusually large amounts count against the memory
-    /// budget.
+    /// Records the size of the partially received request. Only unusually large amounts are charged
+    /// to the memory budget.
     fn hold(&mut self, bytes: usize) -> io::Result<()> {
         let was_long = HEAD_BYTES_FREE < std::mem::replace(&mut self.unfinished_bytes, bytes);
         match (was_long, HEAD_BYTES_FREE < bytes) {
@@ -109,7 +111,7 @@ impl<S> Watched<S> {
         }
     }
 
-    /// Notes that the buffers above this stream have grown beyond their initial size.
+    /// Records that the buffers layered on this stream have grown beyond their initial size.
     pub(crate) fn note_growth(&mut self) {
         if !std::mem::replace(&mut self.has_grown, true) {
             self.conn.note_growth();

@@ -1,4 +1,4 @@
-//! `/batch-write`: one transaction over many rows.
+//! `/batch-write`: a multi-row transaction.
 
 use crate::handlers::patch;
 use crate::handlers::row::commit;
@@ -40,7 +40,7 @@ pub(crate) async fn batch_write(
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let ops = match parse_with(view, &body, ttl) {
         (Err(_), Some(_)) if !table_names::sees_all(view) => return Err(view.forbidden_table()),
-        // Another peer may have created the table just now.
+        // The table may have just been created on another peer.
         (Err(_), Some(unknown)) => {
             table_names::learn(view, &unknown).await?;
             parse_with(view, &body, ttl).0?
@@ -121,7 +121,7 @@ pub(crate) fn parse_batch<'t>(
     Ok(ops)
 }
 
-/// A table of an operation. A name and the ID behind it compare as equal.
+/// An operation's table. A table name compares equal to the ID that it resolves to.
 #[derive(PartialEq, Eq, Hash)]
 enum TableRef<'a> {
     Known(TableId),
@@ -134,7 +134,7 @@ enum Elements<'a> {
     NoList,
 }
 
-/// One operation as it arrived.
+/// An operation as received, before validation.
 #[derive(Default)]
 struct Element<'a> {
     table: Option<&'a RawValue>,
@@ -155,20 +155,20 @@ struct Element<'a> {
     or_skip: Option<&'a RawValue>,
     expires_in: Option<&'a RawValue>,
     create: Option<&'a RawValue>,
-    /// One bit for each of the [`FIELDS`] that the operation has.
+    /// A bitmask of the [`FIELDS`] present in the operation.
     given: u32,
-    /// The first field that is unknown or repeated.
+    /// The first unknown or duplicate field.
     stray: Option<Cow<'a, str>>,
 }
 
-/// The fields of operations, in the order of [`Element::slot`].
+/// The field names of an operation, ordered as in [`Element::slot`].
 #[rustfmt::skip]
 const FIELDS: [&str; 18] = [
     "table", "key", "keyBase64", "op", "ifMatch", "ifNoneMatch", "conditionTxClock", "orSkip", "expiresIn",
     "value", "base64", "contentType", "encoded", "create", "by", "min", "max", "at",
 ];
 
-/// Whether the field at this position of [`FIELDS`] applies to an operation.
+/// Whether the field at this index in [`FIELDS`] applies to an operation.
 fn applies(position: usize, op: &WriteOp) -> bool {
     match (FIELDS[position], op) {
         _ if position < 8 => true,
@@ -275,7 +275,7 @@ impl<'a> Element<'a> {
         Ok(RowOp { expect, or_skip, ..RowOp::new(table, name.key, op) }.with_ttl(ttl))
     }
 
-    /// What the operation does to its row.
+    /// Parses the write that the operation performs on its row.
     fn write(&self, op: &str, body: &Bytes, bad: &impl Fn(String) -> Box<Problem>) -> Answer<WriteOp> {
         let is = |name: &str| op.eq_ignore_ascii_case(name);
         let json = || {
@@ -355,13 +355,13 @@ impl<'a> Element<'a> {
     }
 }
 
-/// The value of a field that is `false` by default.
+/// Parses a boolean field that defaults to `false`.
 fn boolean(name: &str, raw: Option<&RawValue>) -> Result<bool, String> {
     raw.map_or(Ok(false), |raw| raw.get().parse())
         .map_err(|_| format!("The attribute '{name}' has to be true or false"))
 }
 
-/// A number, or the text of a string.
+/// Returns a JSON number or string as plain text.
 fn plain(raw: &RawValue) -> Cow<'_, str> {
     string(raw).unwrap_or(Cow::Borrowed(raw.get()))
 }
@@ -382,7 +382,7 @@ fn string(raw: &RawValue) -> Option<Cow<'_, str>> {
     serde_json::from_str::<String>(raw.get()).ok().map(Cow::Owned)
 }
 
-/// Text as bytes that share memory with the body if possible.
+/// Converts text to bytes, sharing memory with the body where possible.
 fn shared(body: &Bytes, text: Cow<'_, str>) -> Bytes {
     match text {
         Cow::Borrowed(text) => body.slice_ref(text.as_bytes()),
@@ -483,7 +483,7 @@ impl<'de: 'a, 'a> Visitor<'de> for ElementVisitor<'a> {
         Ok(Element::default())
     }
 
-    // A scalar has no attributes, so the first check reports a missing one.
+    // A scalar has no fields, so validation reports a missing field.
     scalars_give!(Element::default());
 }
 

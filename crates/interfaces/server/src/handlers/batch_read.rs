@@ -19,7 +19,7 @@ use skein_model::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX};
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How many rows are read at the same time.
+/// The number of rows read concurrently.
 const READS_AT_ONCE: usize = 16;
 
 #[derive(Deserialize)]
@@ -44,7 +44,7 @@ impl Wanted {
     }
 }
 
-/// Collects at most one row more than a batch may have.
+/// Collects rows, stopping at one more than the batch limit.
 struct WantedVisitor;
 
 impl<'de> Visitor<'de> for WantedVisitor {
@@ -115,7 +115,7 @@ pub(crate) async fn batch_read(
     let authors = view.authors();
     let mut out = BytesMut::from(&b"["[..]);
     let keys: Vec<Bytes> = rows.iter().map(|(_, key)| key.clone()).collect();
-    // Values count as they arrive, not when it is their turn in the response.
+    // Count values as they arrive, rather than in response order.
     let read_bytes = &AtomicUsize::new(0);
     let count = move |bytes| match read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= BATCH_BYTES_MAX {
         true => Ok(()),
@@ -129,7 +129,7 @@ pub(crate) async fn batch_read(
     let mut replies = stream::iter(reads).buffered(READS_AT_ONCE).zip(stream::iter(keys));
     while let Some((reply, key)) = replies.next().await {
         let reply = reply?;
-        // Local reads never wait.
+        // Local reads never yield, so yield cooperatively here.
         tokio::task::coop::consume_budget().await;
         if out.len() != 1 {
             out.extend_from_slice(b",\n");
@@ -143,7 +143,7 @@ pub(crate) async fn batch_read(
         }
         if !permit.try_cover(out.len()) {
             drop((out, permit));
-            // A retry cannot help if the values also exceed the limit of a batch.
+            // Retrying cannot help if the values also exceed the batch size limit.
             while replies.next().await.map(|(reply, _)| reply).transpose()?.is_some() {}
             return Err(Problem::no_memory_for_answer());
         }

@@ -1,4 +1,4 @@
-//! DELETE of a range of rows.
+//! Range deletes.
 
 use crate::handlers::row::aborted;
 use crate::http::headers::READ_TX_CLOCK;
@@ -12,12 +12,12 @@ use skein_model::{Expect, KeyRange, Refusal, RowOp, TableId, TxClock, WriteOp};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How many rows are deleted together.
+/// The number of rows deleted per batch.
 const ROWS_AT_ONCE: usize = 1000;
-/// The time limit of one request. Many clients and proxies time out after 30 seconds.
+/// The time limit for one request. Many clients and proxies time out after 30 seconds.
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
-/// Deletes the rows of the range that the parameters name.
+/// Deletes the rows in the range specified by the query parameters.
 pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams<'_>) -> Answer {
     let (key, end) = raw.range()?;
     view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
@@ -60,8 +60,8 @@ async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer
     Ok(response)
 }
 
-/// Deletes the rows that are unchanged since the scan, and returns their number. A commit does not
-/// report which operations it skipped, so a changed row splits the transaction instead.
+/// Deletes the rows that are unchanged since the scan, and returns the count. A commit does not
+/// report which operations it skipped, so the transaction is instead split around any changed row.
 async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> Answer<usize> {
     let (mut pending, mut deleted) = (vec![ops], ops.len());
     while let Some(ops) = pending.pop() {

@@ -1,4 +1,4 @@
-//! Parses the PATCH of a row: JSON Merge Patch (RFC 7396), JSON Patch (RFC 6902), an atomic
+//! Parses a PATCH request for a row: JSON Merge Patch (RFC 7396), JSON Patch (RFC 6902), an atomic
 //! increment, or an append.
 
 use crate::http::headers::{RequestHeaders, clip};
@@ -19,14 +19,15 @@ use std::sync::Arc;
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
-/// What a PATCH asks for.
+/// The operation requested by a PATCH.
 pub(crate) enum Requested {
     Change(Patch),
-    /// The body, which is still unread, is appended. A missing row gets this media type.
+    /// Append the body, which has not been read yet. The media type is used if the row does not
+    /// exist.
     Append(Arc<str>),
 }
 
-/// Reads the change from the parameters or, without `add`, from the body.
+/// Reads the update from the query parameters if `add` is present, or else from the body.
 pub(crate) async fn requested(
     view: &View<'_>,
     query: Option<&str>,
@@ -134,7 +135,7 @@ pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
     Ok(Patch::Json(patch))
 }
 
-/// Parses an integer with an optional sign. A `+` arrives as a space.
+/// Parses an integer with an optional sign. URL decoding turns a leading `+` into a space.
 pub(crate) fn whole_number(name: &str, text: &str) -> Answer<i64> {
     text.trim_start().parse().map_err(|_| {
         Problem::bad_request(format!("Bad number for {name}: {}. It must be a 64-bit integer.", clip(text)))

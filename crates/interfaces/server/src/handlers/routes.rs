@@ -1,4 +1,4 @@
-//! The routes of rows, scans, batches and transactions.
+//! Routes for rows, scans, batches and transactions.
 
 use crate::handlers::{batch, batch_read, tx_status};
 use crate::http::reply::JSON;
@@ -70,8 +70,8 @@ const POINTER: Parameter = Parameter::query("at", "With add: the JSON Pointer of
 const APPEND: Parameter = Parameter::query("append", "Append the body to the value. Needs no value.");
 const CREATE: Parameter = Parameter::query("create", "A missing row counts as {}. Needs no value.");
 
-/// The parameters and headers of each operation on rows. Several operations share a path and a
-/// method, whose route lists the parameters of them all.
+/// The parameters and headers accepted by each row operation. When several operations share a path
+/// and method, the route lists the union of their parameters.
 #[rustfmt::skip]
 pub(crate) mod accepted {
     use super::*;
@@ -95,9 +95,9 @@ pub(crate) mod accepted {
         SCAN_KEY, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, IF_MATCH, IF_NONE_MATCH,
         IF_UNMODIFIED_SINCE, CELL, COPIES, EXPIRES_IN, UPLOAD_COMPLETE, UPLOAD_LENGTH, CONTENT_RANGE,
     ];
-    /// A PUT without `Content-Range`.
+    /// The same as for PUT, except for `Content-Range`.
     pub const POST: &[Parameter] = PUT.split_at(12).0;
-    /// A PUT without the headers that describe a new value.
+    /// The same as for PUT, except for the headers that describe a new value.
     pub const DELETE: &[Parameter] = PUT.split_at(9).0;
     pub const PATCH: &[Parameter] = &[
         SCAN_KEY, ADD, MIN, MAX, POINTER, APPEND, CREATE, TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK,
@@ -105,14 +105,14 @@ pub(crate) mod accepted {
     ];
     pub const UPLOADS: &[Parameter] =
         &[SCAN_KEY, UPLOAD, CELL, TRANSACTION_ID, COPIES, UPLOAD_OFFSET, UPLOAD_COMPLETE, UPLOAD_LENGTH];
-    /// An upload's HEAD and DELETE.
+    /// The parameters for HEAD and DELETE on an upload.
     pub const UPLOAD_STATE: &[Parameter] = UPLOADS.split_at(3).0;
     pub const DELETE_RANGE: &[Parameter] = &[SCAN_KEY, PREFIX, END, CELL];
 }
 
 const TOO_FEW_COPIES: (u16, &str) = (202, "Written here, but not in all cells that Copies asks for.");
 
-/// The server's own routes.
+/// The built-in routes.
 fn routes() -> Vec<Route> {
     let scans = [accepted::SCANS, accepted::WATCHES, accepted::QUERIES].concat();
     let routes = [
@@ -166,7 +166,7 @@ fn routes() -> Vec<Route> {
     by_name.into_iter().chain([read, put, post, patch, delete]).chain(routes).collect()
 }
 
-/// The read and the four writes of one row.
+/// The single-row routes: one read and four writes.
 fn of_rows(
     ports: &'static [Port],
     paths: &'static [&str],
@@ -212,11 +212,12 @@ fn of_rows(
 }
 
 impl Routes {
-    /// The server's own routes, and those of features.
+    /// Combines the built-in routes with the routes registered by features.
     ///
     /// # Panics
     ///
-    /// If two routes have the same port, path and method, or a table could hide a route.
+    /// Panics if two routes have the same port, path and method, or if a table name could shadow a
+    /// route.
     pub fn with(features: Vec<Route>) -> Routes {
         Routes::new(routes().into_iter().chain(features))
     }

@@ -1,4 +1,4 @@
-//! Rows: GET, HEAD, PUT, POST and DELETE of one key.
+//! Single-row handlers: GET, HEAD, PUT, POST and DELETE.
 
 use crate::handlers::patch::{self, Requested};
 use crate::http::body::Body;
@@ -37,7 +37,7 @@ impl RowName {
         Ok(())
     }
 
-    /// Key and table for an error message.
+    /// Formats the key and table for an error message.
     pub fn display(&self, view: &View<'_>) -> String {
         let key = String::from_utf8_lossy(&self.key);
         let schema = view.schema();
@@ -61,8 +61,8 @@ pub async fn get(
     let (condition, mut conditions) =
         (headers.condition_clock()?, Conditions::parse_in(headers, Some(scope))?);
     row.check()?;
-    // A copy from a time that a restore has undone, or from another table, may be newer than the
-    // row and yet outdated.
+    // A cached copy can be stale despite having a newer timestamp than the row, if a restore rolled
+    // it back or it came from another table.
     let is_foreign = |time| view.is_undone(time) || view.predates_name(row.table, time);
     let condition = condition.filter(|time| !is_foreign(*time));
     conditions.modified_since.take_if(|seconds| {
@@ -118,7 +118,7 @@ async fn read_with_headers(
     Ok((reply, more))
 }
 
-/// The response to a read, without its body, and the value to send.
+/// Returns the response to a read (without a body) and the value to send.
 fn show_read(
     view: &View<'_>,
     (row, scope): (&RowName, TagScope),
@@ -270,7 +270,7 @@ pub(crate) async fn write(
     commit(view, headers, id, condition, (ops, Vec::new()), &[row]).await
 }
 
-/// A write whose body is not the whole new value.
+/// Handles a partial write, in which the body is not the complete new value.
 async fn write_in_part(
     view: &View<'_>,
     verb: Verb,
@@ -328,7 +328,8 @@ async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response
         Some(value) => Some(value),
         None => {
             let reply = match view.read_row(row.table, row.key.clone(), time, false).await {
-                // An outcome may outlast the history, as after a restore. The write is still done.
+                // A recorded outcome may outlive the history, for example after a restore. The
+                // write still succeeded.
                 Err(problem) if problem.kind == Kind::HistoryGone => {
                     Box::pin(view.read_row(row.table, row.key, None, false)).await?
                 }
@@ -362,7 +363,8 @@ pub(crate) async fn commit(
     let id_from_client = client_id.is_some();
     let id = client_id.unwrap_or_else(|| view.draw_tx_id(&ops));
     let id_value = HeaderValue::try_from(id.to_string()).ok();
-    // Only single rows have conditions of their own. Mostly there are none, and the clone is free.
+    // Only single-row writes have their own conditions. The list is usually empty, so the clone is
+    // free.
     let expect = if let [op] = &ops[..] { op.expect.clone() } else { Vec::new() };
     let transaction = Transaction { id, id_from_client, condition, author: None, ops };
     let (outcome, changed) = match view.commit(transaction, hidden).await {
@@ -384,7 +386,7 @@ pub(crate) async fn commit(
                 headers.insert(TRANSACTION_ID, id);
             }
             if let Some(value) = changed {
-                // For `show`.
+                // Used by `show`.
                 response.extensions_mut().insert(value);
             }
             return match in_group {
@@ -463,7 +465,8 @@ pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem
     }
 }
 
-/// The end of a sentence that says which condition the latest version fails, and what to do next.
+/// Returns the end of an error message, describing which condition the latest version fails and
+/// what to do next.
 fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> String {
     const AGAIN: &str = "Read the row again, then retry.";
     if let Some(time) = condition.filter(|time| *time < latest) {
@@ -501,7 +504,7 @@ pub fn upload_overtaken() -> Box<Problem> {
     )
 }
 
-/// The transaction was not written, and never will be.
+/// The error for a transaction that was aborted and will never commit.
 pub fn aborted() -> Box<Problem> {
     Problem::new(
         Kind::TransactionAborted,

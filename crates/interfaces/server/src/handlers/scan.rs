@@ -1,5 +1,5 @@
-//! Range scans: the versions of a table in key order, as a stream or with keyset pagination, where
-//! each page links to the next.
+//! Range scans: a table's row versions in key order, either streamed or with keyset pagination,
+//! where each page links to the next.
 
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
@@ -25,18 +25,18 @@ use std::time::Duration;
 
 /// The maximum number of rows per chunk from the cell.
 const CHUNK_ROWS_MAX: usize = 2048;
-/// Approximate bytes of values in one chunk from the cell.
+/// The approximate total size of the values in one chunk from the cell.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The part of a scan's reservation that is for one chunk as text.
+/// The portion of a scan's memory reservation that holds one serialised chunk.
 const TEXT_RESERVED_BYTES: usize = 2 * CHUNK_BYTES;
-/// Why a stream ends early.
+/// The error message for a stream that runs out of request memory.
 const NO_MEMORY: &str = "there is no request memory for the next rows; retry later";
 /// The memory charged for a scan: one chunk as rows and one as text, plus a margin.
 const SCAN_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
-/// A page ends after the row with which it reaches this many bytes, whatever its limit.
+/// A page ends once it reaches this size, regardless of its row limit.
 pub(crate) const PAGE_BYTES_MAX: usize = 16 << 20;
 
-/// The parameters of a scan, parsed.
+/// Parsed scan parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScanParams {
     pub key: Bytes,
@@ -61,8 +61,8 @@ impl ScanParams {
         let (key, end) = raw.range()?;
         let mut from = raw.time.map_or(Ok(TxClock::MAX), |t| time("time", t))?;
         if raw.prefix.is_some() && raw.key()?.unwrap_or_default() != key {
-            // `time` refers to the key in the request, but the prefix makes the scan start at
-            // another one.
+            // `time` applies to the requested key, but the prefix moves the start of the scan to a
+            // different key.
             from = TxClock::MAX;
         }
         let since = raw.since.map_or(Ok(TxClock::ZERO), |t| time("since", t))?;
@@ -106,8 +106,8 @@ impl ScanParams {
         }
     }
 
-    /// The link to the page that begins with `row`. It has the same path and parameters, and the
-    /// upper bound of this scan in time, so all pages show one snapshot.
+    /// Builds the link to the page that begins with `row`. The link keeps the path and parameters,
+    /// and fixes the upper timestamp bound so that all pages come from the same snapshot.
     pub fn next_link(&self, path: &str, until: TxClock, row: &ScanRow) -> String {
         let (start, end) = match self.order {
             Order::Ascending => (format!("{}&time={}", encode(&row.key), row.time), self.end.clone()),
@@ -139,7 +139,7 @@ impl ScanParams {
     }
 }
 
-/// The lowest valid key above this one, if there is any.
+/// The smallest valid key greater than `key`, if any.
 fn key_after(key: &[u8]) -> Option<Bytes> {
     match key.len() < KEY_BYTES_MAX {
         true => Some([key, &[0]].concat().into()),
@@ -147,7 +147,7 @@ fn key_after(key: &[u8]) -> Option<Bytes> {
     }
 }
 
-/// Scans a table. `path` is the path of the request, for the link.
+/// Scans a table. `path` is the request path, used to build the next-page link.
 pub(crate) async fn scan(
     view: &View<'_>,
     table: TableId,
@@ -168,7 +168,7 @@ pub(crate) async fn scan(
         None => view.scan(params.request(table)).await?,
     };
     if params.until.is_none() && scan.until() < params.since {
-        // Another cohort, whose clock is ahead, issued `since`. No version is later yet.
+        // `since` came from another cohort whose clock is ahead, so no later versions exist yet.
         params.until = Some(params.since);
         scan = Box::pin(view.scan(params.request(table))).await?;
     }
@@ -177,16 +177,17 @@ pub(crate) async fn scan(
     respond(view, Rows::Table(scan), (table, keys), shape, &link, headers, more).await
 }
 
-/// The rows of a response.
+/// The source of the rows in a response.
 pub enum Rows {
     /// The rows of a table, in key order.
     Table(Scan),
-    /// The rows of a query, in the order of an index.
+    /// Query results, in index order.
     Index(Box<IndexScan>),
 }
 
 impl Rows {
-    /// The next rows, and for an index the keys of their index rows. Empty only at the end.
+    /// Returns the next rows and, for an index scan, their index row keys. The result is empty only
+    /// at the end.
     async fn next(&mut self, rows_max: usize) -> Result<(Vec<Bytes>, Vec<ScanRow>), RequestError> {
         match self {
             Rows::Table(scan) => Ok((Vec::new(), scan.next(rows_max, CHUNK_BYTES).await?)),
@@ -211,13 +212,13 @@ impl Rows {
     }
 }
 
-/// Counts a chunk of a streamed response until it has been sent, if it is larger than what every
-/// scan and watch reserves for one. `None` if it does not fit.
+/// Charges a streamed chunk to the memory budget until it has been sent, if it exceeds the standard
+/// per-chunk reservation for scans and watches. Returns `None` if the budget is exhausted.
 pub(crate) fn counted_text(meter: &MemoryMeter, text: Bytes) -> Option<Bytes> {
     if text.len() <= TEXT_RESERVED_BYTES { Some(text) } else { meter.count(text) }
 }
 
-/// Which parts of its rows a response includes.
+/// Which parts of each row to include in a response.
 #[derive(Clone, Copy)]
 pub struct Shape {
     counts: bool,
@@ -227,7 +228,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// The shape that a request asks for.
+    /// Builds the shape from the request parameters.
     pub fn new(counts: bool, limit: Option<i32>, keys_only: bool, clip: Option<usize>) -> Answer<Shape> {
         if counts && limit.is_some() {
             return Err(Problem::bad_request("The parameters count and limit exclude each other."));
@@ -287,7 +288,7 @@ pub async fn respond(
     Ok(response)
 }
 
-/// Sends one page as a whole, so that its headers can link to the next one.
+/// Sends a fully buffered page, so that its headers can link to the next page.
 async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>) -> Answer {
     let limit = usize::try_from(limit).unwrap_or(0);
     let no_memory = || {
@@ -353,7 +354,7 @@ async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer) -> Answer {
     Ok(Response::new(Body::stream(body)))
 }
 
-/// Turns rows into text.
+/// Serialises rows.
 struct Writer {
     out: BytesMut,
     authors: Authors,
@@ -398,7 +399,7 @@ impl Writer {
     }
 }
 
-/// The rows of a scan in chunks, none of them empty.
+/// A stream of non-empty chunks of scanned rows.
 type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<ScanRow>, BrokenOff>> + Send>>;
 
 async fn next_chunk(
@@ -416,8 +417,8 @@ async fn next_chunk(
     Ok((!rows.is_empty()).then_some((rows, (scan, right))))
 }
 
-/// The body of a streamed scan. It reads one chunk ahead of the connection and no further. So a
-/// slow client slows the scan, and its rows do not pile up in memory.
+/// The body of a streamed scan. It prefetches at most one chunk, so a slow client applies
+/// backpressure instead of causing rows to accumulate in memory.
 pub(crate) struct ScanBody {
     /// The chunk to send next.
     chunk: Option<Bytes>,
@@ -590,7 +591,7 @@ mod tests {
         let service = hyper::service::service_fn(move |_| {
             let body = ScanBody {
                 chunk: None,
-                // Like a store that takes a moment, during which hyper sends what is ready.
+                // Simulate storage latency, during which hyper sends any buffered data.
                 chunks: Box::pin(futures_util::stream::iter(chunks.clone()).then(|chunk| async {
                     tokio::task::yield_now().await;
                     chunk

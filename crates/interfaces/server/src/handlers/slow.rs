@@ -1,4 +1,4 @@
-//! The slow request log: records a slow request in the log, and for `/admin/stats?of=slow`.
+//! The slow request log: logs slow requests and records them for `/admin/stats?of=slow`.
 
 use crate::handlers::table_names;
 use crate::http::params::{Place, RawParams, decoded, key_bytes};

@@ -9,8 +9,8 @@ use skein_model::access::{Action, TableRef};
 use skein_model::{Schema, TableId, TxClock};
 use std::time::Duration;
 
-/// The table with this name in the schema that this peer knows. With `or_id` the name may also be
-/// an ID.
+/// Looks up a table by name in this peer's copy of the schema. If `or_id` is set, also accepts a
+/// table ID.
 pub(crate) fn known(view: &View<'_>, name: &str, or_id: bool) -> Option<TableId> {
     match or_id {
         true => table_or_id(&view.schema(), name),
@@ -18,7 +18,7 @@ pub(crate) fn known(view: &View<'_>, name: &str, or_id: bool) -> Option<TableId>
     }
 }
 
-/// The table that a segment of the path names. With `or_id` the segment may also be an ID.
+/// Resolves a path segment to a table. If `or_id` is set, also accepts a table ID.
 pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<TableId> {
     let decoded = decoded("the path", segment, Place::Path)?;
     let name = std::str::from_utf8(&decoded).map_or_else(|_| String::from_utf8_lossy(&decoded), Into::into);
@@ -37,7 +37,7 @@ pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<Tabl
     }
 }
 
-/// The name in a segment of the path, or `None` if it is an ID.
+/// Returns the table name in a path segment, or `None` if the segment is an ID.
 pub fn name_in(segment: &str) -> Option<String> {
     let name = String::from_utf8_lossy(&decoded("the path", segment, Place::Path).ok()?).into_owned();
     Some(name).filter(|name| !looks_like_an_id(name))
@@ -70,7 +70,8 @@ pub(crate) fn check_identity(
     times.into_iter().try_for_each(|time| view.check_name_held(table, time.filter(is_named)))
 }
 
-/// The table in a path. An outdated name must not lead to the deletion of another table's rows.
+/// Resolves a path segment against the latest schema, so that a stale name cannot cause another
+/// table's rows to be deleted.
 pub async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
     view.refresh_catalog(view.deadline()).await?;
     in_path(view, segment, true).await
@@ -81,7 +82,7 @@ pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> Answer<Opt
     if let Some(id) = known(view, name, or_id) {
         return Ok(Some(id));
     }
-    // A permission on a table arrives in the same catalog as its name, so a refresh would not help.
+    // A table's permissions and name are stored in the same catalog, so a refresh would not help.
     // Response timing must not reveal whether the table exists.
     if !sees_all(view) {
         return Err(view.forbidden_table());
@@ -96,13 +97,13 @@ pub(crate) fn sees_all(view: &View<'_>) -> bool {
     view.user().allows(&Action::Observe) || view.user().allows(&Action::Schema)
 }
 
-/// Rejects a table in which the user may not see any row.
+/// Fails unless the user may see at least some rows in the table.
 fn may_know(view: &View<'_>, id: TableId) -> Answer<TableId> {
     if view.user().knows(TableRef::Table(id)) { Ok(id) } else { Err(view.forbidden_table()) }
 }
 
-/// Fetches the newest catalog, as another peer may have created the table just now. An error says
-/// why this peer cannot tell whether the table exists.
+/// Fetches the latest catalog, in case the table was just created on another peer. An error
+/// explains why this peer cannot determine whether the table exists.
 pub(crate) async fn learn(view: &View<'_>, name: &str) -> Answer<()> {
     let Err(error) = view.refresh_catalog(view.deadline()).await else { return Ok(()) };
     let name = clip(name);

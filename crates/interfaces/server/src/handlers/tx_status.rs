@@ -22,7 +22,7 @@ pub(crate) async fn tx_status(view: &View<'_>, query: Option<&str>, headers: &Re
         true => view.transaction_status(&id).await?,
         false => view.settle_transaction(&id).await?.map(Some),
     };
-    // These errors say nothing about the transaction, so its outcome stays unknown.
+    // These errors imply nothing about the transaction, so its outcome remains unknown.
     let status = status.map_err(|error| match error {
         RequestError::Unreachable { .. }
         | RequestError::NotLeader { .. }

@@ -1,5 +1,4 @@
-//! Watches: a change feed of a table's versions as they are written, as NDJSON or as server-sent
-//! events.
+//! Watches: a live change feed for a table, delivered as NDJSON or server-sent events.
 
 use crate::handlers::scan::counted_text;
 use crate::http::body::{Body, BrokenOff};
@@ -26,7 +25,7 @@ use tokio::time::Instant;
 
 /// The maximum number of rows per chunk.
 const ROWS_MAX: usize = 2048;
-/// Approximate bytes of values in one chunk.
+/// The approximate total size of the values in one chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 /// The memory charged for a watch: the rows that it buffers from each cohort, and one chunk as
 /// text.
@@ -39,7 +38,7 @@ const SLOW: Duration = Duration::from_secs(20);
 enum Style {
     /// One JSON object per line.
     Lines,
-    /// `text/event-stream`, as browsers expect it.
+    /// Server-sent events (`text/event-stream`), for browsers.
     Events,
 }
 
@@ -120,12 +119,12 @@ fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> A
     let (key, end) = raw.range()?;
     let since = raw.since.map(|t| time("since", t)).transpose()?;
     let slice = raw.slice()?;
-    // A browser that reconnects sends the last event that it received.
+    // On reconnect, a browser sends the ID of the last event that it received.
     let since = headers.last_event_id()?.or(since);
     Ok(WatchRequest { table, since, key, end, slice })
 }
 
-/// Turns events of the cell into text.
+/// Serialises the cell's watch events.
 struct Events {
     watch: Watch,
     right: LongRead,
@@ -189,7 +188,7 @@ impl Events {
     }
 }
 
-/// Why a watch ends.
+/// The reason that a watch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cut {
     Access,
@@ -236,7 +235,7 @@ fn closed_text(style: Style, time: TxClock) -> Bytes {
     .into()
 }
 
-/// The last event of a watch.
+/// Formats the final event of a watch.
 fn cut_text(style: Style, cut: Cut, detail: &str) -> Bytes {
     counter!("skein_watchers_cut_total", "reason" => cut.name()).increment(1);
     let mut out = BytesMut::new();
@@ -251,12 +250,13 @@ fn cut_text(style: Style, cut: Cut, detail: &str) -> Bytes {
     out.freeze()
 }
 
-/// The body of a watch. It asks the cell for more only after the connection has taken the previous
-/// chunk.
+/// The response body for a watch. It fetches more events only after the connection has consumed the
+/// previous chunk.
 pub(crate) struct WatchBody {
     chunks: Pin<Box<dyn Stream<Item = Bytes> + Send>>,
     style: Style,
-    /// When the connection took the last chunk. `None` once it has asked for another one.
+    /// When the last chunk was handed to the connection, or `None` once the connection has polled
+    /// for more.
     given: Option<Instant>,
     over: bool,
     bytes: Counter,

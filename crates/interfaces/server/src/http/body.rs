@@ -8,16 +8,16 @@ use std::task::{Context, Poll};
 
 /// The body of a response.
 pub enum Body {
-    /// The whole body.
+    /// A fully buffered body.
     Bytes(Bytes),
-    /// A body that is made while it is sent, such as a long scan or a watch.
+    /// A streamed body, such as a long scan or a watch.
     Stream(BoxedStream),
 }
 
 type BoxedStream = Pin<Box<dyn http_body::Body<Data = Bytes, Error = BrokenOff> + Send>>;
 
 impl Body {
-    /// A body without bytes.
+    /// An empty body.
     pub fn empty() -> Body {
         Body::Bytes(Bytes::new())
     }
@@ -31,7 +31,8 @@ impl Body {
         Body::Stream(Box::pin(stream))
     }
 
-    /// Keeps `guard` until a stream has been sent or dropped. A body of bytes drops it at once.
+    /// Holds `guard` until a streamed body has been sent or dropped. For a buffered body, drops
+    /// `guard` immediately.
     pub(crate) fn keep_while_streaming(&mut self, guard: impl Send + Unpin + 'static) {
         if let Body::Stream(_) = self
             && let Body::Stream(stream) = mem::replace(self, Body::empty())

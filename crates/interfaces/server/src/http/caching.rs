@@ -1,5 +1,5 @@
-//! HTTP caching (RFC 9111): the `Cache-Control` and `Vary` that every response to a GET or HEAD
-//! needs, whichever handler has made it.
+//! HTTP caching (RFC 9111): adds the `Cache-Control` and `Vary` headers required on every GET or
+//! HEAD response, regardless of the handler.
 
 use crate::http::body::Body;
 use http::Response;
@@ -9,7 +9,7 @@ use http::header::{CACHE_CONTROL, HeaderValue, VARY};
 /// tenth of its age (section 4.2.2), or for their configured default.
 pub(crate) const REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache");
 
-/// Completes the headers of a response.
+/// Adds caching headers to a response.
 ///
 /// Unless the handler has decided otherwise, caches must revalidate. The exception is a row at an
 /// explicit timestamp, which never changes. In a cell with users, only a private cache may store

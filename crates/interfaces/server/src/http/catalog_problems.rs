@@ -42,7 +42,7 @@ impl From<CatalogError> for Box<Problem> {
                 Problem::new(Kind::TwoCells, format!("{said}. Nothing changed."))
             }
             CatalogError::Disk { .. } => Problem::new(Kind::DiskFailed, said),
-            // `CatalogError` is non-exhaustive. An unknown variant at least shows its text.
+            // `CatalogError` is non-exhaustive. For an unknown variant, fall back to its message.
             _ => Problem::new(Kind::Internal, said),
         }
     }

@@ -10,7 +10,7 @@ use skein_model::number::parse_u64;
 use skein_model::{Expect, TableId, TxClock};
 use std::time::UNIX_EPOCH;
 
-/// What `If-Match` or `If-None-Match` lists.
+/// The value of an `If-Match` or `If-None-Match` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Tags {
     /// `*`, which matches any version.
@@ -20,7 +20,7 @@ pub enum Tags {
 }
 
 impl Tags {
-    /// Whether a version is among them.
+    /// Whether the tags match the given version.
     pub fn contain(&self, time: TxClock) -> bool {
         match self {
             Tags::Any => true,
@@ -29,12 +29,13 @@ impl Tags {
     }
 }
 
-/// The table that ETags refer to. One batch gives the same timestamp to rows of several tables, so
-/// the ETag of a version from before its table took over a name also has the table's ID.
+/// The table that ETags refer to. A batch can give rows in different tables the same timestamp, so
+/// an ETag also includes the table ID if the version was written before the table took over its
+/// name.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TagScope {
     pub(crate) table: TableId,
-    /// When the table took over its name from another one; zero if it did not.
+    /// When the table took over its name from another table, or zero if it never did.
     pub(crate) taken_over: TxClock,
 }
 
@@ -48,7 +49,7 @@ impl TagScope {
     }
 }
 
-/// The conditional headers of a request, parsed.
+/// A request's parsed conditional headers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Conditions {
     /// `If-Match`.
@@ -65,20 +66,20 @@ pub struct Conditions {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Send,
-    /// The status 304.
+    /// Respond with 304.
     NotModified,
-    /// The status 412, with the header that failed.
+    /// Respond with 412. Contains the name of the header whose condition failed.
     Failed(&'static str),
 }
 
 impl Conditions {
     /// Parses the headers. A malformed ETag list is an error. A malformed date is ignored, as RFC
-    /// 9110 demands.
+    /// 9110 requires.
     pub fn parse(headers: &RequestHeaders<'_>) -> Answer<Conditions> {
         Conditions::parse_in(headers, None)
     }
 
-    /// Parses the headers of a request about a row. ETags of other tables match no version.
+    /// Parses the headers of a row request. ETags from other tables never match.
     pub(crate) fn parse_in(headers: &RequestHeaders<'_>, scope: Option<TagScope>) -> Answer<Conditions> {
         Ok(Conditions {
             if_match: tags("If-Match", &headers.if_match, scope)?,
@@ -88,8 +89,8 @@ impl Conditions {
         })
     }
 
-    /// Evaluates the conditions of a read for a value with this timestamp, in the order of RFC 9110
-    /// §13.2.2.
+    /// Evaluates a read's conditions against a value's timestamp, in the order specified by RFC
+    /// 9110 §13.2.2.
     pub(crate) fn weigh(&self, time: TxClock) -> Verdict {
         match (&self.if_match, self.unmodified_since) {
             (Some(tags), _) if !tags.contain(time) => return Verdict::Failed("If-Match"),
@@ -103,8 +104,8 @@ impl Conditions {
         }
     }
 
-    /// The expectations in the headers of a write. A malformed date is an error here, because the
-    /// write would otherwise be unconditional.
+    /// Parses a write's preconditions from its headers. A malformed date is an error here, because
+    /// the write would otherwise be unconditional.
     pub(crate) fn of_write(headers: &RequestHeaders<'_>, scope: TagScope) -> Answer<Vec<Expect>> {
         let conditions = Conditions::parse_in(headers, Some(scope))?;
         if headers.if_unmodified_since.is_some() && conditions.unmodified_since.is_none() {
@@ -115,7 +116,8 @@ impl Conditions {
         Ok(conditions.into_expects())
     }
 
-    /// The expectations of a write. `If-Modified-Since` does not apply to writes.
+    /// Converts the conditions into write preconditions. `If-Modified-Since` does not apply to
+    /// writes.
     pub(crate) fn into_expects(self) -> Vec<Expect> {
         let mut expects = Vec::new();
         match self.if_match {
@@ -136,8 +138,8 @@ impl Conditions {
     }
 }
 
-/// The latest timestamp in the headers of a request about rows, if there is one. Malformed headers
-/// are left to the handlers that use them.
+/// The latest timestamp in a row request's headers, if any. Malformed headers are left for the
+/// handlers to report.
 #[inline]
 pub(crate) fn latest_in_headers(headers: &RequestHeaders<'_>) -> Option<TxClock> {
     let single =
@@ -201,8 +203,8 @@ fn date(value: &HeaderValue) -> Option<u64> {
     Some(date.duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs()))
 }
 
-/// The entries of an ETag list: either `*` alone, or versions such as `"0x4FC"`, `0x4FC` or
-/// `W/"0x4FC"`, in the grammar of clocks. `None` if the header is missing.
+/// Parses an ETag list: either `*` alone, or versions in `TxClock` syntax, such as `"0x4FC"`,
+/// `0x4FC` or `W/"0x4FC"`. Returns `None` if the header is missing.
 fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) -> Answer<Option<Tags>> {
     if values.is_empty() {
         return Ok(None);
@@ -234,8 +236,8 @@ fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) ->
     }
 }
 
-/// The version in an ETag, or zero if it may come from another table. With `trusts_bare`, a number
-/// without quotes is the `time` of one of this table's rows, as scans show it.
+/// The version in an ETag, or zero if it may belong to another table. If `trusts_bare` is set, an
+/// unquoted number is accepted as the `time` of a row in this table, as returned by scans.
 fn entry_time(entry: &str, scope: Option<TagScope>, trusts_bare: bool) -> Option<TxClock> {
     let entry = entry.strip_prefix("W/").or_else(|| entry.strip_prefix("w/")).unwrap_or(entry);
     let inner = entry.strip_prefix('"').map_or(Some(entry), |rest| rest.strip_suffix('"'))?;

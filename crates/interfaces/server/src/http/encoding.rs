@@ -17,7 +17,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use zstd::stream::raw::{DParameter, Operation};
 
-/// Smaller responses are not compressed.
+/// Responses smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: u64 = 1 << 10;
 /// The number of bytes compressed or decompressed before yielding to other requests.
 const PIECE_BYTES: usize = 64 << 10;
@@ -47,7 +47,7 @@ impl Coding {
         [Coding::Zstd, Coding::Gzip].into_iter().find(|coding| coding.name().eq_ignore_ascii_case(name))
     }
 
-    /// The coding with the highest weight in `Accept-Encoding`; zstd if they weigh the same.
+    /// The coding with the highest weight in `Accept-Encoding`. Ties go to zstd.
     fn accepted(request: &HeaderMap) -> Option<Coding> {
         let lines = request.get_all(ACCEPT_ENCODING).iter().filter_map(|line| line.to_str().ok());
         let weighed = lines.flat_map(|line| line.split(',')).filter_map(|entry| {
@@ -60,7 +60,7 @@ impl Coding {
     }
 }
 
-/// Whether a media type is some kind of text. Most others are compressed already.
+/// Whether a media type is textual. Most other types are already compressed.
 fn is_text(media_type: &str) -> bool {
     let essence = media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     essence.starts_with("text/")
@@ -139,7 +139,7 @@ impl Encoder {
         Ok(Encoder::Zstd(encoder))
     }
 
-    /// Returns the output that is ready, which may be none.
+    /// Compresses `bytes` and returns the available output, which may be empty.
     fn write(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         Ok(std::mem::take(match self {
             Encoder::Zstd(encoder) => encoder.write_all(bytes).map(|()| encoder.get_mut())?,
@@ -155,11 +155,11 @@ impl Encoder {
     }
 }
 
-/// A body that is compressed while it is sent.
+/// A body that is compressed on the fly.
 struct Compressing {
     plain: Body,
     unread: Bytes,
-    /// `None` after the end.
+    /// `None` once the body has ended.
     encoder: Option<Encoder>,
     _permit: Permit,
 }
@@ -196,10 +196,10 @@ impl http_body::Body for Compressing {
     }
 }
 
-/// Decompresses a body piece by piece, so that a small one cannot fill the memory.
+/// Decompresses a body incrementally, so that a decompression bomb cannot exhaust memory.
 pub struct Decoder {
     state: DecoderState,
-    /// The compressed bytes that have arrived and are not decoded yet.
+    /// Compressed bytes that have been received but not yet decoded.
     pub(crate) unread: Bytes,
     _permit: Permit,
 }
@@ -241,7 +241,8 @@ impl Decoder {
         Ok(Some(Decoder { state, unread: Bytes::new(), _permit: permit }))
     }
 
-    /// Decodes some of the unread bytes. If the result is empty and none are left, more are needed.
+    /// Decodes some of the unread bytes. An empty result with no unread bytes left means that more
+    /// input is needed.
     pub(crate) fn next(&mut self) -> io::Result<Vec<u8>> {
         match &mut self.state {
             DecoderState::Zstd(_, true) if self.unread.is_empty() => Ok(Vec::new()),
@@ -265,7 +266,7 @@ impl Decoder {
         }
     }
 
-    /// The last bytes, after all others. Fails if the compressed body was incomplete.
+    /// Returns any remaining output. Fails if the compressed body was truncated.
     pub(crate) fn finish(self) -> io::Result<Vec<u8>> {
         match self.state {
             DecoderState::Zstd(_, true) => Ok(Vec::new()),

@@ -21,10 +21,11 @@ pub(crate) static TABLE_ID: HeaderName = HeaderName::from_static("table-id");
 pub(crate) static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 pub(crate) const RETRY_AFTER: HeaderName = header::RETRY_AFTER;
 
-/// Longest `X-Request-Id` that the server accepts from a client, in bytes.
+/// The maximum length of a client-supplied `X-Request-Id`, in bytes.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
-/// The headers that must take effect. A request with one that its route does not list is rejected.
+/// Headers that must never be silently ignored. A request is rejected if it includes one that its
+/// route does not support.
 pub(crate) const BINDING: [&str; 17] = [
     "Read-TxClock",
     "Condition-TxClock",
@@ -45,14 +46,15 @@ pub(crate) const BINDING: [&str; 17] = [
     "Idempotency-Key",
 ];
 
-/// The binding header of which a lower-case unknown header is probably a misspelling. Proxies and
-/// tracing systems add headers such as `X-Transaction-ID`, so the first letter must match.
+/// If an unknown lower-case header looks like a misspelt binding header, returns the correct name.
+/// The first letter must match, because proxies and tracing systems add headers such as
+/// `X-Transaction-ID`.
 #[cold]
 fn resembled(unknown: &str) -> Option<&'static str> {
     match unknown {
         "ttl" | "expires" => return Some("Expires-In"),
         "x-idempotency-key" => return Some("Idempotency-Key"),
-        // Headers of responses, which a client may send back as a condition.
+        // Response headers that a client might mistakenly send back as a condition.
         "value-txclock" => return Some("Condition-TxClock"),
         "origin-txclock" => return Some("After"),
         "table-id" => return Some("the parameter tableId"),
@@ -66,12 +68,12 @@ fn resembled(unknown: &str) -> Option<&'static str> {
     })
 }
 
-/// The headers of one request, not yet parsed.
+/// A request's raw headers.
 #[derive(Clone, Default)]
 #[allow(missing_docs)] // A field has the name of its header.
 pub struct RequestHeaders<'a> {
     pub read: Option<&'a HeaderValue>,
-    /// The query parameter `at`, which stands for `Read-TxClock`.
+    /// The `at` query parameter, which is equivalent to `Read-TxClock`.
     pub at: Option<TxClock>,
     pub condition: Option<&'a HeaderValue>,
     pub transaction_id: Option<&'a HeaderValue>,
@@ -86,15 +88,15 @@ pub struct RequestHeaders<'a> {
     pub accept: Vec<&'a HeaderValue>,
     pub cache_control: Vec<&'a HeaderValue>,
     pub last_event_id: Option<&'a HeaderValue>,
-    /// For geo-replication. The crate `geo` parses it.
+    /// Used for geo-replication, and parsed by the `geo` crate.
     pub cell: Option<&'a HeaderValue>,
     pub copies: Option<&'a HeaderValue>,
     pub after: Option<&'a HeaderValue>,
     /// The attempt that an external worker reports on.
     pub call: Option<&'a HeaderValue>,
-    /// Who makes the request.
+    /// The client's credentials.
     pub authorization: Option<&'a HeaderValue>,
-    /// Where a request comes from; see [`crate::http::origin`].
+    /// Headers that identify the request's origin; see [`crate::http::origin`].
     pub host: Option<&'a HeaderValue>,
     pub origin: Option<&'a HeaderValue>,
     pub fetch_site: Option<&'a HeaderValue>,
@@ -112,11 +114,11 @@ pub struct RequestHeaders<'a> {
     pub upload_length: Option<&'a HeaderValue>,
     /// The client waits for `100 Continue` before it sends the body.
     pub expects_continue: bool,
-    /// A header that was sent twice with different values. Either choice could be wrong.
+    /// A header that was sent twice with conflicting values, which makes the request ambiguous.
     pub torn: Option<&'static str>,
-    /// A header that is unknown, and the one that it resembles.
+    /// An unknown header, and the known header that it resembles.
     pub misspelt: Option<(&'a str, &'static str)>,
-    /// Whether there are only headers that every request may have.
+    /// Whether the request contains only headers that are valid on every route.
     pub are_plain: bool,
 }
 
@@ -179,7 +181,7 @@ impl<'a> RequestHeaders<'a> {
                     picked.expects_continue = value.as_bytes().eq_ignore_ascii_case(b"100-continue");
                     None
                 }
-                // Frequent headers need no search for a misspelling.
+                // Skip the misspelling check for common headers.
                 "content-length" | "user-agent" | "accept-encoding" | "connection" => None,
                 unknown => {
                     picked.misspelt = picked.misspelt.or_else(|| Some((unknown, resembled(unknown)?)));
@@ -204,7 +206,7 @@ impl<'a> RequestHeaders<'a> {
         })
     }
 
-    /// Whether `Prefer` names this preference (RFC 7240).
+    /// Whether the `Prefer` header includes this preference (RFC 7240).
     pub fn prefers(&self, preference: &str) -> bool {
         let wants = |value: &&HeaderValue| {
             let text = value.to_str().unwrap_or_default();
@@ -271,7 +273,7 @@ impl<'a> RequestHeaders<'a> {
     /// The value of `Transaction-ID`, or the SHA-256 digest of `Idempotency-Key`.
     pub fn transaction_id(&self) -> Answer<Option<TxId>> {
         if let Some(key) = self.idempotency_key.map(HeaderValue::as_bytes) {
-            // The IETF's draft puts the key in quotes, and most clients do not.
+            // The IETF draft quotes the key, but most clients do not.
             let key = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\"")).unwrap_or(key);
             if key.is_empty() || self.transaction_id.is_some() {
                 return Err(Problem::bad_request(
@@ -303,11 +305,11 @@ impl<'a> RequestHeaders<'a> {
             if name.eq_ignore_ascii_case("max-age")
                 && let Ok(seconds) = value.trim_matches('"').parse::<u32>()
             {
-                // The strictest one wins.
+                // The strictest directive wins.
                 age = Some(age.unwrap_or(u64::MAX).min(seconds.into()));
             }
         }
-        // An older state may lack the write in `After`.
+        // A stale read might miss the write specified in `After`.
         age.filter(|seconds| *seconds != 0 && self.after.is_none()).map(Duration::from_secs)
     }
 
@@ -346,13 +348,13 @@ fn refuses(parameter: &str) -> bool {
     weight.and_then(|q| q.trim().parse::<f32>().ok()).is_some_and(|q| q <= 0.0)
 }
 
-/// Adds a line of a list. Lines of a list never contradict each other.
+/// Appends one line of a list-valued header. Multiple lines never conflict.
 fn push<'a>(list: &mut Vec<&'a HeaderValue>, value: &'a HeaderValue) -> Option<&'static str> {
     list.push(value);
     None
 }
 
-/// Keeps the first value. True if another value differs from it.
+/// Keeps the first value. Returns `true` if a later value differs.
 fn keep_first<'a>(slot: &mut Option<&'a HeaderValue>, value: &'a HeaderValue) -> bool {
     match slot {
         None => {

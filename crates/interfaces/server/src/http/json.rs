@@ -1,4 +1,4 @@
-//! Reading and writing JSON. Values of rows are checked but never rewritten.
+//! Reading and writing JSON. Row values are validated but never rewritten.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +8,7 @@ use skein_cell::{ScanRow, blocking_if_large};
 use skein_model::patch::{JSON_DEPTH_MAX, too_deep_at};
 use skein_model::{ContentType, Value};
 
-/// Why the server does not accept bytes as a JSON value.
+/// The reason that a JSON value was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
     /// JSON must be UTF-8.
@@ -22,7 +22,7 @@ pub(crate) enum JsonError {
     TooDeep { offset: usize },
 }
 
-/// Checks that `bytes` are exactly one JSON value, in linear time and with constant stack.
+/// Checks that `bytes` contains exactly one JSON value, in linear time and constant stack space.
 pub(crate) fn check_json(bytes: &[u8]) -> Result<(), JsonError> {
     blocking_if_large(bytes.len(), || {
         let text = std::str::from_utf8(bytes).map_err(|e| JsonError::NotUtf8 { offset: e.valid_up_to() })?;
@@ -31,9 +31,10 @@ pub(crate) fn check_json(bytes: &[u8]) -> Result<(), JsonError> {
     })
 }
 
-/// Checks the nesting of well-formed JSON.
+/// Checks the nesting depth of well-formed JSON.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), JsonError> {
-    // A value with fewer opening brackets than this cannot nest too deeply, even if strings count.
+    // Fast path: with this few opening brackets, even counting those in strings, the value cannot
+    // exceed the depth limit.
     if memchr::memchr2_iter(b'[', b'{', json).nth(JSON_DEPTH_MAX).is_none() {
         return Ok(());
     }
@@ -73,7 +74,7 @@ pub fn push_string(out: &mut BytesMut, text: &str) {
     out.put_u8(b'"');
 }
 
-/// The format of several rows.
+/// The output format for a multi-row response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
     /// One JSON array.

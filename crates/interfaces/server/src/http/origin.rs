@@ -1,13 +1,13 @@
 //! Protection against cross-site request forgery (CSRF) and DNS rebinding.
 //!
-//! Any web page can make its visitor's browser send a request to `localhost` or to a private
-//! network. For forms, images and plain text, the browser needs no permission. Browsers report a
-//! request's source in `Sec-Fetch-Site` and `Origin`, while other programs send neither header.
-//! Changes from browsers are therefore accepted only from pages of this server's own site.
+//! Any web page can make a visitor's browser send a request to `localhost` or a private network.
+//! Forms, images and plain-text requests need no CORS preflight. Browsers report a request's source
+//! in `Sec-Fetch-Site` and `Origin`, while other clients send neither header. State-changing
+//! browser requests are therefore accepted only from this server's own site.
 //!
-//! A server that listens only on this machine has no users and no TLS, so it is stricter. It also
-//! rejects cross-site reads, requests under a host name that others may control (DNS rebinding),
-//! and requests that a proxy forwards for another machine.
+//! A server that listens only on loopback has no users and no TLS, so it is stricter. It also
+//! rejects cross-site reads, requests for a hostname that an attacker could control (DNS
+//! rebinding), and requests that a proxy forwards from another machine.
 
 use crate::config::{Access, ServerConfig};
 use crate::http::headers::{RequestHeaders, clip};
@@ -16,8 +16,8 @@ use crate::http::route::Port;
 use http::header::HeaderValue;
 use std::net::{IpAddr, SocketAddr};
 
-/// Rejects a request from an unexpected origin. `changes` is whether the request may change
-/// something, and `checks_tokens` is whether the server requires authentication.
+/// Rejects a request from an unexpected origin. `changes` indicates whether the request may modify
+/// state, and `checks_tokens` whether the server requires authentication.
 pub(crate) fn check(
     headers: &RequestHeaders<'_>,
     changes: bool,
@@ -29,7 +29,8 @@ pub(crate) fn check(
         (Port::Admin, Some(admin)) => admin,
         _ => &config.share_http_addr,
     };
-    // A page can send any `Authorization`, so the header counts only if the server checks it.
+    // A page can send an arbitrary `Authorization` header, so it is meaningful only if the server
+    // verifies it.
     let is_private =
         config.access == Access::ThisMachine && (headers.authorization.is_none() || !checks_tokens());
     if is_private {
@@ -111,8 +112,8 @@ fn check_proxy(headers: &RequestHeaders<'_>) -> Answer<()> {
     ))
 }
 
-/// Whether a client in `X-Forwarded-For`, or a parameter of `Forwarded`, is on this machine. Some
-/// proxies add its port.
+/// Whether a client address from `X-Forwarded-For` or `Forwarded` is a loopback address. Some
+/// proxies include the port.
 fn is_loopback(client: &str) -> bool {
     if let Some((name, value)) = client.split_once('=') {
         return !name.trim().eq_ignore_ascii_case("for") || is_loopback(value.trim().trim_matches('"'));
@@ -122,22 +123,22 @@ fn is_loopback(client: &str) -> bool {
     ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Whether an origin such as `http://localhost:7070` names the host of the request. A page without
-/// an origin sends `null`, which never matches.
+/// Whether an origin such as `http://localhost:7070` matches the request's host. A page with an
+/// opaque origin sends `null`, which never matches.
 fn is_of(origin: &HeaderValue, host: Option<&HeaderValue>) -> bool {
     let name = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
     name.zip(host).is_some_and(|((_, name), host)| name.as_bytes().eq_ignore_ascii_case(host.as_bytes()))
 }
 
-/// Whether the host of an origin is a name of this server. For origins with a certificate and for
-/// `localhost`, browsers also send `Sec-Fetch-Site`, which [`check_site`] prefers.
+/// Whether an origin's host is one of this server's names. For HTTPS origins and `localhost`,
+/// browsers also send `Sec-Fetch-Site`, which [`check_site`] prefers.
 fn is_ours(origin: &HeaderValue, shared: &str) -> bool {
     let host = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
     host.is_some_and(|(_, host)| is_own_name(host, shared))
 }
 
 /// Whether `host`, with or without a port, is a name that an attacker cannot point at this server:
-/// an IP address, `localhost`, a name without a dot, or the shared address.
+/// an IP address, `localhost`, a name without a dot, or the advertised address.
 fn is_own_name(host: &str, shared: &str) -> bool {
     let name = without_port(host);
     let number = name.trim_start_matches('[').trim_end_matches(']');

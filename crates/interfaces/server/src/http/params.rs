@@ -1,4 +1,4 @@
-//! Percent-encoding, and the query parameters of rows and scans.
+//! Percent-encoding, and query parameters for row and scan requests.
 
 use crate::http::headers::clip;
 use crate::http::problem::{Answer, Problem};
@@ -8,7 +8,7 @@ use skein_model::key_range::after_prefix;
 use skein_model::{Slice, SliceError, TxClock};
 use std::borrow::Cow;
 
-/// Characters that stay as they are in a link: the unreserved ones of RFC 3986.
+/// The characters to escape in a link: all but the unreserved characters of RFC 3986.
 const LINK: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Percent-encodes a key for a link.
@@ -16,7 +16,7 @@ pub fn encode(key: &[u8]) -> impl std::fmt::Display + '_ {
     percent_encode(key, LINK)
 }
 
-/// A `%` without two hexadecimal digits after it.
+/// A `%` that is not followed by two hexadecimal digits.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the % at byte {offset} is not followed by two hexadecimal digits")]
 pub struct BadEscape {
@@ -65,18 +65,19 @@ pub fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape> {
     Ok(Cow::Owned(out))
 }
 
-/// As [`decode`], but a bad escape becomes a problem.
+/// Like [`decode`], but converts an invalid escape into an error response.
 pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8]>> {
     decode(raw, place).map_err(|why| {
         Problem::bad_request(format!("Bad percent-encoding in {what}: {why}. A plain % is spelled %25."))
     })
 }
 
-/// The names and values of a query in their order, not decoded. A name without a value has an empty
-/// one. The parameter `_` is left out: clients add it only to bypass caches.
+/// Iterates over the raw name-value pairs in a query string, in order. A missing value is treated
+/// as empty. The `_` parameter is skipped, because clients use it only for cache busting.
 pub fn pairs<'a>(query: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a str)> {
     let mut rest = query.unwrap_or_default();
-    // Bytes are searched directly: `str::split` costs more than the rest of a short query.
+    // Search the bytes directly, because `str::split` would dominate the cost of parsing a short
+    // query.
     let split = |text: &'a str, mark| match text.bytes().position(|byte| byte == mark) {
         Some(at) => (&text[..at], &text[at + 1..]),
         None => (text, ""),
@@ -96,18 +97,18 @@ pub fn pairs<'a>(query: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a s
     })
 }
 
-/// A relative reference to this path, for a link with another query. A relative link also works
-/// through a proxy, a mapped port or a path prefix that the server does not know.
+/// Returns a relative reference to this path, for a link with a different query string. A relative
+/// link also works behind a proxy, port mapping or path prefix that the server is unaware of.
 ///
-/// It repeats the last segment of the path, because some libraries drop that if a link has only a
-/// query.
+/// The reference includes the last path segment, because some libraries drop that segment when
+/// resolving a query-only link.
 pub fn same_path(path: &str) -> String {
     let last = path.rsplit('/').next().unwrap_or_default();
-    // The part before a colon would count as a URL scheme.
+    // Text before a colon would be parsed as a URL scheme.
     if last.contains(':') { format!("./{last}") } else { last.to_owned() }
 }
 
-/// The value of a parameter that the route lists, not decoded.
+/// Returns the raw value of a parameter that the route accepts.
 pub fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<&'a str> {
     pairs(query).find(|pair| pair.0 == name).map(|(_, value)| value)
 }
@@ -117,7 +118,7 @@ pub fn parameters<'a, const N: usize>(query: Option<&'a str>, names: [&str; N]) 
     names.map(|name| parameter(query, name))
 }
 
-/// Whether a parameter that needs no value is set. `now=false` must not mean `now`.
+/// Parses a boolean parameter whose value is optional. `now=false` must not be treated as `now`.
 pub fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
     match value {
         None | Some("false" | "0") => Ok(false),
@@ -129,7 +130,7 @@ pub fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
     }
 }
 
-/// The query parameters of rows and scans, not decoded.
+/// The raw query parameters for row and scan requests.
 #[derive(Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)] // A field has the name of its parameter.
 pub struct RawParams<'a> {
@@ -149,16 +150,16 @@ pub struct RawParams<'a> {
     pub(crate) count: Option<&'a str>,
     pub(crate) reverse: Option<&'a str>,
     pub(crate) clip: Option<&'a str>,
-    /// The index of a query, which has parameters of its own.
+    /// The index to query. Index queries have their own parameters.
     pub(crate) by: Option<&'a str>,
-    /// The upload of a row.
+    /// The ID of a resumable upload.
     pub(crate) upload: Option<&'a str>,
     /// The table on which a watch or a paged scan began.
     pub(crate) table_id: Option<&'a str>,
 }
 
 impl<'a> RawParams<'a> {
-    /// Splits a query string. Decodes nothing.
+    /// Splits a query string without decoding it.
     pub fn parse(query: Option<&'a str>) -> Self {
         let mut params = RawParams::default();
         for (name, value) in pairs(query) {
@@ -189,7 +190,7 @@ impl<'a> RawParams<'a> {
         params
     }
 
-    /// Whether there is a parameter that only scans have. If so, `key` is the start of the scan.
+    /// Whether any scan-only parameter is present. If so, `key` is the start of the scan.
     pub(crate) fn ask_for_a_scan(&self) -> bool {
         [
             self.time,
@@ -213,7 +214,7 @@ impl<'a> RawParams<'a> {
         .any(Option::is_some)
     }
 
-    /// The first key and the end of the range, if it has one: the intersection of `key`, `end` and
+    /// Returns the start and optional end of the key range: the intersection of `key`, `end` and
     /// `prefix`.
     pub fn range(&self) -> Answer<(Bytes, Option<Bytes>)> {
         let key = self.key()?.unwrap_or_default();
@@ -227,7 +228,7 @@ impl<'a> RawParams<'a> {
         Ok((key.max(prefix), end))
     }
 
-    /// The key, decoded.
+    /// The decoded key.
     pub fn key(&self) -> Answer<Option<Bytes>> {
         self.key.map(|raw| key_bytes("the parameter key", raw, Place::Query)).transpose()
     }
@@ -237,7 +238,7 @@ impl<'a> RawParams<'a> {
         clip_bytes(self.clip)
     }
 
-    /// `slice` and `nslices`. Without them, the whole table.
+    /// Parses `slice` and `nslices`. Defaults to the whole table.
     pub fn slice(&self) -> Answer<Slice> {
         match (self.slice, self.nslices) {
             (None, None) => Ok(Slice::ALL),
@@ -256,7 +257,7 @@ impl<'a> RawParams<'a> {
     }
 }
 
-/// The value of the parameter `clip`.
+/// Parses the `clip` parameter.
 pub fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
     let Some(raw) = raw else { return Ok(None) };
     let bytes = usize::try_from(integer("clip", raw)?);
@@ -271,7 +272,7 @@ pub fn key_bytes(what: &str, raw: &str, place: Place) -> Answer<Bytes> {
     })
 }
 
-/// A parameter as text. Only keys may hold bytes that are not UTF-8.
+/// Decodes a parameter as text. Only keys may contain invalid UTF-8.
 pub fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
     match decoded(name, raw, Place::Query)? {
         Cow::Borrowed(_) => Ok(Cow::Borrowed(raw)),
@@ -289,8 +290,8 @@ pub fn time(name: &str, raw: &str) -> Answer<TxClock> {
         .map_err(|why| Problem::bad_request(format!("Bad time for {name}: {} ({why})", clip(&value))))
 }
 
-/// An integer of 32 bits: an optional sign, then a decimal number, a hexadecimal one after `0x` or
-/// `#`, or an octal one after `0`.
+/// Parses a 32-bit integer with an optional sign. Accepts decimal, hexadecimal (prefixed with `0x`
+/// or `#`) and octal (prefixed with `0`).
 pub fn integer(name: &str, raw: &str) -> Answer<i32> {
     let value = text(name, raw)?;
     let bad = || Problem::bad_request(format!("Bad integer for {name}: {}", clip(&value)));

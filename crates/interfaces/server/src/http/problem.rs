@@ -11,7 +11,8 @@ use serde::Serialize;
 use skein_cell::RequestError;
 use std::time::Duration;
 
-/// Defines [`Kind`] from rows of a variant, a status, the end of the `type` URN, and the `title`.
+/// Defines [`Kind`]. Each entry gives the variant, the HTTP status, the `type` URN suffix, and the
+/// `title`.
 macro_rules! kinds {
     ($($kind:ident = $status:ident, $name:literal, $title:literal;)+) => {
         /// The problem types. `docs/http/errors.md` describes each of them.
@@ -21,7 +22,7 @@ macro_rules! kinds {
         }
 
         impl Kind {
-            /// All types.
+            /// All problem types.
             pub const ALL: &[Kind] = &[$(Kind::$kind),+];
 
             fn facts(self) -> (StatusCode, &'static str, &'static str) {
@@ -117,7 +118,7 @@ kinds! {
 }
 
 impl Kind {
-    /// The status of its responses.
+    /// The HTTP status for this problem type.
     pub fn status(self) -> StatusCode {
         self.facts().0
     }
@@ -132,16 +133,16 @@ impl Kind {
     }
 }
 
-/// One problem.
+/// An error response.
 #[derive(Debug)]
 pub struct Problem {
-    /// The field `type`.
+    /// The `type` field.
     pub kind: Kind,
     /// The HTTP status: the default for `kind`, unless an app has chosen another.
     pub status: StatusCode,
     /// Describes what is wrong and what to do next.
     pub detail: String,
-    /// Additional fields of the document, with their values as JSON.
+    /// Additional fields for the problem document, with JSON-encoded values.
     pub members: Vec<(&'static str, Bytes)>,
     /// Additional response headers.
     pub headers: Vec<(HeaderName, HeaderValue)>,
@@ -153,7 +154,8 @@ pub struct Problem {
 pub type Answer<T = Response<Body>> = Result<T, Box<Problem>>;
 
 impl Problem {
-    /// A problem whose `detail` says what happened, what state is left, and what to do.
+    /// Creates a problem. `detail` should describe what happened, the resulting state, and what to
+    /// do next.
     pub fn new(kind: Kind, detail: impl Into<String>) -> Box<Problem> {
         Box::new(Problem {
             kind,
@@ -179,8 +181,7 @@ impl Problem {
         .member("limit", limit as u64)
     }
 
-    /// The atlas, the schema or a key is at `version`, which the request's condition does not
-    /// allow.
+    /// A failed precondition on the atlas, the schema or a key, whose current version is `version`.
     pub fn stale(detail: String, version: u64) -> Box<Problem> {
         Problem::new(Kind::Stale, detail).version(version)
     }
@@ -216,13 +217,13 @@ impl Problem {
         )
     }
 
-    /// Adds a field with a number.
+    /// Adds a numeric field.
     pub fn member(mut self: Box<Self>, name: &'static str, value: u64) -> Box<Self> {
         self.members.push((name, Bytes::copy_from_slice(itoa::Buffer::new().format(value).as_bytes())));
         self
     }
 
-    /// Adds a field with a string.
+    /// Adds a string field.
     pub fn text(mut self: Box<Self>, name: &'static str, text: &str) -> Box<Self> {
         let mut value = BytesMut::new();
         push_string(&mut value, text);
@@ -236,8 +237,7 @@ impl Problem {
         self
     }
 
-    /// Asks the client to wait before it tries again. Rounds up to whole seconds, and to at least
-    /// one.
+    /// Sets `Retry-After`, rounded up to whole seconds with a minimum of one second.
     pub fn retry_after(self: Box<Self>, after: Duration) -> Box<Self> {
         let seconds = after.as_secs() + u64::from(0 < after.subsec_nanos());
         self.header(RETRY_AFTER, number_value(seconds.max(1)))
@@ -249,7 +249,7 @@ impl Problem {
         self
     }
 
-    /// Builds the response to the request `request_id`.
+    /// Builds the response for the request with ID `request_id`.
     pub(crate) fn into_response(self, request_id: &str) -> Response<Body> {
         let bytes = self.document(request_id);
         let mut response = Response::new(Body::full(bytes));
@@ -288,7 +288,7 @@ impl Problem {
     }
 }
 
-/// The next step for a peer without an atlas.
+/// The advice shown when a peer has no atlas.
 pub(crate) const NO_ATLAS_NEXT: &str = "To let this peer serve rows alone, start it with --solo. To begin a cell, run `skein atlas apply --hosts` with the \
      IDs of its hosts, or PUT them to /atlas. To join one, start this peer with --hail. This request wrote nothing.";
 
@@ -420,7 +420,7 @@ impl From<RequestError> for Box<Problem> {
             )
             .retry_after(Duration::from_secs(1))
             .closing(),
-            // No request of a client causes these.
+            // Client requests cannot cause these errors.
             RequestError::Members { .. }
             | RequestError::TransactionsPending { .. }
             | RequestError::StaleHandoff => Problem::new(Kind::Internal, said),

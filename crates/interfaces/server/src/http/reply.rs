@@ -1,4 +1,4 @@
-//! Helpers for building responses: header values, dates, and responses without a stream.
+//! Helpers for building responses: header values, dates, and non-streaming responses.
 
 use crate::http::body::Body;
 use crate::http::headers::VALUE_TX_CLOCK;
@@ -11,9 +11,9 @@ use std::cell::RefCell;
 use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The media type of text.
+/// The media type for plain text.
 pub const TEXT: &str = "text/plain; charset=utf-8";
-/// The media type of JSON.
+/// The media type for JSON.
 pub const JSON: &str = "application/json";
 /// The first second of the year 10000, which an HTTP date cannot express.
 const DATE_SECONDS_END: u64 = 253_402_300_800;
@@ -22,15 +22,15 @@ const DATE_BYTES: usize = 29;
 
 /// A number as a header value.
 pub fn number_value(number: u64) -> HeaderValue {
-    // Formatted on the stack, it takes one allocation. `HeaderValue::from(u64)` takes two.
+    // Formatting on the stack needs one allocation, whereas `HeaderValue::from(u64)` needs two.
     HeaderValue::from_bytes(itoa::Buffer::new().format(number).as_bytes()).unwrap_or_else(|_| number.into())
 }
 
 /// Seconds since the Unix epoch as an HTTP date. `None` after the year 9999.
 pub(crate) fn date_value(seconds: u64) -> Option<HeaderValue> {
     thread_local! {
-        // A response has two dates: the row's date, and the current date, which will be needed
-        // again soon.
+        // Cache two dates, because a response contains both the row's date and the current date,
+        // which will be needed again soon.
         static KNOWN: RefCell<[Option<(u64, HeaderValue)>; 2]> = const { RefCell::new([None, None]) };
     }
     if DATE_SECONDS_END <= seconds {
@@ -91,7 +91,7 @@ pub fn whole(content_type: &'static str, bytes: impl Into<Bytes>) -> Response<Bo
     response
 }
 
-/// Longest ETag in bytes: `"0x`, sixteen digits, `"`.
+/// The maximum ETag length in bytes: `"0x`, sixteen digits, and `"`.
 pub(crate) const ETAG_BYTES_MAX: usize = 20;
 
 /// Writes the ETag of a version: its timestamp in upper-case hexadecimal, quoted.

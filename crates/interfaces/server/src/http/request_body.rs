@@ -1,4 +1,4 @@
-//! Reading the body of a request, within limits of length, memory and time.
+//! Reads request bodies, subject to size, memory and time limits.
 
 use crate::config::RequestConfig;
 use crate::http::encoding::Decoder;
@@ -13,7 +13,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-/// The slowest body that the server waits for, beyond `body_timeout`, in bytes a second.
+/// The minimum transfer rate for a body, in bytes per second, after allowing for `body_timeout`.
 const BODY_BYTES_PER_SECOND_MIN: usize = 64 << 10;
 /// The maximum number of bytes reserved for a body before they arrive, because the declared length
 /// may be false.
@@ -41,7 +41,8 @@ pub enum RequestBody {
 type BodyError = Box<dyn std::error::Error + Send + Sync>;
 
 impl RequestBody {
-    /// Undoes a `Content-Encoding` from now on. Limits then count the plain bytes.
+    /// Starts decoding the body according to its `Content-Encoding`. Limits then apply to the
+    /// decompressed size.
     pub(crate) fn decode(&mut self, coding: &HeaderValue, config: RequestConfig<'_>) -> Answer<()> {
         if let Some(decoder) = Decoder::new(coding, config.memory)? {
             let compressed = std::mem::replace(self, RequestBody::Whole(Bytes::new()));
@@ -50,7 +51,7 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Frees the decoder. The rest of the body is then read as it was sent.
+    /// Frees the decoder. The rest of the body is then read without decoding.
     pub(crate) fn stop_decoding(&mut self) {
         if let RequestBody::Compressed(body) = self {
             *self = std::mem::replace(&mut body.0, RequestBody::Whole(Bytes::new()));
@@ -93,7 +94,7 @@ impl http_body::Body for RequestBody {
             RequestBody::Arriving(body) => {
                 let frame = ready!(Pin::new(body).poll_frame(cx));
                 if frame.is_none() {
-                    // hyper does not remember the end of a chunked body.
+                    // hyper does not record that a chunked body has ended.
                     *this = RequestBody::Whole(Bytes::new());
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
@@ -121,12 +122,12 @@ impl http_body::Body for RequestBody {
     }
 }
 
-/// The name of a body and its longest length.
+/// A body size limit, with a label for error messages.
 #[derive(Debug, Clone, Copy)]
 pub struct BodyLimit {
-    /// For error messages, as in "A value".
+    /// The label used in error messages, such as "A value".
     pub what: &'static str,
-    /// The largest body that is accepted.
+    /// The maximum body size.
     pub bytes_max: usize,
 }
 
@@ -136,9 +137,9 @@ impl BodyLimit {
     }
 }
 
-/// Reads a whole body. Its memory stays reserved until the last reference to the bytes is gone,
-/// because a write may go on after its client got a timeout. `expects_continue` says that the
-/// client sends the body only after `100 Continue`.
+/// Reads an entire body. Its memory stays reserved until the last reference to the bytes is
+/// dropped, because a write may continue after the client has timed out. `expects_continue`
+/// indicates that the client waits for `100 Continue` before sending the body.
 pub async fn read_body<B>(
     config: RequestConfig<'_>,
     body: B,
@@ -169,7 +170,7 @@ where
         let too_long = limit.bytes_max - received < data.len();
         if too_long || !permit.try_grow(data.len()) {
             let refused = if too_long { limit.exceeded() } else { Problem::no_memory_for_request() };
-            // The part that was read is useless now, and other requests may need its memory.
+            // Release the partial body now, because other requests may need the memory.
             drop((data, first, gathered, permit));
             discard(body).await;
             return Err(refused);
@@ -187,9 +188,9 @@ where
         } else if gathered.capacity() - gathered.len() < data.len()
             && let Some(length) = declared
         {
-            // The client has sent enough to be trusted with its length. Reserved pages cost nothing
-            // until they are filled, whereas doubling would for a moment take three times the
-            // received bytes.
+            // The client has sent enough data for its declared length to be trusted. Reserved pages
+            // cost nothing until they are touched, whereas growing by doubling would briefly use
+            // three times the received size.
             gathered.reserve_exact((length as usize).saturating_sub(gathered.len()));
         }
         gathered.extend_from_slice(&data);
@@ -202,7 +203,8 @@ where
     Ok(permit.hold(bytes))
 }
 
-/// The next bytes of a body, after `received` earlier ones; `None` at its end.
+/// Reads the next bytes of a body, or returns `None` at the end. `received` is the number of bytes
+/// read so far.
 async fn next_data<B>(
     config: RequestConfig<'_>,
     mut body: Pin<&mut B>,
@@ -214,7 +216,7 @@ where
 {
     // `timeout` sets a timer only if the frame has not arrived.
     match tokio::time::timeout(config.body_timeout, next_frame(body.as_mut())).await {
-        // Trailers mean nothing here.
+        // Trailers are ignored.
         Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
         Ok(None) => Ok(None),
         Ok(Some(Err(why))) => Err(Problem::bad_request(format!(
@@ -230,20 +232,20 @@ pub struct Pieces<'a> {
     config: RequestConfig<'a>,
     body: &'a mut RequestBody,
     declared: Option<u64>,
-    /// What has arrived beyond the last piece.
+    /// Bytes received but not yet returned in a piece.
     unread: Bytes,
     received: u64,
     has_ended: bool,
 }
 
 impl<'a> Pieces<'a> {
-    /// Starts to read a body.
+    /// Starts reading a body.
     pub fn new(config: RequestConfig<'a>, body: &'a mut RequestBody) -> Pieces<'a> {
         let declared = http_body::Body::size_hint(&*body).exact();
         Pieces { config, body, declared, unread: Bytes::new(), received: 0, has_ended: false }
     }
 
-    /// The length of the whole body, if the request has stated it.
+    /// The total body length, if the request declared it.
     pub fn declared(&self) -> Option<u64> {
         self.declared
     }

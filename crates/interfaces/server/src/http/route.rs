@@ -1,4 +1,4 @@
-//! The vocabulary of the route table: ports, methods, permissions, parameters and metric labels.
+//! Types used in the route table: ports, methods, permissions, parameters and metric labels.
 
 use http::Method;
 use skein_model::access::Action;
@@ -17,22 +17,22 @@ pub const READ: &[Verb] = &[Verb::Get, Verb::Head];
 pub enum Needs {
     /// Any client, even without a token.
     NoUser,
-    /// Any user. The handler checks the permissions that depend on the request.
+    /// Any authenticated user. The handler checks request-specific permissions.
     User,
     /// A user with one of these permissions.
     OneOf(&'static [Action<'static>]),
 }
 
-/// A port of the server.
+/// One of the server's listening ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Port {
-    /// For applications.
+    /// The data port, used by applications.
     Data,
-    /// For administration.
+    /// The admin port.
     Admin,
 }
 
-/// A method that some route has, or [`Verb::Other`].
+/// An HTTP method. Methods that no route supports map to [`Verb::Other`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub enum Verb {
@@ -63,7 +63,7 @@ impl Verb {
         }
     }
 
-    /// The name in a request.
+    /// The HTTP method name.
     pub fn name(self) -> &'static str {
         match self {
             Verb::Get => "GET",
@@ -78,7 +78,7 @@ impl Verb {
     }
 }
 
-/// A part of the path, a query parameter or a request header that a route accepts.
+/// A path parameter, query parameter or request header that a route accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parameter {
     /// The parameter's name.
@@ -87,14 +87,14 @@ pub struct Parameter {
     pub place: &'static str,
     /// Whether every request must include the parameter.
     pub is_required: bool,
-    /// Whether a request may have it more than once.
+    /// Whether the parameter may appear more than once.
     pub repeats: bool,
-    /// One sentence for the OpenAPI document.
+    /// A one-sentence description for the OpenAPI document.
     pub description: &'static str,
 }
 
 impl Parameter {
-    /// The segment that stands for `{name}` in the path.
+    /// A path parameter, written as `{name}` in the route's path.
     pub const fn path(name: &'static str, description: &'static str) -> Parameter {
         Parameter { name, place: "path", is_required: true, repeats: false, description }
     }
@@ -119,41 +119,41 @@ pub(crate) const TIMESTAMP: &str = "A timestamp: microseconds since 1970, or RFC
     At most 2 s in the future; the request waits until then.";
 const VERSIONS: &str = "* or versions such as \"0x4FC23BE9A3251\".";
 
-/// The parameter `table`.
+/// The `table` path parameter.
 pub const TABLE: Parameter = Parameter::path("table", "The table's ID such as 0x1, or its name.");
-/// The parameter `key`.
+/// The `key` query parameter.
 pub const SCAN_KEY: Parameter = Parameter::query("key", "The row's key; of a scan, where it begins.");
-/// The parameter `prefix`.
+/// The `prefix` query parameter.
 pub const PREFIX: Parameter = Parameter::query("prefix", "Only keys that begin so.");
-/// The parameter `limit`.
+/// The `limit` query parameter.
 pub const LIMIT: Parameter = Parameter::query("limit", "Most rows of a page.");
-/// The parameter `since`.
+/// The `since` query parameter.
 pub const SINCE: Parameter = Parameter::query("since", "Versions after this time only.");
-/// The header `If-Match`.
+/// The `If-Match` header.
 pub const IF_MATCH: Parameter = Parameter::header("If-Match", VERSIONS);
-/// The header `If-None-Match`.
+/// The `If-None-Match` header.
 pub const IF_NONE_MATCH: Parameter = Parameter::header("If-None-Match", VERSIONS);
-/// The header `If-None-Match`.
+/// The `If-None-Match: *` header.
 pub const IF_ABSENT: Parameter = Parameter::header("If-None-Match", "*: only if there is none yet.");
-/// The header `Transaction-ID`.
+/// The `Transaction-ID` header.
 pub const TRANSACTION_ID: Parameter =
     Parameter::header("Transaction-ID", "A hexadecimal number or UUID that names the transaction.");
-/// The header `Idempotency-Key`, for every route that takes [`TRANSACTION_ID`].
+/// The `Idempotency-Key` header, accepted by every route that accepts [`TRANSACTION_ID`].
 pub const IDEMPOTENCY_KEY: Parameter =
     Parameter::header("Idempotency-Key", "Any text that names the transaction, in place of Transaction-ID.");
-/// The parameter `at`, which stands for `Read-TxClock`.
+/// The `at` query parameter, which is equivalent to `Read-TxClock`.
 pub const AT: Parameter = Parameter::query("at", TIMESTAMP);
-/// The header `Prefer`.
+/// The `Prefer` header.
 pub const PREFER: Parameter = Parameter::header("Prefer", "lag: the answer has Cell-Lag.");
-/// The header `Read-TxClock`.
+/// The `Read-TxClock` header.
 pub const READ_TXCLOCK: Parameter = Parameter::header("Read-TxClock", TIMESTAMP);
-/// The parameter `from`.
+/// The `from` query parameter.
 pub const FROM_PAGE: Parameter = Parameter::query("from", "The member next of the page before.");
 
 /// The name of a route in metrics and logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Label {
-    /// Its position among the labels of the route table.
+    /// The label's index in the route table's list of labels.
     pub(crate) index: usize,
     pub(crate) name: &'static str,
 }
@@ -165,9 +165,10 @@ impl Label {
     pub(crate) const UNKNOWN: Label = Label { index: 3, name: "unknown" };
 }
 
-/// The app and the handler in the first segment of a path. No table has such a name.
+/// Parses the first path segment as an app name and a handler name. Table names never have this
+/// form.
 pub fn app_and_handler(segment: &str) -> Option<(&str, &str)> {
-    // Most segments name a table, and one pass shows that.
+    // Most segments are table names, which a single pass rules out.
     let (app, rest) = segment.split_at(segment.bytes().position(|byte| matches!(byte, b'@' | b'%'))?);
     Some((app, rest.strip_prefix('@').or_else(|| rest.strip_prefix("%40"))?))
 }

@@ -1,4 +1,4 @@
-//! The row name and write options of a request, and the replication headers of its response.
+//! Row names and write options in requests, and replication headers in responses.
 
 use crate::http::body::Body;
 use bytes::Bytes;
@@ -9,10 +9,10 @@ use skein_model::{Expect, TableId, TtlRule, TxClock, TxId};
 
 /// The cell that a request is meant for, or that a response comes from.
 pub(crate) const CELL: HeaderName = HeaderName::from_static("cell");
-/// The origin of a version: its site and its timestamp there.
+/// The origin of a version: the site that wrote it, and its timestamp at that site.
 pub const ORIGIN_TX_CLOCK: HeaderName = HeaderName::from_static("origin-txclock");
 
-/// The table and the key of a row.
+/// Identifies a row by table and key.
 #[derive(Debug, Clone)]
 pub struct RowName {
     /// The table.
@@ -21,18 +21,18 @@ pub struct RowName {
     pub key: Bytes,
 }
 
-/// The options of a single-row write, from the request head.
+/// The options for a single-row write, taken from the request head.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WriteOptions {
-    /// The ID that the client has chosen.
+    /// The client-supplied transaction ID.
     pub id: Option<TxId>,
-    /// The header `Condition-TxClock`.
+    /// The `Condition-TxClock` header.
     pub condition: Option<TxClock>,
     /// The other conditional headers.
     pub expect: Vec<Expect>,
     /// The TTL.
     pub ttl: TtlRule,
-    /// Whether the row must have no value yet.
+    /// Whether the write requires that the row does not already have a value.
     pub creates: bool,
 }
 

@@ -6,8 +6,8 @@ use crate::http::params::{pairs, time};
 use crate::http::problem::{Answer, Problem};
 use crate::http::route::{AT, Parameter};
 
-/// Rejects the headers that `accepted` does not list, and probable misspellings. `changes` says
-/// whether the request's method may change something.
+/// Rejects headers that are not in `accepted`, as well as likely misspellings. `changes` indicates
+/// whether the request method may modify state.
 #[inline]
 pub(crate) fn check_headers(
     accepted: &[Parameter],
@@ -31,8 +31,8 @@ pub(crate) fn check_headers(
     }
 }
 
-/// Rejects query parameters that are repeated, or that `accepted` does not list. Copies the
-/// timestamp of the parameter [`AT`] to `headers`.
+/// Rejects query parameters that are duplicated or not in `accepted`. Copies the timestamp from the
+/// [`AT`] parameter to `headers`.
 #[inline]
 pub(crate) fn check_query(
     accepted: &[Parameter],
@@ -63,7 +63,8 @@ pub(crate) fn check_query(
     Ok(())
 }
 
-/// Rejects the body of a request that reads none. Its sender may expect it to act as a filter.
+/// Rejects a request body on a route that does not read one, because the client may expect the body
+/// to act as a filter.
 pub(crate) fn check_no_body(body: &impl http_body::Body) -> Answer<()> {
     const DETAIL: &str = "This request takes no body. Send its options as query parameters. Nothing changed.";
     if body.is_end_stream() { Ok(()) } else { Err(Problem::bad_request(DETAIL)) }

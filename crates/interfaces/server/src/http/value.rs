@@ -1,5 +1,4 @@
-//! Media types of the values of rows and catalog keys: validates values, and sends them in
-//! responses.
+//! Media type handling for row and catalog values: validates values and sends them in responses.
 
 use crate::http::body::Body;
 use crate::http::headers::clip;
@@ -17,12 +16,12 @@ use std::time::Duration;
 
 /// How error messages describe a value that must fit in its row.
 pub const JSON_VALUE: &str = "A value without a Content-Type such as application/octet-stream is JSON, and";
-/// Length of the excerpt from a faulty value in an error message, in bytes.
+/// The number of bytes of an invalid value to quote in an error message.
 const EXCERPT_BYTES: usize = 40;
 /// Values up to this length do not count against the memory budget.
 const SMALL_VALUE_BYTES: usize = 4 << 10;
 
-/// The type of a value by its `Content-Type`. A missing header means JSON, and so does
+/// Determines a value's type from its `Content-Type`. A missing header means JSON, as does
 /// `application/x-www-form-urlencoded`, which curl sends by default.
 pub fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
     let Some(header) = header else { return Ok(ContentType::Json) };
@@ -32,7 +31,7 @@ pub fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
     content_type_of(text)
 }
 
-/// As [`content_type`], for text.
+/// Like [`content_type`], but takes a string.
 pub fn content_type_of(text: &str) -> Answer<ContentType> {
     let text = text.trim();
     let essence = text.split(';').next().unwrap_or_default().trim();
@@ -76,8 +75,8 @@ pub fn checked_value(content_type: ContentType, bytes: Bytes) -> Answer<Value> {
     Ok(Value { content_type, bytes })
 }
 
-/// Counts a value against the memory budget until it is sent, unless it is small. A client that
-/// reads slowly keeps it in memory for a while.
+/// Charges a value to the memory budget until it has been sent, because a slow client can keep it
+/// in memory for some time. Small values are exempt.
 pub fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
     let len = value.bytes.len();
     if len <= SMALL_VALUE_BYTES {
@@ -92,7 +91,7 @@ pub fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
     Ok(Value { bytes: permit.hold(value.bytes), ..value })
 }
 
-/// Makes a value the body of a response, with its media type.
+/// Sets a response's body and media type from a value.
 pub fn put_value(response: &mut Response<Body>, value: Value) {
     let headers = response.headers_mut();
     match &value.content_type {
@@ -107,7 +106,8 @@ pub fn put_value(response: &mut Response<Body>, value: Value) {
             // A browser must not sniff a stored value as a more dangerous type, and scripts in the
             // value must not run with the viewer's privileges.
             headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-            // The browser's own player requests the URL again, so it needs the server's origin.
+            // The browser's built-in media player requests the URL again, so it must keep the
+            // server's origin.
             let is = |kind| name.get(..6).is_some_and(|start| start.eq_ignore_ascii_case(kind));
             let policy = if is("audio/") || is("video/") { "sandbox allow-same-origin" } else { "sandbox" };
             headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));

@@ -9,16 +9,16 @@ use crate::http::reply::{empty, put_version_tag};
 use http::{Response, StatusCode};
 use skein_model::TxClock;
 
-/// Longest schema and longest atlas, in bytes.
+/// The maximum size of a schema or an atlas, in bytes.
 pub const FACT_BYTES_MAX: usize = 1 << 20;
 
-/// The version that a change of the atlas or the schema demands. `None` if any will do. `current`
-/// is the version that this peer knows.
+/// The version on which an atlas or schema update is conditional, or `None` if any version is
+/// acceptable. `current` is the latest version known to this peer.
 pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) -> Answer<Option<u64>> {
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
         (None | Some(Tags::Any), None) => Ok(None),
-        // This peer may know an older version than the client, so the catalog decides.
+        // This peer may be behind the client, so let the catalog evaluate the condition.
         (Some(Tags::Listed(versions)), None) if versions.len() == 1 => Ok(Some(versions[0].0)),
         (Some(tags), None) if tags.contain(TxClock(current)) => Ok(Some(current)),
         (Some(_), None) => Err(stale(what, current)),
@@ -43,7 +43,8 @@ pub fn unless_known(
     Ok(response)
 }
 
-/// The error for a request whose `If-Match` does not list the version `current` of `what`.
+/// The error for a request whose `If-Match` does not include `current`, the current version of
+/// `what`.
 pub fn stale(what: &str, current: u64) -> Box<Problem> {
     let detail = format!(
         "The condition of the request is not met: {what} is at version {current}. Nothing changed; GET it again."

@@ -1,5 +1,5 @@
-//! The extension points through which features add routes and hooks to the server. The server
-//! imports none of them.
+//! The extension points through which features add routes and hooks to the server. The server does
+//! not depend on any feature crate.
 
 use super::State;
 use super::routes::Route;
@@ -22,9 +22,9 @@ type StartHook = Box<dyn FnOnce(Weak<State>) + Send + Sync>;
 /// The routes and hooks that features add to a server, each through its `install` function.
 #[derive(Default)]
 pub struct Extensions {
-    /// Rows for the route table.
+    /// Additional routes for the route table.
     pub routes: Vec<Route>,
-    /// The state of features, by its type. Handlers get it from [`View::shared`].
+    /// Feature state, keyed by type. Handlers access it through [`View::shared`].
     pub shared: http::Extensions,
     /// The replication hook. Without it, requests that involve other cells are rejected.
     pub replication: Option<Box<dyn Replication>>,
@@ -38,7 +38,8 @@ pub struct Extensions {
     pub on_stop: Vec<Box<dyn Fn() + Send + Sync>>,
 }
 
-/// Waits for the copies of a write with a timestamp, and reports them in its response.
+/// A callback that waits for the write at a given timestamp to be replicated, and reports the
+/// result in the response.
 pub type AwaitCopies =
     Box<dyn for<'a> FnOnce(&'a View<'a>, TxClock, &'a mut Response<Body>) -> BoxFuture<'a, ()> + Send + Sync>;
 
@@ -54,7 +55,8 @@ pub trait Replication: Send + Sync {
         after: Option<&'a HeaderValue>,
     ) -> BoxFuture<'a, Answer<()>>;
 
-    /// The origin of a version that was read and, if `with_lag`, how far this cell is behind.
+    /// Reports the origin of a version that was read and, if `with_lag` is set, this cell's
+    /// replication lag.
     fn describe_version<'a>(
         &'a self,
         row: &'a RowName,
@@ -62,29 +64,30 @@ pub trait Replication: Send + Sync {
         with_lag: bool,
     ) -> BoxFuture<'a, Answer<GeoHeaders>>;
 
-    /// Checks the header `Copies` before anything is written.
+    /// Validates the `Copies` header before anything is written.
     fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> Answer<AwaitCopies>;
 }
 
-/// A request for rows that the server has recognised, and passes on to [`ValueRequests`].
+/// A row request that the server delegates to [`ValueRequests`].
 pub enum ValueRequest<'a> {
-    /// A PUT or POST of a value of this media type, which may be too long for its row.
+    /// A PUT or POST with the given media type, whose value may be too large to store inline.
     Put(RowName, WriteOptions, Arc<str>, &'a mut RequestBody),
     /// A write that begins a resumable upload at this path.
     BeginUpload(RowName, WriteOptions, (&'a str, ContentType), &'a mut RequestBody),
-    /// A request about the upload that this parameter names.
+    /// A request for the upload identified by the given parameter.
     Upload(RowName, Verb, &'a str, &'a mut RequestBody),
-    /// A write of bytes of this media type at `Content-Range`, or else at the end of the value.
+    /// A partial write with the given media type: overwrites the `Content-Range` if present, or
+    /// else appends.
     Splice(RowName, WriteOptions, Arc<str>, &'a mut RequestBody),
-    /// A read of a large value or of a range, with the head of its response.
+    /// A read of a large value or a byte range, with the prepared response head.
     Download(RowName, Verb, FoundValue, Response<Body>),
-    /// A query by index, with its path and query string.
+    /// An index query, with the request path and query string.
     Query(TableId, &'a str, Option<&'a str>),
 }
 
-/// A value that a read has found.
+/// A value returned by a read.
 pub struct FoundValue {
-    /// The value, or the manifest of a large one.
+    /// The value or, for a large value, its manifest.
     pub value: Value,
     /// The timestamp of the read.
     pub read_time: TxClock,
@@ -101,6 +104,7 @@ pub trait ValueRequests: Send + Sync {
         request: ValueRequest<'a>,
     ) -> BoxFuture<'a, Answer>;
 
-    /// The operations that keep the chunks of old large values, so that `ops` may write them again.
+    /// Returns operations that retain the chunks of old large values, so that `ops` can write those
+    /// values again.
     fn recover_chunks<'a>(&self, view: &'a View<'a>, ops: Vec<RowOp>) -> BoxFuture<'a, Answer<Vec<RowOp>>>;
 }

@@ -1,6 +1,5 @@
-//! Rate limiting of repeated log lines. Under overload thousands of requests fail in the same way
-//! each second. A flood of equal lines would hide the first one, and cost CPU time that is short
-//! already.
+//! Rate limiting for repeated log lines. Under overload, thousands of requests per second fail in
+//! the same way. A flood of identical lines would bury the first one and waste scarce CPU time.
 
 use crate::http::problem::Kind;
 use skein_model::locked;
@@ -8,10 +7,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Shortest time between two lines of one kind.
+/// The minimum interval between log lines of the same kind.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// One limit for each kind of problem.
+/// A separate rate limit for each problem type.
 #[derive(Debug)]
 pub(crate) struct ProblemLogLimits {
     /// In the order of [`Kind::ALL`].
@@ -25,7 +24,7 @@ pub(crate) struct LogLimit(Mutex<Option<LastLine>>);
 #[derive(Debug, Clone, Copy)]
 struct LastLine {
     at: Instant,
-    /// The number of lines suppressed since then.
+    /// The number of lines suppressed since the last line was logged.
     held_back: u64,
 }
 
@@ -36,7 +35,7 @@ impl Default for ProblemLogLimits {
 }
 
 impl ProblemLogLimits {
-    /// As [`LogLimit::may_log`], for problems of this kind.
+    /// Like [`LogLimit::may_log`], but for one problem type.
     pub(crate) fn may_log(&self, kind: Kind, now: Instant) -> Option<u64> {
         let index = Kind::ALL.iter().position(|other| *other == kind)?;
         self.limits[index].may_log(now)

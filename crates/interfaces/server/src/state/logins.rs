@@ -1,5 +1,5 @@
-//! Federated authentication with JSON Web Tokens (JWT, RFC 7519) that another service has signed.
-//! The access list names these issuers and the files with their public keys.
+//! Federated authentication with JSON Web Tokens (JWT, RFC 7519) signed by an external service. The
+//! access list specifies the trusted issuers and their public key files.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::dangerous::insecure_decode_claims;
@@ -19,14 +19,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, SystemTime};
 
-/// How often the files are checked for changes.
+/// How often the key files are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// The largest file that is read, in bytes.
+/// The maximum size of a key file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The longest name of a user, in bytes. OpenID Connect allows 255.
+/// The maximum length of a user name, in bytes. OpenID Connect allows 255.
 const SUBJECT_BYTES_MAX: usize = 255;
 
-/// Checks signatures with ring. Nothing is signed here.
+/// Verifies signatures with `ring`. Signing is not supported.
 static RING: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: |algorithm, key| Ok(Box::new(RingVerifier { algorithm: *algorithm, key: key.clone() })),
@@ -61,13 +61,13 @@ impl Verifier<Vec<u8>> for RingVerifier {
     }
 }
 
-/// Why a signed token does not identify a user.
+/// The reason that a JWT was not accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
-    /// The token is not valid, for this reason.
+    /// The token is invalid. Contains the reason.
     Invalid(String),
-    /// The server has just started, or the access list has just named a new file of keys, and that
-    /// file has not been read yet. The token may be valid.
+    /// The key file has not been read yet, because the server has just started or the file was just
+    /// added to the access list. The token may be valid.
     KeysPending,
 }
 
@@ -83,7 +83,7 @@ impl From<&str> for Rejection {
     }
 }
 
-/// The public keys of issuers, as their files have them. Clones share them.
+/// The issuers' public keys, loaded from their key files. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Issuers(Arc<RwLock<KnownKeys>>);
 
@@ -97,9 +97,9 @@ struct KnownKeys {
 
 #[derive(Clone)]
 struct KeyFile {
-    /// Size and time of the file; `None` if it cannot be read.
+    /// The file's size and modification time, or `None` if it cannot be read.
     state: Option<(u64, SystemTime)>,
-    /// The last keys that could be read.
+    /// The most recent keys that were loaded successfully.
     keys: Option<Arc<JwkSet>>,
 }
 
@@ -112,7 +112,7 @@ impl KeyFile {
             return None;
         }
         let read = found.map_err(|error| error.to_string()).and_then(|found| match found.len() {
-            // A pipe would block.
+            // Reading from a pipe would block.
             _ if !found.is_file() => Err("it is no regular file".to_owned()),
             bytes if FILE_BYTES_MAX < bytes => Err(format!("it has {bytes} bytes")),
             _ => std::fs::read(path).map_err(|error| error.to_string()),
@@ -141,13 +141,13 @@ struct Claims {
     others: serde_json::Map<String, serde_json::Value>,
 }
 
-/// The job `read-issuer-keys`, which keeps the public keys of issuers up to date.
+/// The `read-issuer-keys` job, which keeps the issuers' public keys up to date.
 impl Job for Issuers {
     const NAME: &str = "read-issuer-keys";
 
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         let (issuers, access) = (self.clone(), cell.state().access.clone());
-        // A disk may hang. Requests must not.
+        // Use a blocking thread, so that a hung disk cannot stall requests.
         tokio::task::spawn_blocking(move || issuers.read(&access)).await?;
         Ok(Next::Idle(LOOK_EVERY))
     }
@@ -155,7 +155,7 @@ impl Job for Issuers {
 
 impl Issuers {
     pub(crate) fn new() -> Issuers {
-        // Fails if another server of this process was first.
+        // Fails if another server in this process has already installed the provider.
         let _ = RING.install_default();
         Issuers::default()
     }
@@ -218,7 +218,7 @@ impl Issuers {
             }
             _ => "its signature or a claim is not valid".into(),
         };
-        // The key chooses the algorithm, not the token.
+        // The algorithm is determined by the key, never by the token.
         let mut validation = Validation::new(algorithm);
         validation.set_audience(&[&rules.audience]);
         validation.set_issuer(&[&url]);
@@ -396,7 +396,7 @@ mod tests {
         let check = |token: &str| bench.issuers.check(&bench.access, token.as_bytes());
         let signed = bench.sign(&json!({"alg": "ES256"}), &claims());
         check(&signed).unwrap();
-        // No signature, and one that takes the public key as the secret.
+        // An unsigned token, and a token that uses the public key as an HMAC secret.
         let part = |json: Value| BASE64.encode(json.to_string());
         for algorithm in ["none", "HS256", "RS256", "ES384"] {
             let message = format!("{}.{}", part(json!({"alg": algorithm})), part(claims()));

@@ -1,5 +1,5 @@
-//! The registry of metrics, and the metrics of requests. Their handles are made once, so a request
-//! costs two atomic additions and one histogram sample.
+//! The metrics registry and request metrics. Metric handles are created once, so recording a
+//! request costs two atomic additions and one histogram sample.
 
 use crate::http::route::{Label, Verb};
 use metrics::{Counter, Histogram, counter, histogram};
@@ -8,13 +8,13 @@ use skein_api::metrics::{BYTE_BUCKETS, COUNT_BUCKETS, METRICS, MetricKind, SECON
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// The statuses with a counter of their own. All others count as the last one.
+/// The status codes that have their own counters. All others are counted under the last entry.
 const STATUSES: [&str; 27] = [
     "200", "204", "304", "400", "404", "405", "408", "409", "410", "412", "413", "422", "500", "503", "504",
     "507", "201", "206", "403", "411", "415", "416", "429", "501", "401", "421", "other",
 ];
 
-/// The registry of all metrics of this process. Clones share it.
+/// A handle to the process-wide metrics registry. Clones share the same registry.
 #[derive(Clone)]
 pub struct MetricsHandle {
     prometheus: PrometheusHandle,
@@ -27,13 +27,13 @@ impl std::fmt::Debug for MetricsHandle {
 }
 
 impl MetricsHandle {
-    /// All metrics, in the text format of Prometheus.
+    /// Renders all metrics in the Prometheus text format.
     pub fn render(&self) -> String {
         self.prometheus.render()
     }
 
-    /// Sorts waiting samples into their buckets. Without it they would pile up while `/metrics` is
-    /// not read. The running server calls this every second.
+    /// Drains pending samples into their histogram buckets, so that they do not accumulate when
+    /// `/metrics` is not being scraped. The server calls this every second.
     pub fn upkeep(&self) {
         self.prometheus.run_upkeep();
     }
@@ -72,10 +72,10 @@ fn describe() {
     }
 }
 
-/// The metrics of requests.
+/// Request metrics.
 pub(crate) struct RequestMetrics {
-    /// By label, method and status. Registered at first use, so that `/metrics` shows only what has
-    /// happened.
+    /// Response counters, indexed by label, method and status. They are registered on first use, so
+    /// that `/metrics` omits unused combinations.
     answered: Box<[OnceLock<Counter>]>,
     seconds: Box<[Histogram]>,
 }
@@ -92,7 +92,7 @@ impl RequestMetrics {
         }
     }
 
-    /// Counts one response, and its latency unless that says nothing about the server.
+    /// Counts a response, and records its latency if that reflects server performance.
     pub(crate) fn record(&self, label: Label, verb: Verb, status: http::StatusCode, took: Option<Duration>) {
         let status = status_index(status);
         let cell = (label.index * Verb::COUNT + verb as usize) * STATUSES.len() + status;
@@ -115,7 +115,7 @@ fn status_index(status: http::StatusCode) -> usize {
     STATUSES.iter().position(|s| *s == text).unwrap_or(STATUSES.len() - 1)
 }
 
-/// Resident memory of this process in bytes. `None` without `/proc`.
+/// This process's resident memory in bytes, or `None` if `/proc` is unavailable.
 pub(crate) fn resident_bytes() -> Option<u64> {
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     let pages: u64 = statm.split_ascii_whitespace().nth(1)?.parse().ok()?;

@@ -6,9 +6,9 @@ pub mod slow;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The recent past of one server.
+/// Recent monitoring data for one server.
 pub struct Monitor {
-    /// The rows that are used most.
+    /// The most frequently accessed rows.
     pub hot: hot::HotRows,
     /// The latest slow requests.
     pub slow: slow::SlowRequests,
@@ -20,7 +20,7 @@ impl Monitor {
     }
 }
 
-/// This machine's clock, in microseconds since 1970.
+/// The local wall-clock time, in microseconds since the Unix epoch.
 pub fn wall_micros() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }

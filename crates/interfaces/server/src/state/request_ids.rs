@@ -3,7 +3,7 @@
 use http::header::HeaderValue;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Makes request IDs: a random prefix for this process, and a counter.
+/// Generates request IDs from a random per-process prefix and a counter.
 pub(crate) struct RequestIds {
     prefix: [u8; 8],
     next: AtomicUsize,
@@ -13,7 +13,8 @@ impl RequestIds {
     pub(crate) fn new() -> Self {
         let mut seed = [0u8; 4];
         if getrandom::fill(&mut seed).is_err() {
-            // IDs only serve to find a request in the log, so the process ID will do.
+            // IDs are used only to find requests in the log, so the process ID is an adequate
+            // fallback.
             seed = std::process::id().to_be_bytes();
         }
         let mut prefix = [0u8; 8];
@@ -25,12 +26,12 @@ impl RequestIds {
         let mut text = [b'-'; 17];
         text[..8].copy_from_slice(&self.prefix);
         put_hex(&mut text[9..], self.next.fetch_add(1, Ordering::Relaxed) as u64);
-        // Hexadecimal digits and a dash are always a header value.
+        // Hexadecimal digits and a dash always form a valid header value.
         HeaderValue::from_bytes(&text).unwrap_or_else(|_| HeaderValue::from_static("0"))
     }
 }
 
-/// Fills `out` with the low digits of a number.
+/// Fills `out` with the low-order hexadecimal digits of a number.
 fn put_hex(out: &mut [u8], number: u64) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     for (i, digit) in out.iter_mut().rev().enumerate() {

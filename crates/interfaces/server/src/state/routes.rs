@@ -11,18 +11,18 @@ use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use skein_model::schema::RESERVED_NAMES;
 
-/// A request whose user has the permission that its route needs.
+/// A request that has passed its route's permission check.
 pub struct Request<'a> {
-    /// The server and the cell, as this request may use them.
+    /// The request's permission-checked view of the server and the cell.
     pub view: &'a View<'a>,
-    /// The port on which it arrived.
+    /// The port on which the request arrived.
     pub port: Port,
     /// The method.
     pub verb: Verb,
-    /// The path, not decoded.
+    /// The raw (undecoded) path.
     pub path: &'a str,
-    /// The segment that stands for the first `{…}` of the route's path, not decoded. Empty if there
-    /// is none.
+    /// The raw segment that matched the first `{…}` placeholder in the route's path. Empty if there
+    /// is no placeholder.
     pub name: &'a str,
     /// Like `name`, for a subsequent `{key}` segment.
     pub key: &'a str,
@@ -52,22 +52,22 @@ pub(crate) enum Target {
     Handler(Handler),
 }
 
-/// What the OpenAPI document says about a route. A schema is named as in its `components`.
+/// A route's OpenAPI description. Schemas are referenced by their names in `components`.
 #[derive(Debug, Clone)]
 pub struct Description {
-    /// One sentence.
+    /// A one-sentence summary.
     pub summary: &'static str,
-    /// The parts of the path, the query parameters and the headers.
+    /// The path parameters, query parameters and headers.
     pub parameters: Vec<Parameter>,
     /// The media type and the schema of the request's body.
     pub body: Option<(&'static str, &'static str)>,
-    /// The statuses, apart from those of problems, and what they mean.
+    /// The non-error status codes and their descriptions.
     pub responses: Vec<(u16, &'static str)>,
     /// The media type and the schema of a response with status 200.
     pub returns: Option<(&'static str, &'static str)>,
 }
 
-/// One row of the route table: some methods of a path, and their handler.
+/// A route table entry, which maps a path and a set of methods to a handler.
 #[derive(Clone)]
 pub struct Route {
     ports: &'static [Port],
@@ -90,9 +90,9 @@ pub struct Route {
 }
 
 impl Route {
-    /// A route that returns JSON. In a path, `{…}` stands for one segment that is not empty. A
-    /// request may add a slash, unless the path ends in a key. The label in metrics is the last
-    /// fixed segment of the first path.
+    /// Creates a route that returns JSON. A `{…}` placeholder in a path matches one non-empty
+    /// segment. A trailing slash is allowed unless the path ends in a key. The metrics label is the
+    /// last literal segment of the first path.
     pub fn new(
         ports: &'static [Port],
         verbs: &'static [Verb],
@@ -139,12 +139,12 @@ impl Route {
             .about_rows()
     }
 
-    /// Marks a route whose responses have the header `Server-TxClock`.
+    /// Marks a route whose responses include the `Server-TxClock` header.
     pub(crate) fn about_rows(self) -> Route {
         Route { shows_server_clock: true, ..self.takes_timestamps() }
     }
 
-    /// Sets the sentence that describes the route.
+    /// Sets the route's one-sentence summary.
     pub fn summary(mut self, text: &'static str) -> Route {
         self.description.summary = text;
         self
@@ -163,19 +163,19 @@ impl Route {
         self
     }
 
-    /// Passes all query parameters to the handler, because they are its data.
+    /// Accepts arbitrary query parameters, for a handler that treats them as input data.
     pub fn takes_any_query(mut self) -> Route {
         self.takes_any_query = true;
         self
     }
 
-    /// Describes the body of requests.
+    /// Describes the request body.
     pub fn body(mut self, media_type: &'static str, schema: &'static str) -> Route {
         self.description.body = Some((media_type, schema));
         self
     }
 
-    /// Describes the body of responses.
+    /// Describes the response body.
     pub fn returns(mut self, media_type: &'static str, schema: &'static str) -> Route {
         self.description.returns = Some((media_type, schema));
         self
@@ -187,13 +187,13 @@ impl Route {
         self
     }
 
-    /// Replaces the statuses of responses.
+    /// Replaces the documented response status codes.
     pub fn responses(mut self, responses: &[(u16, &'static str)]) -> Route {
         self.description.responses = responses.to_vec();
         self
     }
 
-    /// Sets the label in metrics and logs. Routes may share one.
+    /// Sets the label used in metrics and logs. Several routes may share a label.
     pub fn label(mut self, name: &'static str) -> Route {
         self.label.name = name;
         self
@@ -223,19 +223,20 @@ impl Route {
         self
     }
 
-    /// Marks requests that wait on purpose, so that they are not logged as slow.
+    /// Marks a route whose requests wait intentionally, so that they are not logged as slow.
     pub fn may_wait(mut self) -> Route {
         self.may_wait = true;
         self
     }
 
-    /// Marks the long polls of other cells. They are neither compressed, timed nor audited.
+    /// Marks a route that serves long polls from other cells. These requests are not compressed,
+    /// timed or audited.
     pub fn between_cells(mut self) -> Route {
         (self.is_between_cells, self.may_wait, self.is_audited) = (true, true, false);
         self
     }
 
-    /// Whether the route lists a header.
+    /// Whether the route accepts the given header.
     pub(crate) fn accepts(&self, header: &str) -> bool {
         self.description.parameters.iter().any(|it| it.place == "header" && it.name == header)
     }
@@ -245,25 +246,25 @@ impl Route {
 pub struct Resource {
     /// The port.
     pub port: Port,
-    /// The path, with its `{…}`.
+    /// The path, including `{…}` placeholders.
     pub path: &'static str,
     /// The routes.
     pub routes: Vec<Route>,
-    /// The value of the header `Allow`.
+    /// The value of the `Allow` header.
     pub allow: HeaderValue,
-    /// The path before and after its `{…}`.
+    /// The parts of the path before and after the `{…}` placeholder.
     pattern: (&'static str, Option<&'static str>),
 }
 
 impl Resource {
-    /// The route of a method. For another method, the one whose permission is checked before the
-    /// request is rejected.
+    /// Returns the route for a method. For an unsupported method, returns the route whose
+    /// permission is checked before the request is rejected.
     pub(crate) fn route(&self, verb: Verb) -> &Route {
         let other = if matches!(verb, Verb::Get | Verb::Head) { 0 } else { self.routes.len() - 1 };
         self.routes.iter().find(|route| route.verbs.contains(&verb)).unwrap_or(&self.routes[other])
     }
 
-    /// The segment for the `{…}`, if the path matches this resource.
+    /// If the path matches this resource, returns the segment that matched the `{…}` placeholder.
     fn matches<'a>(&self, path: &'a str) -> Option<&'a str> {
         let rest = path.strip_prefix(self.pattern.0)?;
         let Some(suffix) = self.pattern.1 else { return matches!(rest, "" | "/").then_some("") };
@@ -273,7 +274,7 @@ impl Resource {
     }
 }
 
-/// The resource of a path, and the segments for its `{…}`, not decoded.
+/// A matched resource, with the raw segments that matched its `{…}` placeholders.
 #[derive(Clone, Copy)]
 pub struct Found<'a> {
     /// The resource.
@@ -284,9 +285,9 @@ pub struct Found<'a> {
     pub key: &'a str,
 }
 
-/// All routes of a server.
+/// A server's route table.
 pub struct Routes {
-    /// The resources of rows come first, so that they are found at once.
+    /// Row resources come first, so that they are matched quickly.
     resources: Vec<Resource>,
     labels: Vec<&'static str>,
 }
@@ -323,7 +324,7 @@ impl Routes {
         Routes { resources, labels }
     }
 
-    /// The paths of a port.
+    /// The resources served on a port.
     pub fn of(&self, port: Port) -> impl Iterator<Item = &Resource> {
         self.resources.iter().filter(move |resource| resource.port == port)
     }
@@ -332,11 +333,11 @@ impl Routes {
         &self.labels
     }
 
-    /// Finds the resource of a path, which is not decoded and ends before the `?`.
+    /// Finds the resource for a raw path, which must not include the query string.
     pub fn find<'a>(&'a self, port: Port, path: &'a str) -> Option<Found<'a>> {
         let rest = path.strip_prefix('/')?;
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
-        // The admin port has no `/NAME/KEY`, so no table can hide one of its routes.
+        // The admin port has no `/NAME/KEY` route, so a table name cannot shadow an admin route.
         if port == Port::Admin || RESERVED_NAMES.contains(&name) {
             let mut fixed = self.of(port).filter(|resource| resource.pattern.0 != "/");
             return fixed

@@ -1,4 +1,4 @@
-//! Authentication: identifies the user of a request.
+//! Authentication: identifies the user making a request.
 
 use crate::config::Access;
 use crate::connection::limits::Connection;
@@ -20,18 +20,18 @@ use tokio::sync::watch;
 const REFUSALS_MAX: u32 = 10;
 
 impl State {
-    /// Whether every request needs a user.
+    /// Whether every request must be authenticated.
     pub(crate) fn asks_for_users(&self) -> bool {
         self.config.access == Access::Users || self.catalog.borrow().access.has_users()
     }
 
-    /// The user of a request, with current permissions. In a cell without users, this is the
-    /// anonymous user.
+    /// Authenticates a request, and returns the user with up-to-date permissions. In a cell without
+    /// users, returns the anonymous user.
     ///
     /// # Errors
     ///
-    /// 401 without a valid token, 403 for a token that others may have read, and 503 for a token
-    /// that cannot be verified yet.
+    /// 401 if there is no valid token, 403 if the token may have been exposed in transit, and 503
+    /// if the token cannot be verified yet.
     pub(crate) fn user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Answer<Principal> {
         if !self.asks_for_users() {
             return Ok(self.anybody.clone());
@@ -73,18 +73,18 @@ impl State {
         Ok(())
     }
 
-    /// The user of a request that was rejected, if its credentials are valid.
+    /// The user who made a rejected request, if the credentials are valid.
     pub(crate) fn refused_user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Option<Principal> {
         let access = self.catalog.borrow().access.clone();
         recognise(conn, headers, &access).ok().flatten()
     }
 
-    /// Enforces the time limits of connections, and stops charging them to users whose credentials
-    /// have been revoked or have expired.
+    /// Enforces connection timeouts, and stops charging connections to users whose credentials have
+    /// been revoked or have expired.
     pub(crate) fn sweep_connections(&self) {
         let (access, now) = (self.catalog.borrow().access.clone(), self.cell.now());
         self.connections.sweep(self.asks_for_users(), |user| {
-            // A request may have seen a newer access list meanwhile.
+            // A concurrent request may have seen a newer access list.
             let is_current = access.version() <= user.version() && user.ends().is_none_or(|ends| now < ends);
             if is_current { Some(user.clone()) } else { self.issuers.renewed(&access, user, now).ok() }
         });
@@ -97,7 +97,7 @@ impl State {
         renew(&access, &self.issuers, user, is_locked, || self.cell.now())
     }
 
-    /// Looks up the user of a token, and caches the result on this connection.
+    /// Looks up the user for a token, and caches the result on this connection.
     fn identify(
         &self,
         conn: &Connection,
@@ -112,7 +112,7 @@ impl State {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case(b"bearer ") => token.trim_ascii(),
             _ => return Err(refuse(conn, "Authorization has another form")),
         };
-        // Only signed tokens have dots.
+        // Only JWTs contain dots.
         if token.contains(&b'.') {
             let login = self.issuers.check(access, token);
             let login = login.map_err(|rejection| reject(rejection, |why| refuse(conn, why)))?;
@@ -161,8 +161,9 @@ impl State {
     }
 }
 
-/// The user of the request's token or else of the client certificate, perhaps with outdated
-/// permissions. `None` if the token is not cached. Changes nothing.
+/// Returns the user identified by the request's token or, if there is no token, by the client
+/// certificate. The permissions may be stale. Returns `None` if the token is not cached. Has no
+/// side effects.
 fn recognise(
     conn: &Connection,
     headers: &RequestHeaders<'_>,
@@ -216,7 +217,8 @@ fn invalid_token(why: &str) -> Box<Problem> {
     unauthenticated(&format!("The token was refused: {why}."))
 }
 
-/// The response to a rejected token. Clients do not retry a 401, so only an invalid token gets it.
+/// The response to a rejected token. Clients do not retry a 401, so that status is used only for
+/// invalid tokens.
 fn reject(rejection: Rejection, invalid: impl FnOnce(&str) -> Box<Problem>) -> Box<Problem> {
     match rejection {
         Rejection::Invalid(why) => invalid(&why),
@@ -258,8 +260,8 @@ impl Default for Authors {
     }
 }
 
-/// The authorisation of a long-running response, such as a scan or a watch. The permission may end
-/// before the response does.
+/// Authorisation state for a long-running response, such as a scan or a watch. The user may lose
+/// permission while the response is in progress.
 pub struct LongRead {
     catalog: watch::Receiver<Arc<CatalogState>>,
     cell: skein_cell::Cell,
@@ -301,7 +303,7 @@ impl LongRead {
             && self.user.allows(&Action::Read { table, start: &self.start, end: self.end.as_deref() })
     }
 
-    /// Whether the user may still get the first of these rows.
+    /// Whether the user may still read the first row in the range.
     pub fn may_get(&mut self) -> bool {
         self.renew() && self.user.allows(&Action::Get(TableRef::Table(self.table), &self.start))
     }

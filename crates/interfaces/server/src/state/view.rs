@@ -1,8 +1,8 @@
 //! Authorization: a permission-checked facade through which one request uses the server.
 //!
-//! Handlers get a [`View`] and nothing else, so each access to the cell passes a permission check.
-//! The methods for rows check each row. All other work goes through [`View::cell`], which checks
-//! the permission in the route table.
+//! Handlers receive only a [`View`], so every access to the cell goes through a permission check.
+//! Row methods check permissions per row. All other access goes through [`View::cell`], which
+//! checks the permission specified in the route table.
 
 mod copies;
 mod monitoring;
@@ -36,8 +36,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The server as one request may use it. Calls that wait for other peers take at most
-/// `request_timeout`, unless they have a `deadline` of their own.
+/// A request's permission-checked view of the server. Calls that wait for other peers time out
+/// after `request_timeout`, unless they take an explicit `deadline`.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     state: &'a State,
@@ -46,7 +46,7 @@ pub struct View<'a> {
     memory: &'a MemoryBudget,
 }
 
-/// The server itself: its settings, and whether it stops.
+/// Server configuration and shutdown state.
 impl<'a> View<'a> {
     pub(crate) fn new(
         state: &'a State,
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
         View { state, user, needs, memory }
     }
 
-    /// The user that makes the request.
+    /// The user making the request.
     pub fn user(&self) -> &'a Principal {
         self.user
     }
@@ -84,29 +84,30 @@ impl<'a> View<'a> {
         self.state.present(self.user)
     }
 
-    /// Rejects a user who does not have, or no longer has, the permission of the route.
+    /// Fails unless the user currently has the permission that the route requires.
     pub(crate) fn check_route(&self) -> Answer<()> {
         let Needs::OneOf(actions @ [first, ..]) = self.needs else { return Ok(()) };
         let user = self.present_user()?;
         if actions.iter().any(|action| user.allows(action)) { Ok(()) } else { self.check(first) }
     }
 
-    /// The cell, which records changes under the user's name. Rechecks the route's permission,
-    /// because it may have been revoked while the body arrived. If the route requires none, the
-    /// caller must call [`View::check`]. The error states that nothing has changed, so a handler
-    /// calls this before its first change.
+    /// Returns a cell handle that attributes changes to the user. Rechecks the route's permission,
+    /// because it may have been revoked while the body was being received. If the route requires no
+    /// permission, the caller must call [`View::check`]. The error states that nothing was changed,
+    /// so handlers must call this before making any changes.
     pub fn cell(&self) -> Answer<Cell> {
         self.check_route().map(|()| self.state.cell.on_behalf_of(self.user.name()))
     }
 
-    /// What a feature has put into [`Extensions::shared`](crate::Extensions::shared). Checks the
-    /// route's permission, as [`View::cell`] does.
+    /// Returns the state that a feature stored in
+    /// [`Extensions::shared`](crate::Extensions::shared). Checks the route's permission, like
+    /// [`View::cell`].
     pub fn shared<T: Send + Sync + 'static>(&self) -> Answer<&'a T> {
         self.check_route()?;
         self.state.extensions.shared.get().ok_or_else(|| not_installed(std::any::type_name::<T>()))
     }
 
-    /// The newest state of the catalog that this peer knows.
+    /// The latest catalog state known to this peer.
     pub fn catalog(&self) -> Arc<CatalogState> {
         self.state.catalog.borrow().clone()
     }
@@ -136,7 +137,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The limits of this request. All of its memory must be reserved through them.
+    /// The limits for this request. All request memory must be reserved through this configuration.
     pub fn config(&self) -> RequestConfig<'a> {
         RequestConfig { memory: self.memory, body_timeout: self.state.config.body_timeout }
     }
@@ -165,7 +166,7 @@ impl<'a> View<'a> {
         let _ = self.watch_stopping().wait_for(|stopping| *stopping).await;
     }
 
-    /// Turns true when the server stops.
+    /// Returns a channel whose value becomes `true` when the server begins shutting down.
     pub(crate) fn watch_stopping(&self) -> watch::Receiver<bool> {
         self.state.stopping.subscribe()
     }
@@ -196,7 +197,7 @@ impl View<'_> {
         Ok(reply)
     }
 
-    /// Reads a row as it was at most `age` ago.
+    /// Reads a row, allowing it to be stale by up to `age`.
     pub(crate) async fn read_recent_row(
         &self,
         table: TableId,
@@ -226,7 +227,7 @@ impl View<'_> {
         version.author.map(name)
     }
 
-    /// A resolver for the user names of versions' authors.
+    /// Returns a resolver that maps version authors to user names.
     pub(crate) fn authors(&self) -> Authors {
         Authors::new(self.state)
     }
@@ -259,8 +260,8 @@ impl View<'_> {
         Err(Problem::new(Kind::ReadOnlyTable, detail))
     }
 
-    /// Writes all rows of a transaction, or none. For a table in memory, which has no history to
-    /// read it from, also returns the result of a change.
+    /// Commits a transaction atomically. For an in-memory table, also returns the result of a
+    /// partial update, because there is no history to read it from.
     ///
     /// `hidden` contains the operations on the chunks of the large values being written.
     pub async fn commit(
@@ -351,7 +352,7 @@ impl View<'_> {
         self.state.present(self.user)
     }
 
-    /// The outcome of a transaction. Aborts one that is not decided.
+    /// Returns a transaction's outcome, aborting the transaction if it is undecided.
     pub(crate) async fn settle_transaction(&self, id: &TxId) -> Answer<Result<TxStatus, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() && !user.may_write() {
@@ -363,7 +364,7 @@ impl View<'_> {
         Ok(settled.map_err(|error| error.about(id)))
     }
 
-    /// The outcome of a transaction, if it is decided. Changes nothing.
+    /// Returns a transaction's outcome if it has been decided. Has no side effects.
     pub async fn transaction_status(&self, id: &TxId) -> Answer<Result<Option<TxStatus>, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() {
@@ -423,7 +424,7 @@ impl View<'_> {
         LongRead::new(self.state, self.user, table, start, end)
     }
 
-    /// Scans rows as they were at most `age` ago.
+    /// Scans rows, allowing them to be stale by up to `age`.
     pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Duration) -> Answer<Scan> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         self.check_not_undone([Some(request.window.since), request.window.until])?;
@@ -441,9 +442,9 @@ impl View<'_> {
         self.check(&Action::Read { table: TableRef::Table(table), start: b"", end: None })
     }
 
-    /// Writes operations that need not be atomic together. Indexes and triggers add to them, so
-    /// they may take several transactions. Stops at one that is not committed, and returns its
-    /// outcome and all operations from its first one on.
+    /// Commits operations that need not be atomic as a group. Indexes and triggers add more
+    /// operations, so several transactions may be needed. Stops at the first transaction that fails
+    /// to commit, and returns its outcome along with all uncommitted operations.
     pub async fn commit_apart<'a>(&self, mut rest: &'a [RowOp]) -> Answer<Option<(TxOutcome, &'a [RowOp])>> {
         let mut at_once = rest.len();
         while !rest.is_empty() {
@@ -461,7 +462,7 @@ impl View<'_> {
         Ok(None)
     }
 
-    /// Records that the user has deleted the versions of a range that are newer than `kept_until`.
+    /// Records that the user deleted the versions newer than `kept_until` in a key range.
     pub async fn record_deletion(&self, table: TableId, range: &KeyRange, kept_until: TxClock) -> Answer<()> {
         self.check_writable(table)?;
         let ranges = self.present_user()?.writable_parts(TableRef::Table(table), range);
@@ -473,12 +474,13 @@ impl View<'_> {
         Ok(())
     }
 
-    /// The name of the session that this user calls `id`. No other user can name it.
+    /// Returns the internal name for this user's session `id`. The name is scoped to the user, so
+    /// other users cannot refer to the session.
     pub async fn session_name(&self, id: &TxId) -> Answer<Bytes> {
         Ok(stored_id(&*self.numbered(self.state.present(self.user)?).await?, id)?.into())
     }
 
-    /// The operations that keep the chunks of the old large values that `ops` write again.
+    /// Returns operations that retain the chunks of any old large values that `ops` rewrite.
     async fn chunks_for(&self, ops: &[RowOp]) -> Answer<Vec<RowOp>> {
         let is_large = |op: &&RowOp| matches!(&op.op, WriteOp::Update(value) if value.large_size().is_some());
         let large: Vec<_> = ops.iter().filter(is_large).cloned().collect();
@@ -515,7 +517,7 @@ impl View<'_> {
 
 /// Administration and monitoring. The routes check the required permissions.
 impl View<'_> {
-    /// This peer.
+    /// This peer's host ID.
     pub fn host(&self) -> HostId {
         self.state.cell.host()
     }

@@ -137,7 +137,7 @@ fn pages_linked_together_are_one_snapshot_of_the_table() {
         assert_eq!(page.status, 200);
         keys.extend(page.json().as_array().unwrap().iter().map(|r| r["key"].as_str().unwrap().to_owned()));
         pages += 1;
-        // Later pages do not show what is written after the first one.
+        // Later pages do not include writes made after the first page was read.
         server.put("/table/0x1?key=k99", "new");
         let Some(link) = page.header("link") else { break };
         let reference = link.strip_prefix('<').unwrap().strip_suffix(">; rel=\"next\"").unwrap();

@@ -1,4 +1,4 @@
-//! The server's own pages, its limits, and hostile clients.
+//! Tests for built-in pages, server limits, and hostile clients.
 
 use crate::support::{PATIENCE, Running, ask, connect, parse_reply, read_reply, read_to_end, within};
 use skein_cell::MemoryBudget;
@@ -11,7 +11,7 @@ fn an_isolated_server_has_an_empty_atlas_and_answers_504_with_a_hint() {
     let row = hasty.get("/table/0x1?key=123");
     assert_eq!((row.status, row.problem().as_str()), (504, "no-atlas"));
     assert!(row.json()["detail"].as_str().unwrap().contains("--solo"));
-    // A change of the atlas may wait as long as a request may, and on a slow machine it does.
+    // An atlas change is subject to the request timeout, and may need all of it on a slow machine.
     let server = Running::with(false, |_| {});
     let atlas = server.get("/atlas");
     assert_eq!((atlas.text(), atlas.said("content-type")), (r#"[{"state":"empty"}]"#, "application/json"));
@@ -180,7 +180,7 @@ fn heads_that_are_too_long_are_refused() {
 #[test]
 fn slow_senders_are_cut() {
     let server = Running::with(true, |config| {
-        // Long enough for an honest client on a slow machine.
+        // Long enough for a well-behaved client on a slow machine.
         config.header_timeout = Duration::from_secs(2);
         config.idle_timeout = Duration::from_secs(2);
         config.body_timeout = Duration::from_millis(1);
@@ -210,7 +210,7 @@ fn a_reader_that_stops_reading_is_cut_before_the_end_of_the_scan() {
     let mut start = [0u8; 12];
     std::io::Read::read_exact(&mut stream, &mut start).unwrap();
     assert_eq!(&start, b"HTTP/1.1 200");
-    // The client reads no further. The server gives the connection up and frees the scan's memory.
+    // The client stops reading, so the server drops the connection and frees the scan's memory.
     server.until_no_memory_is_held();
     let rest = read_to_end(&mut stream);
     let reply = parse_reply(&[&start, &*rest].concat(), false);

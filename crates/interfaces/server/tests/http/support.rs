@@ -1,4 +1,4 @@
-//! A server on a real cell in a temporary directory, and a client that sends exact bytes.
+//! A test server backed by a real cell in a temporary directory, and a raw HTTP client.
 
 use skein_cell::{Cell, CellOptions};
 use skein_model::{CellId, HostId};
@@ -72,12 +72,12 @@ impl Running {
         Running { data, admin, config, stop: Some(stop), server: Some(server), cell, runtime, _dir: dir }
     }
 
-    /// Waits until no request holds memory of the shared budget.
+    /// Waits until all request memory has been released.
     pub fn until_no_memory_is_held(&self) {
         within("requests let go of their memory", || self.config.memory.used() == 0);
     }
 
-    /// Tells the server to stop, and does not wait for it.
+    /// Signals the server to stop, without waiting.
     pub fn stop(&mut self) {
         drop(self.stop.take());
     }
@@ -122,7 +122,7 @@ pub struct Reply {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
-    /// Whether the body ended by its framing rather than by the end of the connection.
+    /// Whether the body was terminated by its framing rather than by the connection closing.
     pub whole: bool,
 }
 
@@ -131,7 +131,7 @@ impl Reply {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// The value of a header. Panics without it.
+    /// Returns a header's value. Panics if the header is missing.
     pub fn said(&self, name: &str) -> &str {
         self.header(name).unwrap_or_else(|| panic!("no {name} in {self:?}"))
     }

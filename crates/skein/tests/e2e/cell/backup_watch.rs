@@ -74,7 +74,7 @@ fn a_known_target_that_is_empty_gets_no_file_and_every_peer_reports_it() {
     let _second = ground.start_with(SECOND, Some(&first), &["--backup-to", &target]);
     first.server.raises("backup-late");
     within(|| first.command(&["status"]).contains("is empty now").then_some(()));
-    // This fails if the directory has an entry.
+    // The rename fails unless the target directory is empty.
     fs::rename(&away, &target).unwrap();
     first.server.clears("backup-late");
     await_archive(&first);
@@ -99,7 +99,7 @@ fn recorded_damage_is_not_offered_and_makes_the_server_write_a_full_backup() {
     flip_a_bit(&run);
     ends(5, &["backup", "verify", &target, "--read"]);
     assert!(ends(0, &["backup", "list", &target]).contains("restorable: nothing"));
-    // Only a check that reads the repaired file withdraws the record.
+    // The damage record is cleared only by a check that reads the repaired file.
     flip_a_bit(&run);
     ends(5, &["backup", "verify", &target]);
     ends(0, &["backup", "verify", &target, "--read"]);

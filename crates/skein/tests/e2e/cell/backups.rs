@@ -1,4 +1,4 @@
-//! Backups in a directory. Each one is restored, and compared with what the cell had.
+//! Tests of backups to a directory. Each backup is restored and compared with the original data.
 
 use crate::cell::tables::take_leader;
 use crate::support::peers::{Ground, Peer, replicate};
@@ -170,7 +170,7 @@ fn damage_and_wrong_keys_are_named_and_never_restored() {
             std::fs::write(&file, flipped).unwrap();
             assert!(ends(5, &verify).contains(name));
         }
-        // Without the record of the check, the restore must detect the damage itself.
+        // With the damage record removed, the restore must detect the corruption itself.
         std::fs::remove_dir_all(file.parent().unwrap().with_file_name("damaged")).unwrap();
         assert!(ends(5, &restore).contains(name));
         std::fs::remove_file(&file).unwrap();
@@ -183,7 +183,7 @@ fn damage_and_wrong_keys_are_named_and_never_restored() {
     assert!(ends(7, &["serve", "--solo", "--init", &dir]).contains("unfinished restore"));
     let new = solo(&dir, &["--restore-from", &target, "--backup-key-file", &key]);
     assert_eq!(rows(&new, None), rows(&cell, None));
-    // The next backup does not build on a broken one.
+    // A broken backup is not used as the base for the next backup.
     std::fs::remove_file(
         files(Path::new(&target)).iter().find(|file| file.to_string_lossy().contains("/runs/")).unwrap(),
     )
@@ -329,7 +329,7 @@ fn a_backup_has_no_secret_and_a_restore_without_users_keeps_the_authors() {
     ends(0, &["restore", &target, &path(&ground, "new"), "--without", "users"]);
     let new = solo(&path(&ground, "new"), &[]);
     assert_eq!(rows(&new, None)[0]["author"], "ann");
-    // The files of a backup are compressed, but the log of its restore is not.
+    // Backup files are compressed, but the restored log is not.
     for file in [Path::new(&target), &ground.path("new")].into_iter().flat_map(files) {
         let bytes = std::fs::read(&file).unwrap_or_default();
         assert!(!String::from_utf8_lossy(&bytes).contains(&ann[ann.len() - 20..]), "{file:?}");

@@ -127,7 +127,7 @@ fn shells_complete_the_hosts_and_tables_of_the_running_cell() {
     assert_eq!(http(&server.admin, "PUT", "/admin/tables/fruit", &[], "").status, 201);
     let bin = Path::new(env!("CARGO_BIN_EXE_skein")).parent().unwrap();
     let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap());
-    // Each script does what its shell does at a Tab after the line in $LINE. Bash splits URLs.
+    // Each script simulates pressing Tab after $LINE in its shell. Bash splits URLs into words.
     let bash = r#"source <(skein completions bash); COMP_WORDS=(${LINE//:/ : } ""); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
         $(complete -p skein | sed 's/.*-F //') ""; echo "${COMPREPLY[@]}""#;
     let zsh = r#"compdef() { completer=$1 }; _describe() { print -l ${(P)${@[-1]}} $other }
@@ -170,7 +170,7 @@ fn systemd_hears_when_a_server_is_ready_and_when_it_stops() {
     let file = (UnixDatagram::bind(&file).unwrap(), file);
     let unnamed = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&file.1).unwrap()).unwrap();
     let unnamed = (unnamed, format!("@{}", file.1));
-    // A peer without an atlas is started, too, although it serves no rows.
+    // A peer without an atlas also counts as started, although it serves no rows.
     for ((socket, name), flags, health) in
         [(file, &["--init", "--solo"][..], 200), (unnamed, &["--init"], 503)]
     {

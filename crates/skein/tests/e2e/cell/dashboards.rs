@@ -22,7 +22,7 @@ fn selected(expression: &str) -> Vec<(String, String)> {
         for matcher in matchers.into_iter().flat_map(|all| all.split(',')) {
             let (label, test) = matcher.split_at(matcher.find(['=', '!']).unwrap());
             let is_exact = test.starts_with("=\"") && test != "=\"\"";
-            // Prometheus adds the instance.
+            // Prometheus adds the `instance` label.
             if label != "instance" {
                 found.push((
                     name.to_owned(),

@@ -22,7 +22,7 @@ impl Demo {
         let temporary = tempfile::tempdir().unwrap();
         let mut command = skein();
         command.args(["demo", "--port", "0", "--json"]).args(flags).env("TMPDIR", temporary.path());
-        // The user's settings are not for the demo's peers.
+        // The demo peers must not inherit the user's settings.
         command.env("SKEIN_SOLO", "true").stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Process(command.spawn().unwrap());
         let line = BufReader::new(process.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
@@ -52,7 +52,7 @@ impl Demo {
         self.process.0.stdin.as_mut().unwrap().write_all(key.as_bytes()).unwrap();
     }
 
-    /// Ends the demo, and checks that no process and no file is left.
+    /// Stops the demo and checks that it leaves no processes or files behind.
     fn end(mut self, signal: Signal) {
         let pids = self.peers("pid");
         let is_clean = |dir: &Path| {
@@ -102,7 +102,7 @@ fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
     }
     assert_eq!(demo.peers("state"), ["running"; 3]);
 
-    // A stream passes through, and breaks instead of hanging when its peer freezes.
+    // Streams are proxied, and fail instead of hanging when the peer freezes.
     let mut watch = TcpStream::connect(&demo.addr).unwrap();
     watch.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     watch.write_all(b"GET /table/visits?watch HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
@@ -117,7 +117,7 @@ fn the_page_outlives_any_peer_and_a_killed_demo_leaves_nothing_behind() {
     assert_ne!(serving(&demo), first);
     demo.act("restart");
 
-    // Another program freezes the peer, and a read is already on its way.
+    // The peer is frozen externally while a read is in flight.
     let second = serving(&demo);
     let at = demo.peers("host").iter().position(|host| *host == second).unwrap();
     let pid = Pid::from_raw(demo.peers("pid")[at].as_i64().unwrap() as i32).unwrap();

@@ -10,7 +10,7 @@ use skein_transport::lan::{GROUP_V4, LanAnswer, PORT, Request};
 use socket2::{Domain, Socket, Type};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
-/// Writes a secret that no other test has. Returns the file and the secret.
+/// Writes a secret unique to this test. Returns the file path and the secret.
 fn secret(ground: &Ground, name: &str) -> (String, Secret) {
     let path = ground.path(name).to_str().unwrap().to_owned();
     let text = format!("the secret in {path}\n");
@@ -18,7 +18,7 @@ fn secret(ground: &Ground, name: &str) -> (String, Secret) {
     (path, Secret::new(text.as_bytes()).unwrap())
 }
 
-/// A socket that sends multicast on loopback, and does not block.
+/// A non-blocking socket that sends multicast on loopback.
 fn socket(addr: SocketAddr) -> UdpSocket {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
     socket.set_reuse_address(true).unwrap();
@@ -33,7 +33,7 @@ fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
     socket.recv_from(&mut packet).ok().map(|(len, from)| (packet[..len].to_vec(), from))
 }
 
-/// A member of the group on loopback. `None` if multicast does not work there.
+/// Joins the multicast group on loopback. Returns `None` if loopback multicast is unavailable.
 fn group_member() -> Option<UdpSocket> {
     let member = socket((GROUP_V4, PORT).into());
     let works = member.join_multicast_v4(&GROUP_V4, &Ipv4Addr::LOCALHOST).is_ok()
@@ -74,7 +74,7 @@ fn three_peers_with_one_configuration_become_a_cell_that_refuses_joiners_without
         assert_eq!((known(&joiner), known(member)), (1, 3));
     }
 
-    // The directory remembers the secret's file.
+    // The path of the secret file is persisted in the data directory.
     let [first, _second, third] = peers;
     third.server.stop();
     let third = ground.start(THIRD, Some(&first));

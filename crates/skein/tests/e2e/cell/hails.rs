@@ -44,7 +44,7 @@ fn three_peers_that_hail_one_name_become_one_cell_when_the_name_gets_their_addre
     let (hosts, switch) = (ground.path("hosts"), ground.path("nsswitch.conf"));
     std::fs::write(&hosts, "").unwrap();
     std::fs::write(&switch, "hosts: files\n").unwrap();
-    // Each peer gets a mount namespace in which these files are the system's.
+    // Each peer gets a mount namespace in which these files replace the system files.
     let with_names = |program: &str| {
         let script =
             r#"mount --bind "$0" /etc/hosts && mount --bind "$1" /etc/nsswitch.conf && shift && exec "$@""#;

@@ -1,4 +1,4 @@
-//! Large values, in cells of real processes.
+//! Tests of large values against real server processes.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, solo};
 use crate::cell::tables::take_leader;
@@ -140,7 +140,7 @@ fn an_upload_waits_out_a_full_disk() {
     has(&peer, ROW, &[], &film);
 }
 
-/// `SKEIN_TEST_SECONDS=3600` makes it last for an hour.
+/// Set `SKEIN_TEST_SECONDS=3600` to run this test for an hour.
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn random_uploads_appends_overwrites_and_restarts_leave_whole_values_and_no_waste() {

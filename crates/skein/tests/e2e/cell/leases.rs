@@ -42,7 +42,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
     replicate(&peers, 2);
     let addresses = Mutex::new(Vec::from_iter(peers.iter().map(|peer| peer.server.http.clone())));
     let (turn, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
-    // Sends a request to the peers in turn until one has an outcome.
+    // Tries the peers in turn until the request has a definite outcome.
     let send = |method: &str, target: &str, headers: &[(&str, &str)]| -> Reply {
         within(|| {
             let address = addresses.lock().unwrap()[turn.fetch_add(1, Ordering::Relaxed) % 3].clone();
@@ -64,7 +64,7 @@ fn no_lease_has_two_holders_and_none_ends_late() {
         assert!(token <= wall() + SECOND / 2, "{token} is in the future");
         Some((sent, token))
     };
-    // From each kill until all cohorts have a leader again.
+    // An outage lasts from a kill until every cohort has a leader again.
     let mut outages = Vec::new();
     scope(|scope| {
         let _stop = Stop(&is_over);
@@ -83,7 +83,8 @@ fn no_lease_has_two_holders_and_none_ends_late() {
                 let leases = (client..LEASES).step_by(CLIENTS as usize);
                 let mut held: BTreeMap<_, _> =
                     leases.map(|lease| (lease, within(|| take(lease, wall())))).collect();
-                // A rival tries to acquire each lease, starting two seconds before it expires.
+                // A competing client tries to acquire each lease, starting two seconds before it
+                // expires.
                 let began = wall();
                 while !held.is_empty() {
                     assert!(wall() < began + 180 * SECOND, "these leases do not end: {held:?}");

@@ -1,4 +1,4 @@
-//! The peak of the resident memory with the smallest `--memory`.
+//! Tests peak resident memory with the minimum `--memory` setting.
 
 use super::backups::{back_up, ends, path, solo};
 use crate::support::peers::Ground;

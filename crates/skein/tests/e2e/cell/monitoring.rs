@@ -110,7 +110,7 @@ fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
     first.command(&["atlas", "apply", "--hosts", FIRST, "--yes"]);
     first.put("/table/0x1?key=a", "1");
     assert_eq!(first.status()["mayFail"], 0);
-    // Sizes may change between the two.
+    // Sizes may change between the two requests.
     within(|| {
         let plan = ok(&first, "POST", "/admin/atlas/plan", r#"{"spread":["all"],"cohorts":4}"#);
         assert!(plan["text"].as_str().unwrap().starts_with("1 cohort becomes 4"), "{plan}");
@@ -127,7 +127,7 @@ fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
     }
     assert_eq!(ok(&first, "POST", "/admin/atlas/cancel", "")["cancelled"], false);
 
-    // The move cannot end while its only target is frozen.
+    // The move cannot complete while its only target is frozen.
     let before = first.atlas();
     let plan = ok(&first, "POST", "/admin/atlas/plan", &json!({"atlas": [{"hosts": [THIRD]}]}).to_string());
     let pid = Pid::from_raw(third.server.pid() as i32).unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const ROWS: u64 = 20_000;
 
-/// Starts a cell of one peer with rows in it, and two more peers that have joined and hold nothing.
+/// Starts a populated single-peer cell, and joins two empty peers to it.
 fn ground(ground: &Ground) -> [Peer; 3] {
     let first = ground.start(FIRST, None);
     first.put_atlas(&[&[FIRST]]);

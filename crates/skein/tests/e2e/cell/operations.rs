@@ -107,7 +107,7 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
         stranger.kill();
     }
 
-    // A host that is connected has not lost its directory.
+    // A host that is still connected cannot have lost its data directory.
     let url = second.server.admin_url();
     let refused = run(&["forget", FIRST, "--yes", "--admin-url", &url]);
     assert!(

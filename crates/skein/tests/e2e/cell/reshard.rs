@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// Number of accounts between which the test transfers amounts, and the sum of all accounts.
+/// The number of accounts in the transfer workload, and their total balance.
 const ACCOUNTS: usize = 12;
 const SUM: u64 = 100 * ACCOUNTS as u64;
 /// Number of rows that exist from the start and never change.
@@ -54,7 +54,8 @@ fn watcher(doors: &Doors, name: usize, stop: &AtomicBool) -> usize {
         if from == to {
             continue;
         }
-        // Read both accounts at one timestamp, on which the write is then conditional.
+        // Read both accounts at the same timestamp, then make the write conditional on that
+        // timestamp.
         let first = doors.get(&account(from), &[]);
         let at = first.number("read-txclock").to_string();
         let second = doors.get(&account(to), &[("Read-TxClock", &at)]);

@@ -1,5 +1,4 @@
-//! Tests of the state that a restore recovers besides rows, and of rehearsing a backup or a
-//! restore.
+//! Tests that a restore recovers state other than rows, and tests backup and restore rehearsals.
 
 use crate::cell::backups::{back_up, ends, files, path, restored, rows, solo};
 use crate::support::peers::{Ground, Peer, replicate};
@@ -11,7 +10,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-/// Sends a write until it has an outcome.
+/// Retries a write until its outcome is known.
 fn write(peer: &Peer, method: &str, target: &str, id: &str, body: &str) -> Reply {
     within(|| {
         Some(peer.ask(method, target, &[("Transaction-ID", id)], body))
@@ -27,7 +26,7 @@ fn tx_status(peer: &Peer, id: &str) -> Reply {
 fn a_repeated_write_is_done_once_whether_it_came_before_or_after_the_restored_moment() {
     let ground = Ground::new();
     let (peers, target) = (Vec::from(ground.cell_of_three(&[])), path(&ground, "backups"));
-    // Each batch has rows in several cohorts, and would collide with itself.
+    // Each batch spans several cohorts, and would cause a collision if applied twice.
     let batch = |peer: &Peer, n: usize| {
         let op = |part| json!({"table": "0x2", "op": "create", "key": format!("{n}-{part}"), "value": n});
         let ops = json!((0..=n % 4).map(op).collect::<Vec<_>>());

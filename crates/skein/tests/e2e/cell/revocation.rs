@@ -32,7 +32,7 @@ fn large_transfers_end_with_their_user() {
     assert!(cell.command(&["revoke", "guest"]).0);
     let download = down.reply_to("GET").unwrap();
     assert!(!download.whole && download.body.len() < 24 * MIB, "{}", download.body.len());
-    // The response comes although the body never ends. The server may also reset the connection.
+    // The server responds even though the body is incomplete. It may also reset the connection.
     let _ = up.send(&value[..16 * MIB]);
     assert!(up.reply_to("PUT").is_none_or(|reply| reply.status == 401));
 }

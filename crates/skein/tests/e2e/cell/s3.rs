@@ -1,4 +1,4 @@
-//! The archive, against Garage, a real S3-compatible server.
+//! Tests the archive against Garage, a real S3-compatible server.
 
 use crate::cell::backups::{path, rows, solo, status};
 use crate::support::peers::{Ground, HOSTS, Peer, replicate};

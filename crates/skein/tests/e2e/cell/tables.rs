@@ -1,4 +1,4 @@
-//! Tables as a whole, in a cell of real processes.
+//! Tests of whole-table operations against real server processes.
 
 use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::{etag, problem, written};

@@ -1,4 +1,4 @@
-//! A cell that joins with tickets: mutual TLS between peers, HTTPS for clients, and an
+//! Tests of a cell set up with tickets: mutual TLS between peers, HTTPS for clients, and an initial
 //! administrator.
 
 use crate::cell::backups::{back_up, ends, path, solo};
@@ -20,7 +20,7 @@ async fn https(ca: &Path, addr: &str, head: &str) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-/// Joins with a ticket, on the address that it names.
+/// Joins using a ticket, listening on the address in the ticket.
 fn join(ticket: &Path, ip: &str, dir: &Path) -> Server {
     try_start(&join_flags(ticket, ip).iter().map(String::as_str).collect::<Vec<_>>(), dir)
         .unwrap_or_else(|refused| panic!("{refused:?}"))
@@ -136,7 +136,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
 
     // The administrator from the tickets is now an ordinary entry in the user list.
     assert!(admin(&["user", "list"]).1.contains("admin: 1 token"));
-    // A ticket works once.
+    // A ticket can be used only once.
     let [first, _second, third] = servers;
     first.stop();
     let second =

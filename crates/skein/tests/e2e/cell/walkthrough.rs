@@ -39,7 +39,7 @@ fn from_one_server_to_three() {
     // Enough rows to make the copy take a moment.
     first.load(100_000);
 
-    // The states settled, issuing and moving.
+    // The atlas passes through the settled, issuing and moving states.
     let third = ground.start(THIRD, Some(&first));
     wait_for_atlas(&[&third], &settled(&[&[FIRST]]));
     let all = [FIRST, SECOND, THIRD];
@@ -142,7 +142,7 @@ fn two_cohorts_are_scanned_in_parallel() {
     }
 }
 
-/// Returns keys and values of a scan, in its order.
+/// Returns the keys and values in scan order.
 fn rows(peer: &Peer, target: &str) -> Vec<(String, Value)> {
     let reply = peer.get(target);
     assert_eq!(reply.status, 200, "{reply:?}");

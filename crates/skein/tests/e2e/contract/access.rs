@@ -35,7 +35,7 @@ fn what_is_no_valid_token_is_refused_and_not_repeated() {
     let basic = [("Authorization", &*format!("Basic {web}")), ("Cookie", &*format!("token={web}"))];
     let target = format!("/airports/OSL?token={web}");
     problem(&ask(&cell.server.http, "GET", &target, &basic, b""), 401, "unauthenticated");
-    // Ten bad tokens end the connection.
+    // The server closes the connection after ten invalid tokens.
     let mut connection = Connection::open(&cell.server.http);
     let answers = (0..10).map(|_| connection.ask("GET", "/airports/OSL", &basic[..1], b""));
     let closed: Vec<bool> = answers.map(|it| it.header("connection") == Some("close")).collect();
@@ -156,7 +156,7 @@ fn transaction_ids_belong_to_their_user() {
         let headers = [("Authorization", &*bearer(token)), ("Transaction-ID", "beef")];
         ask(&cell.server.http, method, target, &headers, body.as_bytes())
     };
-    // This would abort the transaction if it were the same.
+    // If both users shared the transaction ID space, this request would abort the transaction.
     assert_eq!(with_id(&two, "GET", "/tx-status", "").status, 409);
     let written = with_id(&one, "PUT", "/orders/a", "1");
     assert_eq!((written.status, written.said("transaction-id")), (200, "beef"));
@@ -269,7 +269,7 @@ fn a_request_whose_body_arrives_after_the_right_has_ended_changes_nothing() {
     let mut poll = Connection::open(&cell.server.http);
     let headers = [("Authorization", &*bearer(&late))];
     poll.send(&head("GET", "/catalog/k?watch=0&timeout=20s", &headers, b"")).unwrap();
-    // The request for the metrics counts, too.
+    // The metrics request is itself counted.
     within(|| (cell.metric("skein_http_inflight") == requests.len() as f64 + 2.0).then_some(()));
     assert!(cell.command(&["revoke", "late"]).0);
     for (mut connection, method, rest) in requests {
@@ -285,7 +285,7 @@ fn users_get_in_however_many_connections_strangers_open() {
     let cell = Locked::new();
     let begin = |_| {
         let mut connection = Connection::open(&cell.server.admin);
-        // The server may close it at once.
+        // The server may close the connection immediately.
         let _ = connection.send(b"GET /admin/ping HTTP/1.1\r\n");
         connection
     };
@@ -312,8 +312,8 @@ fn a_cell_with_users_lets_no_peer_in_without_a_certificate() {
     let refused = add();
     assert!(!refused.status.success() && said(&refused).contains("skein tickets"), "{}", said(&refused));
     server.stop();
-    // A solo server has no peer port, so it may have users. Once it does, it will not open a peer
-    // port.
+    // A solo server has no peer port, so users can be created. Once users exist, the server will
+    // not open a peer port.
     std::fs::remove_file(dir.join("skein.toml")).unwrap();
     let server = Server::start(&["--solo"], &dir);
     let mut command = skein();
@@ -463,11 +463,10 @@ fn the_local_key_is_for_the_owner_and_ends_with_the_server() {
     problem(&ask(&port(&server.http), "GET", "/table/1?key=a", &as_local, b""), 401, "unauthenticated");
 }
 
-/// An address of this machine that is not loopback. A connection to it looks like one from another
-/// machine.
+/// A non-loopback address of this machine. Connections to it appear to be remote.
 fn own_address() -> Option<String> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
-    // Sends nothing.
+    // Connecting a UDP socket sends no packets.
     socket.connect("192.0.2.1:9").ok()?;
     socket.local_addr().ok().map(|addr| addr.ip().to_string())
 }
@@ -497,7 +496,7 @@ fn each_version_says_who_wrote_it() {
     let rows = read("/orders?pick=between").json();
     let authors: Vec<_> = rows.as_array().unwrap().iter().map(|row| row["author"].as_str()).collect();
     assert_eq!(authors, [Some("bob"), Some("ann"), Some("bob")], "{rows}");
-    // The name stays when the user is gone.
+    // The author's name is preserved after the user is removed.
     let (done, _, trouble) = cell.command(&["revoke", "bob"]);
     assert!(done, "{trouble}");
     assert_eq!(read("/orders/2").header("value-by"), Some("bob"));

@@ -73,7 +73,7 @@ fn a_server_that_was_never_told_its_place_answers_504_and_how_to_tell_it() {
     let output = put(&[("If-Match", "\"0\"")], &settled);
     assert_eq!((output.status, output.text(), output.said("etag")), (200, "", "\"1\""));
     assert_eq!(get("/atlas").json(), json!([{ "state": "settled", "hosts": [host] }]));
-    // The cohort elects its leader in a moment.
+    // The cohort takes a moment to elect a leader.
     within(|| (get("/health/ready").status == 200).then_some(()));
     assert_eq!(get("/peers").json()[0]["hostId"], *host);
     let time = written(&ask(&server.http, "PUT", "/table/0x1?key=a", &[], b"1"));
@@ -125,7 +125,7 @@ fn an_atlas_has_a_version_that_makes_puts_conditional() {
     }
     assert_eq!(get(&[("If-None-Match", "\"2\"")]).status, 200);
 
-    // Putting the current atlas changes nothing, however the host is written.
+    // Resubmitting the current atlas is a no-op, regardless of how the host ID is formatted.
     let number = u64::from_str_radix(&host[2..], 16).unwrap();
     for body in [
         atlas.text().to_owned(),

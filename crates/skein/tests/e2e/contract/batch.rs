@@ -207,7 +207,7 @@ fn mistakes_are_told_element_by_element_in_order() {
         ),
     ];
     for (element, message) in &cases {
-        // The element after it is worse, but the server stops at the first error.
+        // The next element has a more serious error, but the server stops at the first.
         let reply = table.solo.batch(&[], &format!("[{good},{element},{{}}]"));
         problem_saying(&reply, 400, "bad-request", message);
     }

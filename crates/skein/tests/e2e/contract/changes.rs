@@ -184,7 +184,7 @@ fn a_patch_whose_format_is_in_doubt_is_rejected() {
     }
     problem_saying(&patch(&table, "add=1&at=/n", &[], r#"{"m":1}"#), 400, "bad-request", "body");
     assert_eq!(table.get("a").number("value-txclock"), time);
-    // A client that names the format gets all of RFC 7396.
+    // With an explicit content type, the full RFC 7396 semantics apply.
     written(&patch(&table, "", &[("Content-Type", "application/merge-patch+json; charset=utf-8")], "[1]"));
     let steps = ("Content-Type", "Application/JSON-Patch+JSON;charset=UTF-8");
     written(&patch(&table, "", &[steps], r#"[{"op":"add","path":"/-","value":2}]"#));

@@ -174,7 +174,7 @@ fn every_timestamp_far_in_the_future_is_rejected_with_the_current_time() {
 
 #[test]
 fn a_request_waits_for_a_timestamp_in_the_near_future_instead_of_advancing_the_clock() {
-    // The clock of a new server is the wall clock.
+    // A new server's clock matches the wall clock.
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
     let ask = |method, query: &str, headers: &[(&str, &str)]| {

@@ -72,7 +72,7 @@ fn a_compressed_body_is_stored_plain_unless_it_is_broken_or_a_bomb() {
     problem(&put("gzip", &gzip(b"345")[..12]), 400, "bad-request");
     problem(&put("zstd", b"3"), 400, "bad-request");
     problem(&put("br", b"3"), 415, "unsupported-encoding");
-    // 10 MB that expand to 10 GB.
+    // A 10 MB body that decompresses to 10 GB.
     let (bomb, before) = (gzip(&vec![b' '; 10 << 20]).repeat(1000), server.peak_bytes());
     problem(&put("gzip", &bomb), 413, "too-large");
     problem(&send("POST", "/batch-write", "gzip", &bomb), 413, "too-large");

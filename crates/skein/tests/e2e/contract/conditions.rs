@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const PAST: &str = "Thu, 01 Jan 1970 00:00:01 GMT";
 
-/// The HTTP date of the second that contains a timestamp.
+/// Formats a timestamp as an HTTP date, truncated to the second.
 fn date_of(time: u64) -> String {
     httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_micros(time))
 }

@@ -1,5 +1,5 @@
-//! What the console needs of the server: its files, rows on the admin port, and `clip`. The tests
-//! of its pages are in `crates/interfaces/console`.
+//! Tests of server support for the console: static files, row access on the admin port, and `clip`.
+//! The UI tests are in `crates/interfaces/console`.
 
 use crate::support::Server;
 use crate::support::locked::Locked;

@@ -1,4 +1,4 @@
-//! Tests of the limit on the work and memory of one request.
+//! Tests of the per-request limit on work and memory.
 
 use crate::support::shared::{Table, problem, problem_saying, written};
 use crate::support::wire::Reply;
@@ -62,7 +62,7 @@ impl Patient {
 fn the_output_of_all_patches_in_a_batch_has_one_limit() {
     let server = Patient::start();
     let time = written(&server.batch(&batch(60, "create", &seed())));
-    // Each result has 1 MB.
+    // Each result is 1 MB.
     problem_saying(&server.batch(&batch(60, "patch", &doubling(10))), 413, "too-large", "48 MiB");
     assert_eq!(server.get(&format!("/plain?since={time}")).text(), "[]", "nothing was written");
     written(&server.batch(&batch(2, "patch", &doubling(10))));
@@ -86,7 +86,7 @@ fn a_single_patch_has_the_same_limit_on_disk_and_in_memory() {
 
 #[test]
 fn index_rows_count_against_the_limit() {
-    // Every index row repeats the key of its row.
+    // Every index entry contains a copy of the row key.
     let tagged = |key: usize| {
         let key = format!("{key}{}", "k".repeat(16_000));
         json!({"table": "tagged", "key": key, "op": "merge", "create": true, "value": {"tags": Vec::from_iter(0..850)}})

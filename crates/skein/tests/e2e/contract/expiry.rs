@@ -31,7 +31,7 @@ fn an_expired_row_is_gone_for_reads_scans_and_conditions_alike() {
     problem(&gone, 404, "row-not-found");
     assert_eq!(table.scan("").json().as_array().unwrap().len(), 1);
     assert_eq!(table.scan("count").json()["count"], 1);
-    // The past does not change.
+    // Reads at earlier timestamps are unaffected.
     let past = table.ask("GET", "a", &[("Read-TxClock", &(time + 1).to_string())], "");
     assert_eq!((past.status, past.text()), (200, "1"));
     assert_eq!(table.ask("PUT", "a", &[("If-Match", "*")], "2").status, 412);

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const DAY: u64 = 86_400_000_000;
 
-/// Midnight of yesterday in UTC, in microseconds since 1970.
+/// The start of yesterday in UTC, in microseconds since the Unix epoch.
 fn yesterday() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
     (now / DAY - 1) * DAY

@@ -1,4 +1,4 @@
-//! Indexes, on one server.
+//! Tests of indexes on a single server.
 
 use crate::support::shared::{problem, problem_saying, written};
 use crate::support::wire::{Connection, Reply, ask, head};
@@ -11,7 +11,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Starts a server with the table `t`. Its log takes entries of 1 MiB at most.
+    /// Starts a server with the table `t` and a 1 MiB limit on log entries.
     fn new(settings: &[&str]) -> Shop {
         let dir = tempfile::tempdir().unwrap();
         let shop = Shop {
@@ -247,7 +247,7 @@ fn a_unique_index_names_itself_and_cannot_be_bypassed_with_a_media_type() {
     let send = |method, target, media_type, body: &str| {
         ask(&shop.server.http, method, target, &[("Content-Type", media_type)], body.as_bytes())
     };
-    // What `fetch` sends by default, and a type of JSON that Skein stores as bytes.
+    // The default content type of `fetch`, and a JSON media type that Skein stores as raw bytes.
     for media_type in ["text/plain;charset=UTF-8", "application/vnd.api+json"] {
         for (method, target) in [("PUT", "/t/c"), ("POST", "/t/c"), ("PATCH", "/t/c?append")] {
             let reply = send(method, target, media_type, r#" {"login":"ann"}"#);

@@ -79,7 +79,7 @@ fn a_client_certificate_identifies_a_user() {
         stranger.starts_with("HTTP/1.1 401") && stranger.contains("spiffe://acme/stranger"),
         "{stranger}"
     );
-    // The certificate of a peer comes from another CA, and identifies no user.
+    // A peer certificate is issued by a different CA and does not identify a user.
     let peer = curl("peer-0000000000000001", &[]);
     assert!(!peer.contains("200"), "{peer}");
 }
@@ -147,7 +147,8 @@ fn a_token_of_an_openid_connect_server_identifies_a_user_with_its_roles() {
     let put = cell.admin(&cell.root, "PUT", "/admin/access", &list);
     assert_eq!(put.status, 200, "{put:?}");
 
-    // Until the server has read the keys, it asks for a retry. It never calls the token invalid.
+    // Until the server has loaded the keys, it asks the client to retry instead of reporting an
+    // invalid token.
     let first = provider.token("ann", "ES256");
     let read = within(|| Some(cell.data(&first, "GET", "/orders/1", "")).filter(|it| it.status != 503));
     assert_eq!(read.status, 404, "{read:?}");
@@ -160,7 +161,7 @@ fn a_token_of_an_openid_connect_server_identifies_a_user_with_its_roles() {
     let (ann, bob) = (provider.token("ann", "ES256"), provider.token("bob", "ES256"));
     // bob has no role.
     problem(&cell.data(&bob, "GET", "/orders/1", ""), 403, "forbidden");
-    // A transaction of another user stays unknown, although both users come from one issuer.
+    // One user cannot see another's transaction, even though both have the same issuer.
     let id = [("Authorization", &*bearer(&ann)), ("Transaction-ID", "abc")];
     assert_eq!(ask(&cell.server.http, "PUT", "/orders/2", &id, b"2").status, 200);
     let status = |token: &str| {

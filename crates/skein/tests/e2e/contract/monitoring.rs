@@ -1,4 +1,4 @@
-//! Statistics, the log, facts and queries on one server.
+//! Tests of statistics, the log, node attributes and queries on a single server.
 
 use crate::support::locked::Locked;
 use crate::support::shared::problem_saying;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 #[test]
 fn problems_are_explained_in_the_words_of_the_manual() {
-    // Links keep only their text.
+    // Replace Markdown links with their text.
     let mut manual = include_str!("../../../../../docs/operations/monitoring.md").replace('[', "");
     while let Some(start) = manual.find("](") {
         manual.replace_range(start..=start + manual[start..].find(')').unwrap(), "");

@@ -1,4 +1,5 @@
-//! A name is not an identity: nothing that began on one table continues on another of its name.
+//! Tests that an operation started on one table never continues on a different table with the same
+//! name.
 
 use crate::support::Server;
 use crate::support::shared::{etag, problem, written};

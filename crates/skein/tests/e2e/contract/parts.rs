@@ -1,4 +1,4 @@
-//! Ranges of values, and uploads.
+//! Tests of range requests and uploads.
 
 use crate::support::shared::{Table, problem, written};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests of single rows at both kinds of path: statuses, headers, bodies, keys, deletions.
+//! Tests of single-row requests in both URL styles: statuses, headers, bodies, keys and deletions.
 
 use crate::support::shared::{Table, etag, problem, problem_saying, solo, written};
 use crate::support::wire::{Connection, Reply};
@@ -22,7 +22,7 @@ pub fn seconds(date: &str) -> u64 {
     (days * 86_400 + clock[0] * 3600 + clock[1] * 60 + clock[2]) as u64
 }
 
-/// Checks that the three headers with the version agree, and returns it.
+/// Checks that the three version headers agree, and returns the version.
 fn version(reply: &Reply) -> u64 {
     let time = reply.number("value-txclock");
     assert_eq!(reply.said("etag"), etag(time));
@@ -338,13 +338,13 @@ fn a_page_of_another_site_changes_nothing_and_reads_nothing() {
     problem(&table.solo.admin("POST", "/admin/drain", &foreign, ""), 403, "cross-site");
     problem(&table.ask("PUT", "a", &[("Sec-Fetch-Site", "cross-site")], "2"), 403, "cross-site");
     problem(&table.ask("GET", "a", &foreign[..1], ""), 403, "cross-site");
-    // A name that others control leads to the server: DNS rebinding.
+    // DNS rebinding: an attacker-controlled hostname resolves to the server.
     let rebound = [("Host", "skein.test"), ("Origin", "http://skein.test")];
     problem_saying(&table.ask("PUT", "a", &rebound, "2"), 421, "unknown-host", "skein.test");
     problem(&table.ask("GET", "a", &rebound[..1], ""), 421, "unknown-host");
     let forwarded = [("X-Forwarded-For", "192.0.2.7")];
     problem_saying(&table.ask("GET", "a", &forwarded, ""), 403, "forwarded", "--open");
-    // A server without users checks no token, so a token proves nothing.
+    // A server without users does not validate tokens, so a token proves nothing.
     let token = ("Authorization", "Bearer x");
     problem(&table.ask("GET", "a", &[rebound[0], token], ""), 421, "unknown-host");
     problem(&table.solo.admin("GET", "/admin/log", &[rebound[0], token], ""), 421, "unknown-host");

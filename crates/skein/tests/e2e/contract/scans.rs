@@ -193,7 +193,7 @@ fn parameters_are_checked_in_order() {
     let mut query: Vec<&str> = steps.iter().map(|(bad, _, _)| *bad).filter(|bad| !bad.is_empty()).collect();
     for (_, good, message) in steps {
         problem_saying(&table.scan(&query.join("&")), 400, "bad-request", message);
-        // Correct the reported error. Then the server must report the next one.
+        // Fix the reported error. The server must then report the next one.
         let name = |pair: &str| pair.split('=').next().unwrap().to_owned();
         let mended = if message.starts_with("Since") { "since=10" } else { good };
         for pair in &mut query {
@@ -202,7 +202,7 @@ fn parameters_are_checked_in_order() {
             }
         }
     }
-    // This time is before the retained history, which is the next error.
+    // This timestamp predates the retained history, which causes the next error.
     problem(&table.scan(&query.join("&")), 410, "history-gone");
 }
 

@@ -1,5 +1,4 @@
-//! Tests of the schema: table names, error messages, and what happens to a table that it no longer
-//! has.
+//! Tests of the schema: table names, error messages, and tables that are removed from the schema.
 
 use crate::support::Server;
 use crate::support::shared::{problem, problem_saying, written};
@@ -216,7 +215,7 @@ fn a_schema_that_is_too_long_or_no_text_is_refused() {
     assert_eq!(refused["limit"], 1 << 20);
     let binary = ask(&own.server.admin, "PUT", "/admin/schema", &[], b"table \xff { id : 1; };");
     problem_saying(&binary, 400, "invalid-schema", "UTF-8");
-    // Of a schema with many errors, only the first ones are reported.
+    // If a schema has many errors, only the first few are reported.
     let mistakes = own.put_schema(&"x;\n".repeat(100_000));
     problem_saying(&mistakes, 400, "invalid-schema", "more problems");
     assert!(mistakes.body.len() < 100_000, "{}", mistakes.body.len());

@@ -1,4 +1,5 @@
-//! Strict requests: whatever a request asks for takes effect, or the request is rejected.
+//! Tests of strict request validation: every option in a request takes effect, or the request is
+//! rejected.
 
 use crate::support::Server;
 use crate::support::shared::{Table, problem, problem_saying, written};
@@ -40,7 +41,7 @@ fn every_route_rejects_the_parameters_and_headers_that_it_does_not_list() {
                     let names_it = reply.text().to_lowercase().contains(&name.to_lowercase());
                     assert!(reply.status == 400 && names_it, "{method} {target} {headers:?}: {reply:?}");
                 };
-                // The query of a call is the input of its handler.
+                // For app calls, the query string is passed to the handler as input.
                 if !path.contains("{handler}") {
                     rejects("nonsense=1", &[], "nonsense");
                 }

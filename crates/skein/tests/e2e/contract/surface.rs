@@ -182,13 +182,14 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                     // The body is not a valid atlas, schema, batch or value, so nothing changes.
                     let reply = ask(addr, method, &path, &[], if method == "GET" { b"" } else { b"{" });
                     if path.starts_with("/admin/tables/") {
-                        // The table may be dropped or purged now.
+                        // The table may have been dropped or purged by now.
                         about("POST", "/restore");
                         let id = format!("{{\"id\":\"{}\"}}", table.id());
                         table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], &id);
                     }
                     if methods.contains(&method) {
-                        // This cell has no group or app, and a HEAD has no body to say so.
+                        // This cell has no groups or apps, and a HEAD response has no body to
+                        // report that in.
                         let lacks = |paths: &[&str], problem| {
                             paths.iter().any(|it| path.starts_with(it))
                                 && reply.status == 404
@@ -306,7 +307,7 @@ fn a_server_that_serves_rows_says_that_it_is_live_and_ready() {
     assert_eq!(solo.admin("GET", "/admin/ping", &[], "").text(), "pong");
 }
 
-/// The value of a metric with this name and these labels, in any order. 0 if it does not exist.
+/// The value of the metric with the given name and labels (in any order), or 0 if it is absent.
 fn series(metrics: &Reply, name: &str, labels: &[&str]) -> u64 {
     let line = metrics.text().lines().find(|line| {
         let rest = line.strip_prefix(name);

@@ -20,7 +20,7 @@ fn a_scan_can_answer_keys_alone_or_their_number() {
     assert_eq!(table.scan("count&prefix=a").json()["count"], 2);
     assert_eq!(table.scan(&format!("count&until={}", time - 1)).json()["count"], 4);
     assert_eq!(table.scan("count&pick=between").json()["count"], 5);
-    // A deletion is still shown as one.
+    // Deletions are still marked as such.
     let versions = table.scan("keys&pick=between&prefix=a2").json();
     assert_eq!((&versions[0]["value"], versions[1].get("value")), (&Value::Null, None));
     let page = table.scan("keys&limit=1");
@@ -162,7 +162,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
 
     failed(&["purge", "old", "--yes"], "no dropped table");
     for _ in 0..10 {
-        // A restore races with the end of the drop.
+        // Race a restore against the completion of the drop.
         std::thread::scope(|scope| {
             scope.spawn(|| ask(&server.admin, "DELETE", "/admin/tables/old", &[], b""));
             assert!(
@@ -243,7 +243,7 @@ fn sizes_and_the_row_estimate_are_within_a_fifth() {
             200
         );
     }
-    // The second time everything is in files, which several tables share.
+    // On the second iteration, all data is in files shared by several tables.
     for _ in 0..2 {
         let tables = ask(&server.admin, "GET", "/admin/tables", &[], b"").json();
         let [stock, files, places] = [0, 1, 2].map(|at| tables[at]["diskBytes"].as_u64().unwrap());

@@ -1,4 +1,4 @@
-//! TLS on the ports that also take plain HTTP.
+//! Tests of TLS on ports that also accept plain HTTP.
 
 use crate::support::shared::problem;
 use crate::support::wire::ask;
@@ -35,7 +35,7 @@ impl Secure {
     }
 }
 
-/// Replaces the certificate for clients.
+/// Replaces the client-facing certificate.
 fn certify(tls: &Path, name: &str) {
     let text = tls.to_str().unwrap();
     let out = tls.join("new");
@@ -65,7 +65,7 @@ async fn both_ports_take_tls_and_plain_http() {
         assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
         assert_eq!(ask(addr, "GET", "/health/live", &[], b"").status, 200);
     }
-    // A value of many TLS records.
+    // A value that spans many TLS records.
     let large = "x".repeat(1 << 20);
     let put = ask(&secure.server.http, "PUT", "/table/1?key=a", &[], format!("\"{large}\"").as_bytes());
     assert_eq!(put.status, 200);
@@ -84,7 +84,7 @@ async fn nonsense_after_the_first_byte_of_tls_closes_that_connection_only() {
         stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         stream.write_all(bytes).unwrap();
         let mut rest = Vec::new();
-        // The server may have closed before it read everything.
+        // The server may have closed the connection without reading everything.
         let _ = stream.read_to_end(&mut rest);
         assert!(!rest.starts_with(b"HTTP/1.1 2"), "{rest:?}");
     }

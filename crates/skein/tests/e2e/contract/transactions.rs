@@ -110,7 +110,7 @@ fn a_refused_write_is_aborted_and_answers_the_same_again() {
     for id in [&collides, &stale] {
         problem(&status(&table, id), 409, "transaction-aborted");
     }
-    // This holds even when the write could succeed by now.
+    // This holds even if the write would now succeed.
     table.delete("a");
     problem(&post(), 409, "collision");
     let again = put();
@@ -190,7 +190,7 @@ fn an_id_has_to_be_a_hexadecimal_number_of_at_most_512_digits() {
 #[test]
 fn an_old_id_without_a_record_is_not_reported_as_aborted() {
     let table = Table::new();
-    // An ID as a server would have generated it in 2021.
+    // An ID in the server-generated format, dated 2021.
     let old = format!("0176bb3e7000{:0>28}", id(&table, ""));
     problem_saying(&status(&table, &old), 410, "history-gone", "no longer kept");
 }

@@ -3,7 +3,8 @@
 use crate::support::shared::{Table, problem, problem_saying, written};
 use crate::support::wire::ask;
 
-/// Writes a value with a content type. Returns the type and the bytes of the response to a read.
+/// Writes a value with a content type and reads it back. Returns the response's content type and
+/// body.
 fn there_and_back(table: &Table, content_type: Option<&str>, value: &[u8]) -> (String, Vec<u8>) {
     let headers: Vec<_> = content_type.map(|c| ("Content-Type", c)).into_iter().collect();
     let put = ask(&table.solo.server.http, "PUT", &table.row("v"), &headers, value);

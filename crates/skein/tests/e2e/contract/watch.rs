@@ -1,4 +1,4 @@
-//! Tests of watching: a connection that receives all writes while it lasts.
+//! Tests of watches, which stream every write for as long as the connection stays open.
 
 use crate::support::shared::{Table, problem_saying, solo};
 use crate::support::wire::head;
@@ -86,7 +86,7 @@ fn a_watcher_is_told_what_is_written_and_goes_on_from_the_last_closed_time() {
     let second = table.put("a", "2");
     let (mut again, _) = Watcher::begin(&format!("{target}&since={closed}"), &[]);
     assert_eq!(again.rows(1).0, [json!({"key": "a", "time": second, "value": 2})]);
-    // All versions, with those of each row in the order of time; limited to a range of keys.
+    // Watch all versions in a key range. Each row's versions arrive in timestamp order.
     let (mut all, _) = Watcher::begin(&format!("{target}&since={}&end=b", before - 1), &[]);
     let times: Vec<u64> = all.rows(3).0.iter().map(|row| row["time"].as_u64().unwrap()).collect();
     assert_eq!(times, [before, first, second]);

@@ -1,5 +1,5 @@
-//! Tests which versions scans select, against a model: all combinations of pick, window, start,
-//! end, slice and page over one history.
+//! Model-based tests of version selection in scans, covering every combination of pick, window,
+//! start, end, slice and page against the same history.
 
 use crate::support::shared::{Table, written};
 use crate::support::wire::{Connection, Reply};
@@ -21,7 +21,7 @@ const KEYS: [(&str, &[u8]); 9] = [
     ("%FF%00", b"\xff\0"),
 ];
 
-/// A table with a history, and the same history as data: ordered by key, then newest first.
+/// A table and a reference copy of its history, sorted by key and then newest first.
 struct History {
     table: Table,
     versions: Vec<(Version, bool)>,
@@ -168,7 +168,7 @@ fn next(target: &str, reply: &Reply) -> Option<String> {
     Some(format!("{folder}/{reference}"))
 }
 
-/// Follows the links from a page to the end, and returns all rows.
+/// Follows the pagination links to the last page, and returns all rows.
 fn follow(connection: &mut Connection, target: &str, limit: usize) -> Vec<Version> {
     let mut all = Vec::new();
     let mut target = target.to_owned();
@@ -190,7 +190,7 @@ fn follow(connection: &mut Connection, target: &str, limit: usize) -> Vec<Versio
     panic!("the links go on for ever");
 }
 
-/// All combinations of the bounds of a scan.
+/// Every combination of scan bounds.
 fn scans(history: &History) -> Vec<Scan> {
     let at = |i: usize| history.times[i];
     let last = at(history.times.len() - 1);
@@ -346,7 +346,7 @@ fn a_streamed_scan_is_one_snapshot_while_its_reader_dawdles() {
     put_all(0, &value);
     let mut connection = Connection::open(&table.solo.server.http);
     connection.send(&crate::support::wire::head("GET", &table.path(), &[], b"")).unwrap();
-    // The server has taken its snapshot when the first byte arrives. Then change everything.
+    // By the time the first byte arrives, the server has taken its snapshot. Now change every row.
     connection.wait_for_bytes();
     put_all(1, "\"new\"");
     table.delete("k399");

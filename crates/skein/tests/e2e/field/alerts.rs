@@ -41,7 +41,7 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down. No further peer may fail.\n"), "{text}");
     let row = |line: &str| line.starts_with(THIRD) && line.contains(" down ");
     assert!(text.lines().any(row), "{text}");
-    // Two of three peers serve all rows.
+    // Two of the three peers are enough to serve all rows.
     assert_eq!(ready(&first.server).0, 200);
     assert_eq!(first.server.metric("skein_replicas_leaderless"), 0.0);
 
@@ -72,7 +72,8 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     first.server.clears("no-majority");
     first.server.clears("not-serving");
     within(|| (first.server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
-    // After `skein forget`, the host counts as given up, and its place in the cohort is empty.
+    // After `skein forget`, the host is considered permanently lost, and its slot in the cohort is
+    // vacant.
     within(|| {
         run(&["forget", THIRD, "--yes", "--admin-url", &first.server.admin_url()])
             .status
@@ -93,7 +94,7 @@ fn a_peer_that_is_cut_off_is_not_ready_and_the_others_are() {
     let ground = Ground::new();
     let peers = ground.cell_of_three(&[]);
     peers[0].put("/table/0x1?key=a", "1");
-    // A stopped process sends nothing, like a peer behind a cut link.
+    // A suspended process sends nothing, just like a partitioned peer.
     peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::STOP));
     within(|| (ready(&peers[0].server).0 == 503).then_some(()));
     peers[1..].iter().for_each(|peer| signal(peer, rustix::process::Signal::CONT));
@@ -273,7 +274,7 @@ fn a_slow_request_is_logged_with_its_table_cohort_and_leader() {
     }
 }
 
-/// The alert rules that Skein ships, as name and expression.
+/// The name and expression of each alert rule shipped with Skein.
 fn rules() -> Vec<(String, String)> {
     let text = include_str!("../../../../../docs/monitoring/alerts.yml");
     let of = |key: &str| -> Vec<String> {
@@ -367,7 +368,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts the program in `SKEIN_PROMETHEUS` or on the path. `None` if there is none.
+    /// Starts Prometheus from `SKEIN_PROMETHEUS` or the `PATH`. Returns `None` if it is not found.
     fn start(ground: &Ground, peers: &[&Peer]) -> Option<Prometheus> {
         let program = std::env::var_os("SKEIN_PROMETHEUS").unwrap_or_else(|| "prometheus".into());
         let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/monitoring/alerts.yml");

@@ -1,4 +1,4 @@
-//! Tests that a wrong wall clock destroys no data.
+//! Tests that an incorrect wall clock does not cause data loss.
 //!
 //! The tests use libfaketime, which changes the wall clock but not the monotonic clock. Without it,
 //! they are skipped.
@@ -143,7 +143,7 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
     });
     let is_right = |reply: &Reply| reply.number("value-txclock").abs_diff(now()) < 60_000_000;
     assert!(is_right(&put(&peers[0], "1")));
-    // The peer reports its wrong clock, and so do the others.
+    // Both the affected peer and the other peers report the clock skew.
     within(|| peers[2].complaints().contains("days ahead of the").then_some(()));
     let offset = peers[2].metric("skein_clock_offset_seconds");
     assert!((offset - 365.0 * 86_400.0).abs() < 60.0, "{offset}");
@@ -159,7 +159,7 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
         assert!(is_right(&put(&peers[0], "2")));
         std::thread::sleep(Duration::from_millis(100));
     }
-    // Even if it must lead, because another peer is lost, it uses the time of the others.
+    // Even when losing another peer forces it to lead, the skewed peer uses the other peers' time.
     peers.remove(0).kill();
     for _ in 0..3 {
         assert!(is_right(&put(&peers[0], "3")));

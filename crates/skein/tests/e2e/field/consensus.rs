@@ -87,7 +87,7 @@ fn try_write(peer: &Peer) -> bool {
     peer.ask("PUT", &row(9999), &[], "1").status == 200
 }
 
-/// Waits until a peer has rebuilt its replica and no rebuild is pending.
+/// Waits until a peer has rebuilt its replica and has no rebuilds pending.
 fn rebuilt(peer: &Peer) {
     within(|| peer.server.complaints().contains("the replica is rebuilt").then_some(()));
     within(|| {
@@ -215,7 +215,8 @@ fn two_older_copies_wait_for_the_operator_who_loses_nothing_with_the_third() {
     let third = cell.start(THIRD);
     wait_until_healthy(&first);
     [second, third].into_iter().for_each(|peer| peer.server.kill());
-    // One at a time, so that the copies are recognised before they can form a majority.
+    // Start the peers one at a time, so that the stale copies are detected before they can form a
+    // majority.
     let [second, _third] = [SECOND, THIRD].map(|host| {
         cell.put_back(host);
         let peer = cell.start(host);
@@ -280,8 +281,8 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
     assert_rows(&second, 0..30);
 }
 
-/// A cell whose first peer is down and alone has the rows 10 to 19. The two others, which are
-/// returned, have formed a majority without these rows, and have written row 100.
+/// Builds a cell in which rows 10 to 19 exist only on the first peer, which is down. Also returns
+/// the other two peers, which have formed a majority without those rows and written row 100.
 fn forked_cell() -> (Cell, Peer, Peer) {
     let (cell, mut peers) = Cell::new(&[FIRST, SECOND, THIRD]);
     write(&peers[0], 0..10);
@@ -290,7 +291,7 @@ fn forked_cell() -> (Cell, Peer, Peer) {
     peers.into_iter().for_each(|peer| peer.server.kill());
     cell.copy(THIRD);
     let third = cell.start(THIRD);
-    // Only a catalog that has diverged, too, can undo a resharding.
+    // A resharding can be undone only if the catalog has also diverged.
     for value in ["1", "2"] {
         within(|| (first.ask("PUT", "/catalog/fork", &[], value).status < 300).then_some(()));
     }
@@ -315,7 +316,7 @@ fn a_resharding_does_not_delete_overruled_writes() {
     overruled_writes_survive_an_atlas_of(2);
 }
 
-/// The side without the writes puts this number of cohorts on the second peer alone.
+/// The side that lacks the writes places `cohorts` cohorts solely on the second peer.
 fn overruled_writes_survive_an_atlas_of(cohorts: usize) {
     let (cell, second, third) = forked_cell();
     let atlas = cell.ground.path("atlas.json");

@@ -1,4 +1,4 @@
-//! Tests of links that fail while others work.
+//! Tests of partial network partitions.
 
 use crate::support::nets::Nets;
 use crate::support::start::{Refused, Starting};
@@ -17,7 +17,7 @@ fn host(peer: usize) -> String {
     format!("0x{:016X}", 0xB0 + peer)
 }
 
-/// Starts a peer in its own network namespace. It hails the first one.
+/// Starts a peer in its own network namespace, hailing the first peer.
 fn start(nets: &Nets, peer: usize, root: &tempfile::TempDir) -> Server {
     let address = |peer: usize, port: u16| format!("{}:{port}", nets.address(peer));
     let (own, peer_address) = (host(peer), address(peer, 6278));
@@ -62,8 +62,8 @@ fn a_connected_majority_goes_on_though_the_old_leader_reaches_one_of_it() {
     let old = within(|| (0..PEERS).find(|peer| leader(first) == json!(host(*peer))));
     let others: Vec<usize> = (0..PEERS).filter(|peer| *peer != old).collect();
     let [bridge, a, b, dead] = others[..] else { panic!("{others:?}") };
-    // Of five voters, one is dead. The leader reaches one of the other three, which all reach each
-    // other.
+    // One of the five voters is dead. The leader can reach only one of the other three, but those
+    // three can all reach each other.
     peers[dead].take().unwrap().kill();
     let set_cut = |cut: bool| {
         for peer in [a, b] {

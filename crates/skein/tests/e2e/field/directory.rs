@@ -35,7 +35,8 @@ fn copy(from: &Path, to: &Path) {
     assert!(to.exists(), "{errors}");
 }
 
-/// Whether a write is acknowledged. An unacknowledged write may have happened, too.
+/// Tries a write and returns whether it was acknowledged. An unacknowledged write may still have
+/// been applied.
 fn try_put(server: &str, key: &str) -> bool {
     let Ok(mut connection) = Connection::try_open(server, Duration::from_secs(5)) else { return false };
     let request = head("PUT", &format!("/table/1?key={key}"), &[], b"1");
@@ -72,7 +73,7 @@ fn removing_the_lock_file_lets_no_second_server_in() {
         let doctor = doctor(&dir);
         assert_eq!(doctor.status.code(), Some(IN_USE), "{}", said(&doctor));
     }
-    // Wait for longer than the interval between two checks: a missing LOCK is no reason to stop.
+    // Wait longer than the check interval: a missing LOCK file must not stop the server.
     std::thread::sleep(Duration::from_millis(2500));
     put(&server.http, "/table/1?key=later", "2");
     server.stop();
@@ -152,7 +153,7 @@ fn a_server_stops_when_its_directory_is_not_its_own_any_more() {
         let server = Server::start(&["--solo"], &dir);
         put(&server.http, "/table/1?key=a", "1");
         act(&dir);
-        // The server notices it even without any writes.
+        // The server detects the loss even without any writes.
         ends(server, what);
     }
 }
@@ -287,7 +288,7 @@ fn two_containers_on_one_volume_cannot_both_serve_and_neither_is_told_to_kill_it
     assert!(try_put(&server.http, "a"));
 }
 
-/// Creates the directory of a stopped server with one row.
+/// Creates a data directory containing one row, and stops its server.
 fn stopped(root: &Path, name: &str) -> PathBuf {
     let dir = root.join(name);
     let server = Server::solo(&dir);
@@ -321,7 +322,7 @@ fn the_doctor_tells_when_files_of_two_directories_are_mixed_and_no_server_starts
 fn a_flipped_bit_in_a_format_number_is_told_as_damage() {
     let root = tempfile::tempdir().unwrap();
     let original = stopped(root.path(), "db");
-    // The position of the format version in each file.
+    // The offset of the format version in each file.
     let files = [
         ("skein.id", "skein-directory ".len()),
         ("catalog", "skein-catalog ".len()),

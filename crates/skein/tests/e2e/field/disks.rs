@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Enough rows to have some in each cohort.
+/// Enough rows to populate every cohort.
 const ROWS: usize = 24;
 /// Longer than any test, in milliseconds.
 const FOR_EVER: i64 = 3_600_000;
@@ -26,7 +26,7 @@ fn faults() -> &'static PathBuf {
     BUILT.get_or_init(|| {
         let library = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("faults.so");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/field/faults.c");
-        // The Rust compiler uses `cc` for linking, so it exists.
+        // `cc` must be installed, because rustc uses it for linking.
         let mut cc = Command::new("cc");
         let built = cc.args(["-O1", "-shared", "-fPIC", "-o"]).arg(&library).args([source, "-ldl"]).output();
         let built = built.unwrap();
@@ -42,7 +42,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// Starts a cell with this number of cohorts, and waits until each has its preferred leader.
+    /// Starts a cell with `cohorts` cohorts, and waits until each has its preferred leader.
     pub fn start(cohorts: usize) -> Cell {
         Cell::start_with(cohorts, &[])
     }
@@ -80,8 +80,8 @@ impl Cell {
         Cell { ground, peers }
     }
 
-    /// Makes each sync of a peer's disk take this number of milliseconds or, if negative, fail with
-    /// this error number.
+    /// Makes every sync on a peer's disk take `fault` milliseconds. A negative value instead makes
+    /// syncs fail with the corresponding errno.
     fn spoil(&self, peer: &Peer, fault: i64) {
         self.spoil_below(peer, fault, Path::new("/"));
     }
@@ -93,7 +93,7 @@ impl Cell {
         std::fs::rename(new, self.ground.path(peer.host).with_extension("disk")).unwrap();
     }
 
-    /// Sets the clock of a peer's machine back, as if it had been paused for this time.
+    /// Sets a peer's clock back by `by`, as if its machine had been paused.
     fn hold_clocks_back(&self, peer: &Peer, by: Duration) {
         // Write in place, because the process has mapped the file.
         let clock = OpenOptions::new().write(true).open(self.ground.path(peer.host).with_extension("clock"));
@@ -104,7 +104,8 @@ impl Cell {
         std::fs::remove_file(self.ground.path(peer.host).with_extension("disk")).unwrap();
     }
 
-    /// Returns the leader of the only cohort or, with several, of the catalog; and another peer.
+    /// Returns a leader and one other peer. The leader is the cohort's if there is only one cohort,
+    /// and the catalog's otherwise.
     fn leader(&self) -> (&Peer, &Peer) {
         let status = self.peers[0].status();
         let one = status["cohorts"].as_array().unwrap().len() == 1;
@@ -151,8 +152,7 @@ pub fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
             })
             .collect();
         {
-            // This also ends the writers after a panic. Otherwise the scope would wait for them
-            // forever.
+            // Stop the writers even on a panic, or the scope would wait for them forever.
             let _end = End(&done);
             meanwhile();
         }
@@ -160,7 +160,7 @@ pub fn while_writing(peer: &Peer, meanwhile: impl FnOnce()) -> Duration {
     })
 }
 
-/// Waits until a host leads nothing, and returns how long that took.
+/// Waits until a host no longer leads any group, and returns the elapsed time.
 fn steps_aside(host: &str, asked: &Peer) -> Duration {
     let began = Instant::now();
     within(|| (led(host, asked) == 0).then_some(began.elapsed()))
@@ -252,7 +252,7 @@ fn a_slow_disk_costs_its_peer_the_leadership_and_not_the_cell_its_speed() {
         let took = steps_aside(leader.host, other);
         assert_latency(took, Duration::from_secs(5));
     });
-    // On a busy machine, a write may take long enough to count as hanging for a moment.
+    // On a busy machine, a slow write may briefly be reported as hung.
     within(|| (ready(leader).0 == 200).then_some(()));
     leader.server.raises("disk-slow");
     // The peer does not regain leadership, and no write waits for its disk.
@@ -297,7 +297,7 @@ fn a_disk_that_fails_costs_its_peer_the_leadership_of_all_cohorts() {
 struct SmallDrive(PathBuf);
 
 impl SmallDrive {
-    /// Mounts the file system. The error says why this process cannot.
+    /// Mounts the file system, or returns the reason that it cannot be mounted.
     fn mount(at: PathBuf) -> Result<SmallDrive, String> {
         std::fs::create_dir(&at).unwrap();
         let mut mount = Command::new("mount");
@@ -329,7 +329,7 @@ fn a_full_drive_costs_its_peer_the_leadership_of_all_cohorts() {
     let (leader, other) = cell.leader();
     let longest = while_writing(other, || {
         let filler = std::fs::File::create(cell.ground.dir(leader.host).join("filler")).unwrap();
-        // This ends when the disk is full.
+        // The copy stops when the disk is full.
         let _ = std::io::copy(&mut std::io::repeat(7), &mut &filler);
         let took = steps_aside(leader.host, other);
         assert_latency(took, Duration::from_secs(3));
@@ -352,7 +352,7 @@ fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
     let second = ground.start_with(SECOND, Some(&first), &flags);
     within(|| (first.status()["peers"].as_array()?.len() == 2).then_some(()));
     first.put_atlas(&[&[FIRST]]);
-    // Incompressible data of 1.5 times the size of the drive.
+    // Write 1.5 times the drive's capacity in incompressible data.
     for row in 0..80u64 {
         let number = |n: u64| (row << 32 | n).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_string();
         let value: String = (0..30_000).map(number).collect();

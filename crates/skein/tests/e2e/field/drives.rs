@@ -20,7 +20,7 @@ fn drives(peer: &Peer) -> Value {
     serde_json::from_str(&peer.command(&["drive", "list", "--json"])).unwrap()
 }
 
-/// Runs the first block of commands under a heading of the guide.
+/// Runs the first command block under the given heading in the guide.
 fn follow_the_guide(heading: &str, peer: &Peer, ground: &Ground) -> String {
     let section = include_str!("../../../../../docs/operations/disks.md").split_once(heading).unwrap().1;
     let block = section.split("```").nth(1).unwrap().replace("/mnt/", ground.path("").to_str().unwrap());
@@ -55,7 +55,8 @@ fn a_single_server_replaces_a_disk_and_no_request_fails() {
     assert_eq!(peer.server.metric("skein_drive_moves_total"), 2.0);
     peer.server.kill();
 
-    // The data directory moves to another disk. Then the server starts from any of its paths.
+    // Move the data directory to another disk. The server can then be started from any of its
+    // paths.
     let new = ground.path("new");
     std::fs::rename(&a, &new).unwrap();
     assert!(said(&run(&["doctor", c.to_str().unwrap()])).contains("is no longer at"));

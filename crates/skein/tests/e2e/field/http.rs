@@ -1,4 +1,4 @@
-//! Tests of HTTP responses: they are correct, immediate, and say what to do.
+//! Tests that HTTP responses are correct, prompt and actionable.
 
 use crate::support::locked::{Locked, bearer};
 use crate::support::peers::{CELL, FIRST, Ground, Peer, SECOND, THIRD, settled, wait_for_atlas};
@@ -41,7 +41,7 @@ fn what_one_peer_acknowledged_the_others_know() {
             assert_eq!(peer.get("/flock").json()["tables"].as_object().unwrap().len(), i + 1);
         }
     }
-    // When a name moves to another table, no peer uses the old one.
+    // After a name is reassigned to another table, no peer uses the old table.
     for (i, id) in (0..6).zip([0x2001, 0x1001].into_iter().cycle()) {
         put_schema(&peers[i % 3], &format!("table t0 {{ id: {id}; }};"));
         let found = peers[(i + 1) % 3].get("/t0/a").status;
@@ -239,8 +239,8 @@ fn a_browser_gets_a_page_and_a_program_a_problem() {
     assert!(!ask(&table.solo.server.http, "GET", "/", &hostile, b"").text().contains("<script>"));
 }
 
-/// Starts nginx with its default settings as a proxy for a data port, at `/` and below a folder.
-/// `None` if it is not installed.
+/// Starts nginx with default settings, proxying to a data port both at `/` and under a path prefix.
+/// Returns `None` if nginx is not installed.
 pub fn nginx(dir: &std::path::Path, behind: &str) -> Option<(Process, String)> {
     let locations = format!(
         "location / {{ proxy_pass http://{behind}; }} location /some/folder/ {{ proxy_pass http://{behind}/; }}"

@@ -43,7 +43,7 @@ impl Place {
         command
     }
 
-    /// Imports until the table has at least this number of rows, then interrupts the import.
+    /// Imports until the table has at least `rows` rows, then interrupts the import.
     fn import_some(&self, rows: usize) {
         let mut child = self.import().stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         within(|| (rows <= self.rows()).then_some(()));
@@ -188,7 +188,7 @@ fn after_rows_were_deleted_the_user_says_whether_to_write_them_again() {
     let rest = place.import().arg("--resume-late").output().unwrap();
     assert_eq!(code(&rest), 0, "{}", said(&rest));
     assert!(said(&rest).contains("importing only the rest, although row"), "{}", said(&rest));
-    // The last batch may have been in flight. Then it is written a second time.
+    // If the last batch was in flight, it is written a second time.
     assert!((ROWS - deleted..ROWS - deleted + 2).contains(&place.rows()));
     let all = place.import().output().unwrap();
     assert_eq!((code(&all), place.rows()), (0, ROWS), "{}", said(&all));
@@ -235,7 +235,7 @@ fn an_import_asks_also_when_others_loaded_some_of_the_deleted_rows_again() {
     write(
         written.keys().map(|key| serde_json::json!({"table": "0x1", "key": key, "op": "delete"})).collect(),
     );
-    // Write the last rows again, including the one by which the import checks its progress.
+    // Rewrite the last rows, including the row that the import uses to verify its progress.
     let put = |(key, value)| serde_json::json!({"table": "0x1", "key": key, "op": "update", "value": value});
     let mut last: Vec<_> = written.iter().collect();
     last.sort_by_key(|(key, _)| key.parse::<usize>().unwrap());
@@ -290,8 +290,8 @@ fn a_corrected_file_is_imported_at_the_second_try() {
     let done = run(&import);
     assert_eq!((code(&done), rows(&place.addr, "0x3").len()), (0, 2), "{}", said(&done));
 
-    // The error is so far into the file that the rows before it are imported. Its correction
-    // changes neither the length nor the ends of the file.
+    // The error is far enough into the file for the preceding rows to be imported. Fixing it leaves
+    // the file's length, beginning and end unchanged.
     let lines = |quote: &str| {
         let row = |n: usize| format!("{n},{}Bob{}\n", if n == 100_000 { quote } else { "_" }, "x".repeat(20));
         format!("id,name\n{}", (0..200_000).map(row).collect::<String>())

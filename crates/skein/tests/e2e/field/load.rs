@@ -11,7 +11,8 @@ fn writes_behind_one_that_hangs_are_refused_and_were_never_written() {
     assert!((0..5).any(|_| write_without_followers()), "the leader never proposed the first write");
 }
 
-/// Returns false if the leader has stepped down before the first write. All checks apply then, too.
+/// Returns false if the leader stepped down before the first write. All checks still apply in that
+/// case.
 fn write_without_followers() -> bool {
     let ground = Ground::new();
     let flags = ["--request-timeout", "3s"];
@@ -52,7 +53,7 @@ fn write_without_followers() -> bool {
         assert!(is_refused, "{key}: {response:?}");
     }
 
-    // Once the cell works again, the rejected writes are absent.
+    // After the cell recovers, the rejected writes are absent.
     let _back: Vec<Peer> = others.into_iter().map(|host| ground.start(host, Some(&leader))).collect();
     let read = |key: &str| {
         within(|| {

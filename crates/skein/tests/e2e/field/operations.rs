@@ -33,7 +33,7 @@ fn growing_from_three_peers_to_five_explains_itself_and_keeps_the_copies() {
     let first = ground.start(FIRST, None);
     let _two = [SECOND, THIRD].map(|host| ground.start(host, Some(&first)));
     until_known(&first, 3);
-    // A first atlas moves nothing, so it needs no confirmation.
+    // The initial atlas moves no data, so it needs no confirmation.
     let hosts = [FIRST, SECOND, THIRD].join(",");
     let (code, text) = within(|| {
         // The other peers may not have joined yet.
@@ -169,7 +169,7 @@ fn peers_that_are_stopped_one_after_the_other_end_soon() {
     took.into_iter().for_each(|(_, took)| assert_latency(took, Duration::from_secs(4)));
 }
 
-/// Tries to write a row, and waits for the response or the end of the connection.
+/// Attempts to write a row, and waits until the server responds or closes the connection.
 fn write_if_possible(address: &str, row: usize) {
     if let Ok(mut connection) = Connection::try_open(address, Duration::from_secs(10)) {
         let request = [&head("PUT", &format!("/table/0x1?key={row}"), &[], b"1"), &b"1"[..]].concat();
@@ -186,7 +186,7 @@ fn addresses_need_no_http_and_the_wrong_port_names_the_right_one() {
     let port = |addr: &str| addr.rsplit(':').next().unwrap().to_owned();
     let admin = port(&server.admin);
     let right: [&[&str]; 5] = [
-        // The admin port serves rows, too, for the console.
+        // The admin port also serves rows, for use by the console.
         &["export", "--table", "0x1", "--url", &server.admin],
         &["status", "--admin-url", &server.admin],
         &["status", "--url", &format!(":{admin}")],

@@ -1,4 +1,4 @@
-//! A group of two cells in network namespaces, with TLS and tokens.
+//! Tests of a two-cell replication group in network namespaces, with TLS and tokens.
 
 use crate::field::http::nginx;
 use crate::support::nets::Nets;
@@ -50,7 +50,7 @@ impl Region<'_> {
         printed(self.run(words))
     }
 
-    /// Waits until the output of a command, or its error, contains a text.
+    /// Waits until a command's output or error message contains `text`.
     fn comes_to_say(&self, words: &[&str], text: &str) {
         within(|| said(&self.run(words).unwrap()).contains(text).then_some(()));
     }

@@ -8,7 +8,7 @@ use skein_testkit::or_skip;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Time limit for freeing the space, counted from the end of the retention.
+/// The time allowed for reclaiming space after the retention period ends.
 const FREED_WITHIN: Duration = Duration::from_secs(120);
 
 fn put_schema(server: &Server, text: &str) {
@@ -43,7 +43,7 @@ fn put(server: &Server, path: &str) {
     assert_eq!(reply.status, 200, "{reply:?}");
 }
 
-/// The size of all files below a directory, in bytes.
+/// The total size of all files under a directory, in bytes.
 fn disk_use(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
@@ -137,7 +137,7 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
     put_schema(&peers[0], "table t { id: 3; };");
     (0..6).for_each(|n| batch(&peers[0], n * 1000..(n + 1) * 1000, "update"));
     (0..6).for_each(|n| batch(&peers[0], n * 1000..(n + 1) * 1000, "delete"));
-    // By default, the history since yesterday stays readable. So the command frees nothing and says
+    // By default, history back to yesterday is retained, so the command frees nothing and explains
     // why.
     let output = run(&[&["table", "reclaim", "t"], &admin[..]].concat());
     assert_eq!(output.status.code(), Some(0), "{}", said(&output));
@@ -158,8 +158,8 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
         let output: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(output["peers"].as_array().unwrap().len(), 3, "{output}");
         assert_eq!(output["running"], false, "{output}");
-        // A new leader does not raise the horizon for a minute, to protect scans that it does not
-        // know. And a peer may learn the new horizon just after it was asked.
+        // A new leader waits a minute before advancing the horizon, to protect scans that it is
+        // unaware of. A peer may also learn the new horizon just after receiving the request.
         if output["readableBytes"] == 0 && output["leftBytes"] == 0 {
             break;
         }

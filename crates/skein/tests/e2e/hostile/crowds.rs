@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Number of idle connections. Both sides need a file descriptor for each.
 const IDLE: usize = 2000;
 
-/// Raises the limit of open files for this process and its children.
+/// Raises the open file limit for this process and its children.
 pub(crate) fn allow_open_files(count: u64) {
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < count) {
@@ -44,7 +44,7 @@ fn two_thousand_idle_connections_cost_little_and_disturb_nobody() {
     assert_eq!((read.status, read.number("value-txclock")), (200, time));
     let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < 64 << 20, "{} KiB for each connection", grown / IDLE as u64 / 1024);
-    // All of them are still served when they continue.
+    // All of these clients are still served when they resume.
     let reply = idle[3].ask("GET", "/table/0x1?key=a", &[], b"");
     assert_eq!(reply.number("value-txclock"), time);
     // Use the last connection with an incomplete head: the first ones may have timed out.
@@ -90,14 +90,15 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
                     assert!(1 <= reply.number("retry-after"));
                     turned_away += 1;
                 }
-                // Incomplete, or too slow if sending to the others took long.
+                // The request is incomplete, or has timed out if sending on the other connections
+                // took too long.
                 other => assert!(matches!(other, 400 | 408), "{reply:?}"),
             }
         }
     }
     assert!(0 < turned_away);
     drop(senders);
-    // Once they have disconnected, memory is available again.
+    // The memory is released once the clients disconnect.
     crate::support::within(|| {
         let big =
             ask(&server.http, "PUT", "/table/0x1?key=a", &[("Content-Type", "a/b")], &vec![b'1'; 4 << 20]);
@@ -112,8 +113,8 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
 fn clients_that_are_too_slow_are_cut() {
     let table = Table::new();
     let addr = &table.solo.server.http;
-    // A head that stops, one that continues very slowly, and a body that stops. They run in
-    // parallel, because the timeouts take a while.
+    // Three cases: stalled headers, trickled headers and a stalled body. They run in parallel,
+    // because the timeouts are long.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut stopped = Connection::open(addr);

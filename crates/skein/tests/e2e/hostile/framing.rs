@@ -4,8 +4,8 @@ use crate::hostile::unharmed;
 use crate::support::shared::{Table, problem, problem_saying};
 use crate::support::wire::{Connection, Reply, head, say};
 
-/// A request hidden in the body of another one. A response of 200 to it would mean that the server
-/// took a body for a request.
+/// A request smuggled in the body of another request. A 200 response to it would mean that the
+/// server parsed the body as a request.
 fn smuggled(table: &Table) -> String {
     format!("PUT {} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n1", table.row("smuggled"))
 }
@@ -151,7 +151,7 @@ fn a_length_beside_chunks_is_no_way_in() {
             let request =
                 format!("PUT {} HTTP/{version}\r\nHost: x\r\n{headers}\r\n{body}", table.row("other"));
             let replies = answers(&table, request.as_bytes());
-            // A proxy may have used the `Content-Length`. So the server must not respond to the
+            // A proxy may have relied on `Content-Length`, so the server must not respond to the
             // bytes that follow.
             assert!(replies.len() <= 1, "HTTP/{version} {headers:?}: {replies:?}");
             assert_eq!(table.get("smuggled").status, 404, "HTTP/{version} {headers:?}");

@@ -1,10 +1,10 @@
-//! Tests with random faults in requests: the server must respond correctly to each of them.
+//! Tests that the server responds correctly to randomly mutated requests.
 
 use crate::hostile::sound;
 use crate::support::Server;
 use crate::support::wire::{Connection, ask};
 
-/// A small pseudorandom generator with the same sequence in every run.
+/// A small, deterministic pseudorandom number generator.
 struct Rng(u64);
 
 impl Rng {
@@ -25,7 +25,7 @@ const SOUND: [&str; 8] = [
     "GET /table/0x1 HTTP/1.1\r\nHost: x\r\nAccept: application/x-ndjson;q=0.5, */*\r\nExpect: 100-continue\r\n\r\n",
 ];
 
-/// Damages a request in a few places.
+/// Applies a few random mutations to a request.
 fn mutate(rng: &mut Rng, sound: &str) -> Vec<u8> {
     let mut bytes = sound.as_bytes().to_vec();
     for _ in 0..=rng.next(3) {

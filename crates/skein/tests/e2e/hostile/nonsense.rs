@@ -4,7 +4,7 @@ use crate::hostile::unharmed;
 use crate::support::shared::{Table, problem, problem_saying};
 use crate::support::wire::{Connection, ask, head, say};
 
-/// Formats a request with these bytes as target and headers.
+/// Builds a request from raw target and header bytes.
 fn raw(method: &str, target: &[u8], headers: &[u8], body: &[u8]) -> Vec<u8> {
     let mut request = format!("{method} ").into_bytes();
     request.extend_from_slice(target);
@@ -57,7 +57,7 @@ fn what_is_no_request_is_a_400_or_cut() {
         let reply = say(addr, cut.as_bytes());
         assert!(reply.as_ref().is_none_or(|r| r.status == 400), "{cut:?}: {reply:?}");
     }
-    // An authority is a valid request target, but the server has nothing there.
+    // The authority form is a valid request target, but it matches no resource.
     for request in ["GET nonsense HTTP/1.1\r\n\r\n", "CONNECT db.example:7070 HTTP/1.1\r\n\r\n"] {
         problem(&say(addr, request.as_bytes()).unwrap(), 404, "not-found");
     }
@@ -192,11 +192,11 @@ fn the_older_and_the_longer_forms_of_requests_work() {
         assert_eq!((reply.status, reply.text()), (200, "1"), "{request}");
         assert!(connection.ends(), "{request}");
     }
-    // A client may close its sending side after the request.
+    // A client may half-close the connection after sending its request.
     for request in [head("GET", &table.row("a"), &[], b""), head("GET", &table.path(), &[], b"")] {
         assert_eq!(say(addr, &request).unwrap().status, 200);
     }
-    // A scan over HTTP/1.0 has no chunks. The end of the connection marks the end of the table.
+    // HTTP/1.0 has no chunked encoding, so the server ends a scan by closing the connection.
     let mut connection = Connection::open(addr);
     connection.send(format!("GET {}?limit=9 HTTP/1.0\r\n\r\n", table.path()).as_bytes()).unwrap();
     assert_eq!(connection.reply_to("GET").unwrap().json()[0]["key"], "a");

@@ -1,4 +1,5 @@
-//! Neither unauthenticated clients nor one user can take the memory or the connections of others.
+//! Tests that neither unauthenticated clients nor a single user can starve others of memory or
+//! connections.
 //!
 //! The servers have the smallest budget, which leaves 64 MiB for requests.
 
@@ -16,7 +17,7 @@ const ADMIN_CONNECTIONS: usize = 256;
 fn flood(addr: &str, count: usize, bytes: &[u8]) -> Vec<Connection> {
     let open = |_| {
         let mut connection = Connection::open(addr);
-        // The server may have closed it already.
+        // The server may already have closed the connection.
         let _ = connection.send(bytes);
         connection
     };
@@ -55,7 +56,7 @@ fn unauthenticated_clients_take_no_memory_from_users_and_do_not_block_tls() {
     for (count, bytes) in [(10, &compressed[..]), (600, long_head.as_bytes()), (1100, &handshake)] {
         let connect = || runtime.block_on(connector.connect(&cell.server.http)).unwrap();
         let earlier = connect();
-        // The server may learn of the end of that handshake later than the client.
+        // The handshake may complete later on the server than on the client.
         assert_served(&cell, &user, 1);
         let _attack = flood(&cell.server.http, count, bytes);
         for mut stream in [connect(), earlier] {
@@ -178,7 +179,7 @@ fn keys_and_small_values_do_not_keep_their_large_neighbours_in_memory() {
     server.stop();
 
     let server = crate::support::Server::start(&["--solo"], dir.path());
-    // This reads every block, but keeps none.
+    // Counting reads every block without retaining any.
     request(&server, "GET", "/table/1?count", b"");
     let before = server.peak_bytes();
     assert_eq!(request(&server, "GET", "/table/1?keys", b"").json().as_array().unwrap().len(), 2 * ROWS);

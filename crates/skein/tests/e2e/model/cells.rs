@@ -1,4 +1,5 @@
-//! The real system: a cell with users, tables and an app, and a second cell that copies one table.
+//! The system under test: a cell with users, tables and an app, and a second cell that replicates
+//! one table.
 
 use super::reference::{BRIEF_SECONDS, Table};
 use crate::support::start::own_loopback;
@@ -21,7 +22,7 @@ pub struct Cells {
     pub main: Server,
     pub copy: Server,
     pub scratch: tempfile::TempDir,
-    /// The values of `Authorization`, by user.
+    /// Each user's `Authorization` header value.
     tokens: Vec<(&'static str, String)>,
     /// A persistent connection to the main cell's data port. Without it, a long run would exhaust
     /// the ports.
@@ -78,7 +79,7 @@ impl Cells {
         cells
     }
 
-    /// The document of a group in which the main cell writes this table.
+    /// A group document that makes the main cell the writer for `table`.
     pub fn group(&self, table: &str) -> String {
         let cell = |id, server: &Server| json!({"cell": id, "at": [server.url()]});
         let cells = json!({"main": cell("0xA1", &self.main), "copy": cell("0xA2", &self.copy)});
@@ -94,7 +95,7 @@ impl Cells {
         self.tokens.iter().find(|(name, _)| *name == user).map_or("", |(_, token)| token)
     }
 
-    /// Sends a request to the main cell until it has an outcome.
+    /// Retries a request to the main cell until its outcome is known.
     pub fn send(
         &mut self,
         user: &str,
@@ -135,7 +136,7 @@ impl Cells {
 
     /// Runs a command as `root`, in the scratch directory.
     pub fn command(&mut self, words: &[&str]) -> Output {
-        // The server closes a connection that is idle for long.
+        // The server closes connections that stay idle too long.
         self.connection = None;
         let mut command = skein();
         command.args(words).current_dir(self.scratch.path());
@@ -161,7 +162,7 @@ impl Cells {
         stream.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
         stream.write_all(&head("GET", &target, &[("Authorization", &token)], b"")).unwrap();
         let mut rows = Vec::new();
-        // Chunks have whole lines, so the other lines are headers and the sizes of chunks.
+        // Chunks contain whole lines, so all other lines are headers or chunk sizes.
         for line in BufReader::new(stream).lines().map(Result::unwrap).filter(|line| line.starts_with('{')) {
             let line: Value = serde_json::from_str(&line).unwrap();
             match line["closed"].as_u64() {

@@ -1,4 +1,4 @@
-//! The reference model: what the documentation says about rows, over a `BTreeMap`. It shares no
+//! The reference model, which implements the documented row semantics on a `BTreeMap`. It shares no
 //! code with the server.
 //!
 //! The model has no clock. It takes the timestamps of writes and reads from the responses. If a
@@ -21,7 +21,7 @@ pub enum Table {
     Brief,
     /// Has indexes, compression and a trigger, and is replicated to a second cell.
     Shared,
-    /// Is kept in memory.
+    /// An in-memory table.
     Cache,
 }
 
@@ -64,7 +64,7 @@ impl Body {
     }
 }
 
-/// The header `Expires-In`.
+/// The `Expires-In` header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ttl {
     Unset,
@@ -94,12 +94,12 @@ pub struct Op {
     pub ttl: Ttl,
 }
 
-/// A value expires at some time from `earliest` to `latest`.
+/// Bounds on a value's expiry time, from `earliest` to `latest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expiry {
     pub earliest: u64,
     pub latest: u64,
-    /// The seconds of a sliding TTL.
+    /// The sliding TTL, in seconds.
     pub idle: Option<u64>,
 }
 
@@ -108,7 +108,7 @@ impl Expiry {
         Expiry { earliest: time, latest: time, idle: None }
     }
 
-    /// A sliding TTL that was last used between these times.
+    /// The expiry bounds for a sliding TTL, given a last access between `from` and `to`.
     fn sliding(seconds: u64, from: u64, to: u64) -> Expiry {
         let period = seconds * SECOND * 3 / 2;
         Expiry { earliest: from + period, latest: to + period, idle: Some(seconds) }
@@ -119,7 +119,7 @@ impl Expiry {
 #[derive(Debug, Clone)]
 pub struct Row {
     pub body: Body,
-    /// `None` until a scan shows it.
+    /// The version's timestamp, or `None` until a scan reveals it.
     pub time: Option<u64>,
     pub author: &'static str,
     pub expiry: Rc<Cell<Option<Expiry>>>,
@@ -142,7 +142,7 @@ impl Row {
         self.expiry.get()?.idle
     }
 
-    /// The columns of the table in the documentation that apply to this row.
+    /// This row's properties, named after the columns of the table in the documentation.
     pub fn properties(&self, table: Table) -> impl Iterator<Item = &'static str> + use<> {
         let is_json = self.body.json().is_some();
         let has = [
@@ -174,8 +174,8 @@ impl Model {
         self.rows.iter().filter(move |(key, row)| key.0 == table && row.may_be_live(at))
     }
 
-    /// The rows after a transaction that commits at `at`, or the status of its rejection. Its step
-    /// has begun at `began`.
+    /// Returns the rows after a transaction commits at `at`, or the HTTP status if it is rejected.
+    /// `began` is the start time of the step.
     pub fn after(&self, ops: &[Op], author: &'static str, began: u64, at: u64) -> Result<Rows, u16> {
         let old = |key: &Key| self.rows.get(key).filter(|row| row.may_be_live(at));
         if 1 < ops.len() && ops.iter().any(|op| op.key.0 == Table::Cache) {
@@ -228,7 +228,7 @@ impl Model {
         if ops.iter().any(is_duplicate) { Err(409) } else { Ok(rows) }
     }
 
-    /// Records that a client has read a row at `at`, and had the response by `done`.
+    /// Records that a client read a row at `at` and received the response by `done`.
     pub fn used(&mut self, key: &Key, at: u64, done: u64) {
         let Some(row) = self.rows.get(key).filter(|row| row.may_be_live(at)) else { return };
         if let Some(old @ Expiry { idle: Some(seconds), .. }) = row.expiry.get()
@@ -241,7 +241,8 @@ impl Model {
         }
     }
 
-    /// Returns a table to `old`, between the times `now` and `done`. Returns the number of writes.
+    /// Rewinds a table to the state `old`, at some time between `now` and `done`. Returns the
+    /// number of writes.
     pub fn rewind(&mut self, table: Table, old: &Rows, now: u64, done: u64) -> usize {
         let present: Rows = self.live(table, now).map(|(key, row)| (*key, row.clone())).collect();
         let keys: std::collections::BTreeSet<&Key> = old.keys().chain(present.keys()).collect();
@@ -265,7 +266,7 @@ impl Model {
         writes
     }
 
-    /// Writes all rows of a table again, as an import of its export does.
+    /// Rewrites every row in a table, modelling an export followed by an import.
     pub fn import(&mut self, table: Table) {
         for (_, row) in self.rows.iter_mut().filter(|(key, _)| key.0 == table) {
             *row = Row::new(row.body.clone(), None, "root", row.expiry.get());

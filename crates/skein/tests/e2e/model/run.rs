@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The pairs of an operation and a property that have been tested together.
+/// The (operation, property) pairs covered so far.
 pub type Coverage = BTreeSet<(&'static str, &'static str)>;
 
 const TEXT: &str = "text/plain";
@@ -27,7 +27,7 @@ pub struct Run {
     pub coverage: Coverage,
 }
 
-/// The fields that a scan has for a value.
+/// The fields that a scan returns for a value.
 fn shown(body: &Body) -> Value {
     match body {
         Body::Json { .. } => json!({"value": body.json()}),
@@ -40,7 +40,7 @@ fn shown(body: &Body) -> Value {
     }
 }
 
-/// Compares a row of a response with the model's, and narrows the latter's bounds.
+/// Compares a returned row with the model, and narrows the model's bounds.
 fn compare_row(key: &Key, row: &mut Row, found: &Value, is_copy: bool) -> Result<(), String> {
     let mut expected = shown(&row.body);
     expected["key"] = json!(format!("k{}", key.1));
@@ -63,7 +63,7 @@ fn compare_row(key: &Key, row: &mut Row, found: &Value, is_copy: bool) -> Result
     Ok(())
 }
 
-/// Compares a scan with those `rows` that it `selects`. Removes the rows that have expired.
+/// Compares a scan result with the `rows` that match `selects`, and removes expired rows.
 fn compare_scan(
     rows: &mut Rows,
     selects: impl Fn(&Key, &Row) -> bool,
@@ -426,7 +426,7 @@ impl Run {
                         .for_each(|expiry| found["expires"] = json!(expiry.latest));
                     compare_row(&key, row, &found, false).unwrap_or_else(|difference| panic!("{difference}"));
                 }
-                // The deletion of an expired row may still be to come.
+                // An expired row may not have been deleted yet.
                 None => assert!(
                     found["value"].is_null() || found["expires"].as_u64().is_some_and(|it| it <= closed),
                     "{found}"

@@ -11,14 +11,14 @@ const HOUR: u64 = 3600;
 /// Every step is valid in every state, so that any subsequence can be run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// A request about one row, by this user.
+    /// A single-row write by the given user.
     Write(Op, &'static str),
     Batch(Vec<Op>, &'static str),
     Get(Key),
     BatchRead(Vec<Key>),
     /// Scans a table as it was this many scans ago.
     ReadPast(Table, usize),
-    /// Deletes the keys from the first up to, but not including, the second.
+    /// Deletes a half-open key range.
     DeleteRange(Table, u8, u8),
     Rewind(Table, usize),
     /// Resumes the table's watch, and compares what it has delivered so far.
@@ -129,7 +129,8 @@ pub fn draw(seed: u64, count: u32) -> Vec<Step> {
     (0..count).map(|serial| dice.step(serial)).collect()
 }
 
-/// Applies every operation to rows with every property. Random sequences take long to do that.
+/// Applies every operation to rows with every property. Random sequences would take a long time to
+/// reach the same coverage.
 pub fn tour() -> Vec<Step> {
     use Table::{Brief, Cache, Docs, Shared};
     let json = Body::Json { n: 0, tag: 0, email: Some(0), padded: true };

@@ -1,11 +1,11 @@
-//! A wall clock that a test can move. libfaketime leaves the monotonic clock alone.
+//! An adjustable wall clock for tests. libfaketime does not affect the monotonic clock.
 
 use super::start::{Refused, Starting};
 use super::{Server, skein};
 use skein_testkit::skip;
 use std::path::{Path, PathBuf};
 
-/// The path of the library. If it is missing, prints that and returns `None`.
+/// Locates libfaketime. Prints a notice and returns `None` if it is missing.
 fn faketime() -> Option<PathBuf> {
     let named = std::env::var_os("FAKETIME_LIB").map(PathBuf::from);
     let usual = ["x86_64-linux-gnu", "aarch64-linux-gnu"]

@@ -1,4 +1,4 @@
-//! A server that requires users.
+//! A test server that requires authentication.
 
 use super::wire::{Reply, ask};
 use super::{Server, skein};
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 pub struct Locked {
     /// The server.
     pub server: Server,
-    /// Its data directory.
+    /// The data directory.
     pub dir: PathBuf,
     /// The token of a user with all permissions.
     pub root: String,
@@ -16,7 +16,7 @@ pub struct Locked {
 }
 
 impl Locked {
-    /// The value of a metric, as the first user sees it.
+    /// Fetches a metric value, authenticating as the first user.
     pub fn metric(&self, name: &str) -> f64 {
         let metrics = self.admin(&self.root, "GET", "/metrics", "");
         metrics.text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
@@ -68,7 +68,7 @@ impl Locked {
     }
 }
 
-/// The value of `Authorization` for a token.
+/// The `Authorization` header value for a token.
 pub fn bearer(token: &str) -> String {
     format!("Bearer {token}")
 }

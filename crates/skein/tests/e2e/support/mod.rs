@@ -1,4 +1,5 @@
-//! Test helpers: the binary under test, servers that end with the test, and a small HTTP client.
+//! Test helpers: the binary under test, servers that stop when the test ends, and a small HTTP
+//! client.
 
 pub mod clock;
 pub mod locked;
@@ -18,17 +19,18 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Timeout that only a hang exceeds.
+/// A generous timeout that should expire only if something hangs.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Returns the binary under test, without settings from the environment.
-/// `SKEIN_BINARY` is the absolute path of another build, such as an optimised one for a long run.
+/// Returns a command for the binary under test, ignoring settings in the environment. Set
+/// `SKEIN_BINARY` to an absolute path to use another build, such as an optimised build for long
+/// runs.
 pub fn skein() -> Command {
     let binary = std::env::var_os("SKEIN_BINARY").unwrap_or(env!("CARGO_BIN_EXE_skein").into());
     without_settings(Command::new(binary))
 }
 
-/// The binary `skein-tools`, which `cargo test --workspace` builds beside `skein`.
+/// The `skein-tools` binary, which `cargo test --workspace` builds alongside `skein`.
 pub fn tools() -> Command {
     let path = std::path::Path::new(env!("CARGO_BIN_EXE_skein")).with_file_name("skein-tools");
     assert!(path.exists(), "this test needs skein-tools; run it with cargo test --workspace");
@@ -80,7 +82,7 @@ pub struct Server {
     pub http: String,
     /// Address of the admin port.
     pub admin: String,
-    /// Address for connections of peers. Empty if there is none.
+    /// The address for peer connections, or an empty string if there is none.
     pub peer: String,
 }
 
@@ -105,8 +107,8 @@ impl Server {
         format!("http://{}", self.admin)
     }
 
-    /// The value of a metric, which `name` gives with its labels. A counter does not exist until it
-    /// is incremented.
+    /// Returns a metric value. `name` includes any labels. A counter does not exist until it is
+    /// first incremented.
     pub fn metric(&self, name: &str) -> f64 {
         let metrics = get(&self.admin, "/metrics").body;
         match metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')) {
@@ -116,13 +118,13 @@ impl Server {
         }
     }
 
-    /// Waits until this peer has an alert.
+    /// Waits until this peer raises the given alert.
     #[track_caller]
     pub fn raises(&self, alert: &str) {
         within(|| self.has_alert(alert).then_some(()));
     }
 
-    /// Waits until this peer no longer has an alert.
+    /// Waits until the given alert clears on this peer.
     #[track_caller]
     pub fn clears(&self, alert: &str) {
         within(|| (!self.has_alert(alert)).then_some(()));
@@ -152,7 +154,7 @@ impl Server {
         self.memory("VmHWM:")
     }
 
-    /// The resident part of the program's files, in bytes.
+    /// The resident size of the program's mapped files, in bytes.
     pub fn program_bytes(&self) -> u64 {
         self.memory("RssFile:")
     }
@@ -187,7 +189,7 @@ impl Server {
         within(|| self.process.0.try_wait().unwrap())
     }
 
-    /// Kills the process, which simulates a crash.
+    /// Kills the process to simulate a crash.
     pub fn kill(mut self) {
         self.process.0.kill().unwrap();
         self.process.0.wait().unwrap();

@@ -3,12 +3,12 @@
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Number of instances in this process, whose tests run in parallel.
+/// Counts the instances created in this process, since tests run in parallel.
 static MADE: AtomicU32 = AtomicU32::new(0);
 
 /// A namespace for each peer, and the bridge. Removed when dropped.
 pub struct Nets {
-    /// Process ID and instance, as part of each name.
+    /// The process ID and instance number, included in every name.
     tag: String,
     subnet: u32,
     peers: usize,
@@ -23,7 +23,7 @@ fn ip(args: &str) -> Result<(), String> {
 }
 
 impl Nets {
-    /// Creates the namespaces. The error says why that is not possible.
+    /// Creates the namespaces, or returns the reason that they cannot be created.
     pub fn new(peers: usize) -> Result<Nets, String> {
         let (process, number) = (std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let subnet = (process + 125 * number) % 250;
@@ -56,14 +56,14 @@ impl Nets {
         format!("skv{}-{peer}", self.tag)
     }
 
-    /// The IP address of a peer, or of the bridge if the number is not that of a peer.
+    /// A peer's IP address, or the bridge's address if `peer` is out of range.
     pub fn address(&self, peer: usize) -> String {
         let host = if peer < self.peers { peer + 2 } else { 1 };
         format!("10.213.{}.{host}", self.subnet)
     }
 
-    /// A command that runs another one, given as its arguments, in the namespace of a peer. It
-    /// keeps its process ID.
+    /// Returns a wrapper command that runs its arguments in a peer's namespace, under the same
+    /// process ID.
     pub fn within(&self, peer: usize) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name(peer)]);
@@ -75,7 +75,8 @@ impl Nets {
         ip(&format!("link set {} {}", self.link(peer), if cut { "down" } else { "up" })).unwrap();
     }
 
-    /// Drops all packets from `from` to `to`, but none in the other direction; or stops doing so.
+    /// Starts or stops dropping all packets from `from` to `to`. The reverse direction is
+    /// unaffected.
     pub fn lose(&self, from: usize, to: usize, lose: bool) {
         let verb = if lose { "add" } else { "del" };
         ip(&format!("-n {} route {verb} blackhole {}/32", self.name(from), self.address(to))).unwrap();

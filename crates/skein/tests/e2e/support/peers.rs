@@ -31,12 +31,12 @@ impl Ground {
         Ground { root: tempfile::tempdir().unwrap() }
     }
 
-    /// The directory of a host.
+    /// A host's data directory.
     pub fn dir(&self, host: &str) -> PathBuf {
         self.root.path().join(host)
     }
 
-    /// A path for another file.
+    /// The path for an auxiliary test file.
     pub fn path(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
@@ -49,7 +49,7 @@ impl Ground {
         peers.try_into().unwrap_or_else(|_| unreachable!("there are three hosts"))
     }
 
-    /// Like [`Ground::start_three`], with one cohort and the catalog on all of them.
+    /// Like [`Ground::start_three`], but replicates one cohort and the catalog on all three peers.
     pub fn cell_of_three(&self, more: &[&str]) -> [Peer; 3] {
         let peers = self.start_three(more);
         replicate(&peers, 1);
@@ -73,7 +73,7 @@ impl Ground {
         Peer { host, server: Server::start(&flags, &self.dir(host)) }
     }
 
-    /// Like [`Ground::start_with`], with a command that runs the binary.
+    /// Like [`Ground::start_with`], but runs the binary through a custom command.
     pub fn start_as(&self, binary: Command, host: &'static str, hail: Option<&Peer>, more: &[&str]) -> Peer {
         let flags = flags(host, hail, more);
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
@@ -83,7 +83,8 @@ impl Ground {
     }
 }
 
-/// Starts each host with `start`, which gets the peer to hail. Returns when that peer knows all.
+/// Starts each host by calling `start` with the peer to hail. Returns once that peer has discovered
+/// all the others.
 pub fn start_all(hosts: &[&'static str], start: impl Fn(&'static str, Option<&Peer>) -> Peer) -> Vec<Peer> {
     let mut peers = Vec::new();
     for host in hosts {
@@ -93,7 +94,7 @@ pub fn start_all(hosts: &[&'static str], start: impl Fn(&'static str, Option<&Pe
     peers
 }
 
-/// Puts this number of cohorts on all the peers, and waits until each has the settled atlas.
+/// Replicates `cohorts` cohorts on all peers, and waits until every peer has the settled atlas.
 pub fn replicate(peers: &[Peer], cohorts: usize) {
     let hosts: Vec<&str> = peers.iter().map(|peer| peer.host).collect();
     let atlas = vec![&hosts[..]; cohorts];
@@ -149,7 +150,7 @@ impl Peer {
         ask(&self.server.admin, "GET", "/admin/status", &[], b"").json()
     }
 
-    /// Writes this many rows of 100 bytes to table 0x2, in batches of the maximum size.
+    /// Writes `rows` 100-byte rows to table 0x2, using maximum-size batches.
     pub fn load(&self, rows: usize) {
         let value = "x".repeat(98);
         let keys: Vec<usize> = (0..rows).collect();
@@ -173,7 +174,7 @@ impl Peer {
     }
 }
 
-/// The atlas of settled cohorts. The server lists the hosts in ascending order.
+/// The expected atlas once these cohorts have settled. The server lists hosts in ascending order.
 pub fn settled(cohorts: &[&[&str]]) -> Value {
     json!(
         cohorts

@@ -11,7 +11,7 @@ const TABLES: u64 = 500;
 /// The ID of table `t0`, which does not exist.
 const FIRST_TABLE: u64 = 0x1000;
 
-/// The shared server. It stops when no test uses it, so that no process remains at the end.
+/// The shared server. It stops when no test is using it, so that no process is left behind.
 pub struct Solo {
     /// The process.
     pub server: Server,
@@ -59,7 +59,7 @@ impl Solo {
     }
 }
 
-/// A table of the shared server that only one test uses.
+/// A table on the shared server, private to one test.
 pub struct Table {
     /// The server.
     pub solo: Arc<Solo>,
@@ -75,7 +75,7 @@ impl Table {
         Table { solo, number }
     }
 
-    /// The name in the schema.
+    /// The table name in the schema.
     pub fn name(&self) -> String {
         format!("t{}", self.number)
     }
@@ -90,12 +90,12 @@ impl Table {
         format!("/table/{}", self.id())
     }
 
-    /// The path of a row by the table's ID. `key` must be encoded for the query.
+    /// A row's path, addressed by table ID. `key` must be encoded as a query parameter.
     pub fn row(&self, key: &str) -> String {
         format!("{}?key={key}", self.path())
     }
 
-    /// The path of a row by the table's name. `key` must be encoded for the path.
+    /// A row's path, addressed by table name. `key` must be encoded as a path segment.
     pub fn named_row(&self, key: &str) -> String {
         format!("/{}/{key}", self.name())
     }
@@ -120,7 +120,7 @@ impl Table {
         written(&self.ask("DELETE", key, &[], ""))
     }
 
-    /// Scans the table by ID. `query` has no question mark.
+    /// Scans the table by ID. `query` must not include the leading `?`.
     pub fn scan(&self, query: &str) -> Reply {
         self.solo.get(&format!("{}?{query}", self.path()))
     }

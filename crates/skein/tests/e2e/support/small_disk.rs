@@ -15,7 +15,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts the file system. The error says why this process cannot.
+    /// Mounts the file system, or returns the reason that it cannot be mounted.
     pub fn mount() -> Result<SmallDisk, String> {
         let root = tempfile::tempdir().unwrap();
         let size = format!("size={DISK_BYTES}");
@@ -29,7 +29,7 @@ impl SmallDisk {
         self.root.path().join(name)
     }
 
-    /// Fills this much space, or all that is left.
+    /// Consumes `bytes` of space, or all remaining space if there is less.
     pub fn fill(&self, bytes: u64) {
         let mut file = File::options().append(true).create(true).open(self.path("filler")).unwrap();
         let piece = [7u8; 64 << 10];
@@ -42,12 +42,12 @@ impl SmallDisk {
         }
     }
 
-    /// The free bytes.
+    /// The free space, in bytes.
     pub fn left(&self) -> u64 {
         rustix::fs::statvfs(self.root.path()).map(|it| it.f_bavail * it.f_frsize).unwrap()
     }
 
-    /// Fills or frees space, so that about this much is left.
+    /// Consumes or releases space until roughly `bytes` are free.
     pub fn leave(&self, bytes: u64) {
         let left = self.left();
         self.fill(left.saturating_sub(bytes));

@@ -1,4 +1,5 @@
-//! The start of a server process: it becomes ready, exits with an error, or is killed before that.
+//! Starts server processes, which then become ready, exit with an error or are killed during
+//! startup.
 
 use super::{Server, skein, within};
 use std::io::{BufRead, BufReader};
@@ -10,7 +11,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-/// Number of attempts if another process takes a port that was free before.
+/// The number of startup attempts, in case another process takes the chosen port.
 const PORT_TRIES: u32 = 5;
 
 /// Returns a loopback address that no other test uses. Its ports stay free while a server is down.
@@ -28,17 +29,17 @@ pub fn own_loopback() -> String {
     format!("127.{}.{}.{}", 100 + b % 100, a.wrapping_add((next / 250) as u8), 2 + next % 250)
 }
 
-/// A free address for a program that cannot report the port that the system has given it.
+/// A free address, for programs that cannot report an OS-assigned port.
 pub fn free_addr() -> SocketAddr {
     TcpListener::bind((own_loopback(), 0)).unwrap().local_addr().unwrap()
 }
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // The process may have ended already.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -69,12 +70,12 @@ impl Starting {
         Starting::spawn_as(skein(), flags, dir)
     }
 
-    /// Like [`Starting::spawn`], with a command that runs the binary, for example in another
-    /// environment.
+    /// Like [`Starting::spawn`], but runs the binary through a custom command, for example to
+    /// change its environment.
     pub fn spawn_as(mut binary: Command, flags: &[&str], dir: &Path) -> Starting {
         let scratch = tempfile::tempdir().unwrap();
         if !flags.contains(&"--solo") {
-            // Peers keep dialling one that was killed. They must not reach a peer of another test.
+            // Peers keep redialling a killed peer, and must not reach another test's peer instead.
             binary.env("SKEIN_PEER_ADDR", format!("{}:0", own_loopback()));
         }
         let mut child = binary
@@ -106,7 +107,7 @@ impl Starting {
         Starting { process: Process(child), lines, complaints, reader, scratch }
     }
 
-    /// Kills the process, which simulates a crash.
+    /// Kills the process to simulate a crash.
     pub fn kill(mut self) {
         self.process.0.kill().unwrap();
         self.process.0.wait().unwrap();
@@ -156,7 +157,7 @@ pub fn try_start(flags: &[&str], dir: &Path) -> Result<Server, Refused> {
     }
 }
 
-/// Reads standard output to its end even without a receiver. Otherwise the server would block.
+/// Drains standard output even after the receiver is dropped, so that the server does not block.
 fn hand_on(out: impl BufRead, sender: &Sender<String>) {
     for line in out.lines().map_while(Result::ok) {
         let _ = sender.send(line);

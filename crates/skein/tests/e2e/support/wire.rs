@@ -1,5 +1,5 @@
-//! A strict HTTP/1.1 client that sends exactly the given bytes, and panics on any violation in a
-//! response.
+//! A strict HTTP/1.1 client that sends exactly the given bytes, and panics on any protocol
+//! violation in a response.
 
 use skein_model::frames;
 use std::fmt;
@@ -16,7 +16,7 @@ pub struct Reply {
     pub headers: Vec<(String, String)>,
     /// The body without its framing.
     pub body: Vec<u8>,
-    /// Whether the body ended as its framing says. If not, the connection broke.
+    /// Whether the body is complete according to its framing. False if the connection broke.
     pub whole: bool,
 }
 
@@ -66,17 +66,17 @@ impl Reply {
 /// Names and values of headers to send.
 pub type Headers<'a> = &'a [(&'a str, &'a str)];
 
-/// A connection for consecutive requests.
+/// A persistent connection for sequential requests.
 pub struct Connection {
     stream: TcpStream,
-    /// Received bytes that are not parsed yet.
+    /// Bytes received but not yet parsed.
     buffer: Vec<u8>,
     /// Whether a timeout counts as the end of the connection instead of a failure.
     forgiving: bool,
 }
 
 impl Connection {
-    /// Connects.
+    /// Connects to `addr`.
     pub fn open(addr: &str) -> Connection {
         let stream = TcpStream::connect(addr).unwrap();
         stream.set_read_timeout(Some(super::PATIENCE)).unwrap();
@@ -85,8 +85,8 @@ impl Connection {
         Connection { stream, buffer: Vec::new(), forgiving: false }
     }
 
-    /// Connects within `patience`. Later, a silence of that length counts as the end of the
-    /// connection.
+    /// Connects with a timeout of `patience`. The same timeout applies to reads, where expiry is
+    /// treated as a closed connection.
     pub fn try_open(addr: &str, patience: Duration) -> io::Result<Connection> {
         let addr = addr.parse().map_err(io::Error::other)?;
         let stream = TcpStream::connect_timeout(&addr, patience)?;
@@ -114,7 +114,7 @@ impl Connection {
         self.reply_to(method).unwrap_or_else(|| panic!("no answer to {method} {target} ({sent:?})"))
     }
 
-    /// Reads the next response. `None` if the connection ended before it.
+    /// Reads the next response. Returns `None` if the connection closes first.
     pub fn reply_to(&mut self, method: &str) -> Option<Reply> {
         loop {
             let end = self.until(|buffer| find(buffer, b"\r\n\r\n"))?;
@@ -176,7 +176,8 @@ impl Connection {
         }
     }
 
-    /// Upgrades to a shared connection with a request that needs no user and has these headers.
+    /// Upgrades to a shared connection, sending the given headers in a request that needs no
+    /// authentication.
     pub fn share(&mut self, headers: &[(&str, &str)]) {
         let headers = [&[("Connection", "upgrade"), ("Upgrade", frames::PROTOCOL)], headers].concat();
         let reply = self.ask("GET", "/health/live", &headers, b"");

@@ -1,5 +1,5 @@
-//! Torture test of a cell of three peers. They are killed, paused, partitioned and upgraded while
-//! clients work. No acknowledged write may be lost.
+//! Torture test for a three-peer cell. Peers are killed, paused, partitioned and upgraded under
+//! client load, and no acknowledged write may be lost.
 
 use crate::support::nets::Nets;
 use crate::support::peers::{Ground, HOSTS};
@@ -21,7 +21,7 @@ use std::time::Duration;
 const UNDER_TEST: &str = env!("CARGO_BIN_EXE_skein");
 const PEERS: usize = HOSTS.len();
 const CLIENTS: u64 = 8;
-/// Small limits, so that segments and checkpoints change all the time.
+/// Small limits, to force frequent segment rollovers and checkpoints.
 const SMALL: [&str; 4] = ["--log-segment", "64KiB", "--checkpoint-every", "96KiB"];
 
 /// A cell and its environment.
@@ -30,14 +30,14 @@ struct Cell {
     nets: Option<Nets>,
     /// The common address of all peers, if network namespaces are not available.
     loopback: String,
-    /// Ports of each peer: for other peers and, on the common address, also for clients.
+    /// Each peer's ports: the peer port and, when peers share an address, the client-facing ports.
     ports: Vec<[u16; 3]>,
-    /// The binary that each peer runs from its next start on.
+    /// The binary that each peer will run when it next starts.
     binaries: Vec<PathBuf>,
     peers: Vec<Option<Server>>,
 }
 
-/// A temporary fault of one peer.
+/// A temporary fault injected into one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     Kill,
@@ -52,7 +52,7 @@ enum Fault {
 }
 
 impl Cell {
-    /// Starts peers with this binary, and an atlas with this number of cohorts, each on all peers.
+    /// Starts the peers using `binary`, with `cohorts` cohorts replicated on every peer.
     fn start(cohorts: usize, binary: &Path) -> Cell {
         let nets = or_skip("namespaces", Nets::new(PEERS).map_err(|why| format!("no link is cut: {why}")));
         let loopback = own_loopback();
@@ -169,8 +169,8 @@ impl Cell {
     }
 }
 
-/// Exposes a cell to a number of faults. With `from`, starts the cell with that binary and upgrades
-/// one peer after the other.
+/// Injects a series of faults into a cell. If `from` is set, starts the cell with that binary and
+/// performs a rolling upgrade.
 fn torture(cohorts: usize, default_seed: u64, from: Option<&Path>) {
     let faults = match from {
         Some(_) => PEERS as u64,

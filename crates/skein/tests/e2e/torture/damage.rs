@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 /// Use small files. Log only errors, because this test causes many rejected requests.
 const FLAGS: [&str; 7] =
     ["--solo", "--log-segment", "64KiB", "--checkpoint-every", "128KiB", "--log-level", "error"];
-/// Number of cases by default, unless they take longer than [`SHORT_FORM`].
+/// The default number of cases, subject to the [`SHORT_FORM`] time limit.
 const CASES: u64 = 40;
 /// The last acknowledged write. It has a log record of its own, which recovery may take for a torn
 /// write if it is damaged.
@@ -87,7 +87,7 @@ impl Original {
     }
 }
 
-/// Lets clients work until this number of writes was acknowledged.
+/// Runs the client load until `acks` writes have been acknowledged.
 fn work(load: &Load, server: &Server, acks: u64, rng: &mut Rng) -> Ledger {
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..4)
@@ -124,8 +124,8 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Lists the changed files. Ignores `LOCK`, which names the last process, and removed files of the
-/// store that no table list names after a crash.
+/// Lists the changed files. Ignores `LOCK`, which records the last process, and the removal of
+/// store files that a crash left unreferenced by any table list.
 fn changes(before: &BTreeMap<PathBuf, Vec<u8>>, after: &BTreeMap<PathBuf, Vec<u8>>) -> BTreeSet<PathBuf> {
     let files = before.keys().chain(after.keys());
     let may_go = |file: &Path| file.starts_with("cohorts") && !after.contains_key(file);
@@ -184,7 +184,7 @@ impl Damage {
     }
 }
 
-/// The reaction of a server to a damaged directory.
+/// How the server reacted to a damaged directory.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
     /// The server did not start.
@@ -209,7 +209,8 @@ fn judge(original: &Original, dir: &Path, damaged: &Path, what: &str) -> Verdict
             let code = refused.status.code();
             assert!(!refused.said.contains("panicked"), "{what}: {refused:?}");
             if damaged == Path::new("skein.toml") {
-                // Settings are text that people edit: a mistake in them is not damage.
+                // The settings file is edited by hand, so an error in it is not treated as
+                // corruption.
                 assert!(code == Some(3) && names(&refused.said, dir, damaged), "{what}: {refused:?}");
                 return Verdict::Reported;
             }
@@ -255,7 +256,7 @@ fn question(original: &Original, server: &Server, what: &str) -> Vec<String> {
                     panic!("{what}: {row:?} is {found}, and should be {wanted}");
                 }
             }
-            // The response was cut, so a client cannot mistake it for a complete one.
+            // The response was cut off, so a client cannot mistake it for a complete response.
             Err(None) => {
                 reported.push("a scan was cut".to_owned());
                 connection = Connection::open(&server.http);
@@ -291,7 +292,7 @@ fn question(original: &Original, server: &Server, what: &str) -> Vec<String> {
             }
         }
     }
-    // Other requests still work after the server has found damage, on the admin port, too. Writes
+    // Other requests, including admin requests, still work after the server detects damage. Writes
     // may report the damage.
     let schema = ask(&server.admin, "GET", "/admin/schema", &[], b"");
     assert_eq!((schema.status, schema.text()), (200, SCHEMA), "{what}");

@@ -10,7 +10,7 @@ use crate::torture::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
-/// The number of a file or directory.
+/// The inode number of a file or directory.
 pub type Ino = u64;
 
 /// The root directory.
@@ -73,7 +73,7 @@ impl File {
         self.touch(before, len);
     }
 
-    /// Makes a sector durable, as far as the durable length of the file reaches.
+    /// Persists a sector, up to the file's durable length.
     fn keep(&mut self, sector: usize) {
         let from = sector * SECTOR;
         let to = (from + SECTOR).min(self.bytes.len()).min(self.synced.len());
@@ -113,7 +113,7 @@ impl File {
 pub struct Disk {
     names: Names,
     durable: Names,
-    /// Changes of directory entries since the last sync of a directory.
+    /// Directory entry changes since the last directory sync.
     journal: Vec<Change>,
     files: BTreeMap<Ino, File>,
     last: Ino,
@@ -156,7 +156,7 @@ impl Disk {
         self.change(Change::Unlink { dir, name: name.to_owned() });
     }
 
-    /// Renames a file or directory, and replaces the target.
+    /// Renames a file or directory, replacing any existing target.
     pub fn rename(&mut self, from: (Ino, &OsStr), to: (Ino, &OsStr)) {
         let owned = |(dir, name): (Ino, &OsStr)| (dir, name.to_owned());
         self.change(Change::Rename { from: owned(from), to: owned(to) });
@@ -167,7 +167,7 @@ impl Disk {
         self.journal.push(change);
     }
 
-    /// Writes bytes at a position. Fills a gap after the end of the file with zeros.
+    /// Writes bytes at an offset, zero-filling any gap past the end of the file.
     pub fn write(&mut self, file: Ino, at: usize, bytes: &[u8]) {
         let file = self.files.entry(file).or_default();
         let end = at + bytes.len();

@@ -43,7 +43,7 @@ fn a_full_disk_refuses_writes_whole_goes_on_reading_and_recovers() {
     assert!(0 < load.acknowledged.load(Ordering::Relaxed));
     check_beside_writes(&server, &ledger);
 
-    // Free space. Writes resume without further action.
+    // Free some space. Writes resume automatically.
     disk.free();
     wait_until_writable(&server);
     let acknowledged = load.acknowledged.load(Ordering::Relaxed);
@@ -110,7 +110,8 @@ fn a_disk_that_turns_read_only_under_writes_has_all_that_was_acknowledged_and_se
     assert_healthy(&dir);
 }
 
-/// Lets clients work until `enough` returns true. Calls `meanwhile` once they have started.
+/// Runs the client load until `enough` returns true. Calls `meanwhile` once the clients have
+/// started.
 fn work(
     server: &Server,
     load: &mut Load,

@@ -1,4 +1,4 @@
-//! Reads the contents of a server.
+//! Reads back the data stored on a server.
 
 use crate::support::wire::{Connection, Reply};
 use serde::Deserialize;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// A table, as written in a path, and a key.
 pub type Row = (&'static str, String);
-/// The versions of a row by time. `None` is a deletion.
+/// A row's versions, by timestamp. `None` represents a deletion.
 pub type Versions = BTreeMap<u64, Option<String>>;
 /// Rows with their versions.
 pub type History = BTreeMap<Row, Versions>;
@@ -20,8 +20,8 @@ struct Line<'a> {
     value: &'a RawValue,
 }
 
-/// Returns all versions of all rows of these tables. The error has the response, or `None` if it
-/// was missing or incomplete.
+/// Returns every version of every row in the given tables. The error contains the response, or
+/// `None` if the response was missing or incomplete.
 pub fn versions(connection: &mut Connection, tables: &[&'static str]) -> Result<History, Option<Reply>> {
     scan(connection, tables, "pick=between&since=0")
 }
@@ -63,7 +63,7 @@ pub fn newest(history: &History) -> History {
         .collect()
 }
 
-/// The version that a read at time `at` must return. Time 0 and `None` if there is none.
+/// The version that a read at `at` must return, or `(0, None)` if there is none.
 pub fn version_at(history: &History, row: &Row, at: u64) -> (u64, Option<String>) {
     let seen = history.get(row).and_then(|versions| versions.range(..=at).next_back());
     seen.map_or((0, None), |(time, value)| (*time, value.clone()))
@@ -78,7 +78,7 @@ pub fn try_ask(
     body: &str,
 ) -> Option<Reply> {
     let head = crate::support::wire::head(method, target, headers, body.as_bytes());
-    // If the server is gone, the response is missing.
+    // If the server is down, that shows up as a missing response.
     let _ = connection.send(&head).and_then(|()| connection.send(body.as_bytes()));
     connection.reply_to(method)
 }

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Small limits, so that segments and checkpoints change all the time.
+/// Small limits, to force frequent segment rollovers and checkpoints.
 const FLAGS: [&str; 5] = ["--solo", "--log-segment", "64KiB", "--checkpoint-every", "96KiB"];
 const CLIENTS: u64 = 8;
 
@@ -75,7 +75,8 @@ fn die_again_and_again(dir: &Path, rng: &mut Rng, mut befalls: impl FnMut(&mut R
     assert_healthy(dir);
 }
 
-/// Lets clients work, ends the server in some way, and adds the results to the ledger.
+/// Runs the client load, terminates the server in one of several ways, and adds the results to the
+/// ledger.
 fn work_until_killed(server: Server, load: &mut Load, ledger: &mut Ledger, acks: u64, rng: &mut Rng) {
     load.may_remove.store(false, Ordering::SeqCst);
     let load = &*load;
@@ -93,7 +94,7 @@ fn work_until_killed(server: Server, load: &mut Load, ledger: &mut Ledger, acks:
         match rng.below(10) {
             0..7 => server.kill(),
             7..9 => {
-                // With some luck, this hits the last checkpoint.
+                // With luck, this interrupts the final checkpoint.
                 server.terminate();
                 pass(Duration::from_micros(rng.below(25_000)));
                 server.kill();
@@ -132,7 +133,7 @@ pub fn settle(server: &Server, ledger: &mut Ledger, rng: &mut Rng) {
     let clocks_of_their_own = ledger.times_may_meet;
     for attempt in ledger.attempts.values_mut() {
         let Some(id) = attempt.id.clone() else { continue };
-        // Now and then, also check a known outcome: it must never change.
+        // Occasionally recheck a known outcome, which must never change.
         if attempt.fate != WriteCertainty::Unknown && !rng.percent(2) {
             continue;
         }
@@ -201,8 +202,8 @@ fn a_start_that_is_killed_again_and_again_still_gets_there() {
     let mut rng = Rng::of(7);
     let mut flags = FLAGS.to_vec();
     flags.push("--init");
-    // The first starts create the directory, its identity and its log. Kill the server at any point
-    // of that.
+    // The initial startups create the directory, identity and log. Kill the server at arbitrary
+    // points in that process.
     for _ in 0..12 {
         let starting = Starting::spawn(&flags, root.path());
         pass(Duration::from_micros(rng.below(50_000)));

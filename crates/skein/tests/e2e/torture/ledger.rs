@@ -5,12 +5,12 @@ use crate::torture::rng::Rng;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// A write of a transaction.
+/// A single write within a transaction.
 #[derive(Clone)]
 pub struct Change {
     /// The row.
     pub row: Row,
-    /// The new value, which contains the number of the attempt. `None` deletes the row.
+    /// The new value, which embeds the attempt number. `None` deletes the row.
     pub value: Option<String>,
 }
 
@@ -20,7 +20,7 @@ impl fmt::Debug for Change {
     }
 }
 
-/// The start of a value, for messages.
+/// Abbreviates a value for use in messages.
 pub fn brief(value: Option<&str>) -> String {
     let Some(value) = value else { return "nothing".to_owned() };
     format!("{}… ({} bytes)", value.chars().take(40).collect::<String>(), value.len())
@@ -29,7 +29,7 @@ pub fn brief(value: Option<&str>) -> String {
 /// The known outcome of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteCertainty {
-    /// The server was gone before it responded, or reported that the outcome is unknown.
+    /// The server died before responding, or reported an unknown outcome.
     Unknown,
     /// Committed at this timestamp.
     Committed(u64),
@@ -43,7 +43,7 @@ pub enum WriteCertainty {
 /// A transaction that was sent.
 #[derive(Debug, Clone)]
 pub struct Attempt {
-    /// Part of each value that the attempt writes.
+    /// The attempt number, embedded in every value that the attempt writes.
     pub number: u64,
     /// The transaction ID, if the client chose one.
     pub id: Option<String>,
@@ -100,7 +100,7 @@ pub fn first_difference(found: &History, wanted: &History) -> Option<(Row, Strin
     Some((row.clone(), tell(found.get(row)), tell(wanted.get(row))))
 }
 
-/// A value of about this size that contains its row and the number of its attempt.
+/// Generates a value of roughly `bytes` bytes that embeds its row and attempt number.
 pub fn value_of(number: u64, row: &Row, bytes: usize) -> String {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     // Use random letters. Tables are compressed, so other text would hardly fill a disk.
@@ -116,8 +116,8 @@ pub fn value_of(number: u64, row: &Row, bytes: usize) -> String {
 impl Ledger {
     /// Compares the complete contents of a server with all responses so far.
     ///
-    /// Attempts with an unknown outcome whose values exist count as committed from now on. Those
-    /// without a transaction ID whose values are missing count as dead: their values must never
+    /// An attempt with an unknown outcome is marked as committed if its values exist. If its values
+    /// are missing and it has no transaction ID, it is marked as dead, and the values must never
     /// appear later.
     pub fn check(&mut self, history: &History) {
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
@@ -161,8 +161,8 @@ impl Ledger {
         }
     }
 
-    /// Checks that require all outcomes to be known: each deletion was requested, and no two
-    /// transactions have the same timestamp.
+    /// Runs the checks that need every outcome to be known: each deletion was requested, and no two
+    /// transactions share a timestamp.
     pub fn check_settled(&self, history: &History) {
         let mut times: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
         for attempt in self.attempts.values() {

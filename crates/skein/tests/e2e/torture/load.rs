@@ -13,9 +13,9 @@ use std::time::Duration;
 /// Time after which a client tries another peer. Longer than a peer's own request timeout.
 const PATIENCE_WITH_ONE_PEER: Duration = Duration::from_secs(12);
 
-/// A table with a name, and one that only has an ID.
+/// One named table, and one table addressed only by ID.
 pub const TABLES: [&str; 2] = ["fruit", "0x2"];
-/// The schema with the first table.
+/// A schema that defines the first table.
 pub const SCHEMA: &str = "table fruit { id: 0x1001; };";
 
 /// Starts a server in a new directory, with the schema.
@@ -39,7 +39,7 @@ const HOT_ROWS: u64 = 4;
 /// State shared by all clients.
 #[derive(Default)]
 pub struct Load {
-    /// Number of the next attempt. It continues after restarts.
+    /// The next attempt number. Not reset on restart.
     pub next: AtomicU64,
     /// Number of acknowledged writes.
     pub acknowledged: AtomicU64,
@@ -55,8 +55,8 @@ pub struct Load {
     pub disk_may_fill: bool,
     /// Approximate size of the largest value in bytes.
     pub value_bytes_max: u64,
-    /// Whether the server is a cell whose peers fail and recover. Clients then switch between
-    /// peers, and may receive errors about a missing quorum.
+    /// Whether the target is a cell whose peers fail and recover. If so, clients fail over between
+    /// peers and may receive no-quorum errors.
     pub of_a_cell: bool,
     /// Whether the rows are in several cohorts with independent clocks.
     pub several_cohorts: bool,
@@ -67,13 +67,13 @@ pub struct Client<'a> {
     load: &'a Load,
     rng: Rng,
     name: u64,
-    /// Addresses of the servers that it may use.
+    /// The server addresses that the client may use.
     doors: Vec<String>,
     door: usize,
     /// `None` while no server accepts a connection.
     connection: Option<Connection>,
     own: HashMap<Row, u64>,
-    /// Its requests and responses.
+    /// The client's record of requests and responses.
     pub ledger: Ledger,
 }
 
@@ -217,7 +217,8 @@ impl<'a> Client<'a> {
             if changes.iter().any(|change| change.row == row) {
                 continue;
             }
-            // A batch has at least one value, so that its presence can be detected.
+            // Every batch writes at least one value, so that the check can tell whether it
+            // committed.
             let deletes = method == "DELETE" || (!changes.is_empty() && self.rng.percent(20));
             let bytes = self.rng.below(self.load.value_bytes_max) as usize;
             let value = (!deletes).then(|| value_of(number, &row, bytes));
@@ -278,7 +279,7 @@ pub fn path((table, key): &Row) -> String {
     format!("/table/{table}?key={key}")
 }
 
-/// Sends an attempt, for the first time or again.
+/// Sends or resends an attempt.
 pub fn send(connection: &mut Connection, attempt: &Attempt) -> Option<Reply> {
     let condition = attempt.condition.map(|time| time.to_string());
     let mut headers = Vec::new();

@@ -38,7 +38,7 @@ struct Drive {
 }
 
 impl Mounted {
-    /// Mounts an empty disk. The error says why this process cannot.
+    /// Mounts an empty disk, or returns the reason that it cannot be mounted.
     pub fn new() -> io::Result<Mounted> {
         let drive = Drive { disk: Arc::new(Mutex::new(Disk::new())), read_only: Arc::default() };
         let root = tempfile::tempdir()?;
@@ -56,7 +56,7 @@ impl Mounted {
     pub fn lose_power(&mut self, rng: &mut Rng) -> u64 {
         // Unmounting also drops the kernel's cache.
         if let Err(error) = self.session.take().unwrap().umount_and_join() {
-            // The kernel may hold the files of a process for a moment after it has ended.
+            // The kernel may keep a process's files open briefly after it exits.
             assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
             within(|| {
                 Command::new("umount").arg(self.path()).output().unwrap();
@@ -69,8 +69,8 @@ impl Mounted {
         lost
     }
 
-    /// Turns read-only mode on or off. It makes all changes fail, as after an error for which the
-    /// kernel remounts a file system read-only.
+    /// Enables or disables read-only mode. While it is enabled, all modifications fail, as if the
+    /// kernel had remounted the file system read-only after an error.
     pub fn set_read_only(&self, on: bool) {
         self.drive.read_only.store(on, Ordering::SeqCst);
     }
@@ -306,7 +306,7 @@ impl Filesystem for Drive {
         reply: ReplyEmpty,
     ) {
         let done = self.writable().and_then(|mut disk| {
-            // Only an extension at the end of the file is supported.
+            // Only extending the file is supported.
             if mode != 0 {
                 return Err(Errno::EOPNOTSUPP);
             }
@@ -320,8 +320,8 @@ impl Filesystem for Drive {
     fn readdir(&self, _: &Request, ino: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let disk = self.disk();
         let Some(names) = disk.names(ino.0) else { return reply.error(Errno::ENOTDIR) };
-        // Order by number, so that a process that deletes entries while it reads the directory
-        // misses none.
+        // Sort by inode number, so that deleting entries during a directory listing does not skip
+        // any.
         let mut left: Vec<_> = names.iter().filter(|(_, ino)| offset < **ino).collect();
         left.sort_by_key(|(_, ino)| **ino);
         for (name, ino) in left {

@@ -1,4 +1,4 @@
-//! Writes the rows that a reading workload needs.
+//! Populates the table for read workloads.
 
 use super::{Client, Target};
 use crate::error::BenchError;
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 /// Number of connections that write in parallel: enough for an efficient group commit.
 const CLIENTS: u64 = 8;
-/// Timeout of a request that fills the table. It is far larger than any measured one.
+/// The timeout for prefill requests, which are much larger than any measured request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes rows `0..keys` with random values of `value_bytes` bytes, on the calling runtime.

@@ -104,7 +104,7 @@ async fn an_abandoned_request_takes_its_connection_along() {
     {
         let mut values = values();
         let mut asking = std::pin::pin!(client.perform(GET, &mut values));
-        // One poll sends the request. Then the future is dropped, as by a timeout.
+        // Poll once to send the request, then drop the future as a timeout would.
         std::future::poll_fn(|cx| {
             assert!(asking.as_mut().poll(cx).is_pending());
             std::task::Poll::Ready(())

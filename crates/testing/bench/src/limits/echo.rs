@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-/// Size of a message in bytes: about a small request with its response.
+/// The message size in bytes, roughly that of a small request plus its response.
 pub const ECHO_BYTES: usize = 200;
 
 /// An echo server on its own thread. Stops when dropped.

@@ -30,7 +30,7 @@ impl HelloServer {
         Ok(HelloServer { address, _stop: stop })
     }
 
-    /// The address on which it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }

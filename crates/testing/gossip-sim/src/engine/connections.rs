@@ -1,5 +1,5 @@
-//! One peer's ends of its connections. There are few, so a plain list is fastest. The peers'
-//! numbers are stored together at the front, and the first six connections inline, all within two
+//! A peer's connection table. A peer has few connections, so a plain list is fastest. The peer
+//! numbers are packed at the front and the first six connections are stored inline, all within two
 //! cache lines.
 
 use super::Node;
@@ -14,13 +14,13 @@ const NOBODY: u32 = u32::MAX;
 pub(super) struct Connection {
     /// The earliest arrival time for new messages from this end, which keeps messages in order.
     pub free_at: u64,
-    /// The ID of the connection, equal at both ends and never reused.
+    /// The connection ID, which is the same at both ends and is never reused.
     pub id: u32,
     /// The time of the last use in milliseconds; the lowest bit marks a doomed connection.
     state: u32,
 }
 
-/// The time in the unit of [`Connection::used`].
+/// Converts microseconds to the unit of [`Connection::used`].
 fn millis(micros: u64) -> u32 {
     u32::try_from(micros / 1_000).unwrap_or(u32::MAX).min(u32::MAX >> 1)
 }
@@ -86,7 +86,7 @@ impl Connections {
         self.peers.iter().position(|one| *one == NOBODY).unwrap_or(INLINE)
     }
 
-    /// Adds a connection to a peer that has none.
+    /// Adds a connection to `peer`, which must not already be connected.
     pub fn add(&mut self, peer: Node, connection: Connection) {
         let at = self.count();
         if at < INLINE {
@@ -97,7 +97,7 @@ impl Connections {
         }
     }
 
-    /// Removes a connection; `false` if this one did not exist.
+    /// Removes a connection. Returns `false` if it did not exist.
     pub fn remove(&mut self, peer: Node, id: u32) -> bool {
         if let Some(more) = &mut self.more
             && let Some(at) = more.iter().position(|one| one.0 == peer && one.1.id == id)
@@ -110,7 +110,7 @@ impl Connections {
         let Some(at) = (0..count).find(|at| self.peers[*at] == peer.0 && self.first[*at].id == id) else {
             return false;
         };
-        // The last connection takes its slot.
+        // Move the last connection into the vacated slot.
         if let Some((last_peer, last)) = self.more.as_mut().and_then(|more| more.pop()) {
             (self.peers[at], self.first[at]) = (last_peer.0, last);
             self.tidy();
@@ -121,14 +121,14 @@ impl Connections {
         true
     }
 
-    /// Frees the additional memory when it is empty.
+    /// Frees the overflow list if it is empty.
     fn tidy(&mut self) {
         if self.more.as_ref().is_some_and(|more| more.is_empty()) {
             self.more = None;
         }
     }
 
-    /// A connection that was not used since `before`, in microseconds, and is not doomed.
+    /// Finds a connection that is not doomed and has been idle since `before`, in microseconds.
     pub fn idle(&self, before: u64) -> Option<(Node, u32)> {
         let idle = |one: &Connection| one.used() < millis(before) && one.free_at < before && !one.is_doomed();
         self.iter().find(|(_, one)| idle(one)).map(|(peer, one)| (peer, one.id))
@@ -146,7 +146,7 @@ impl Connections {
         inline.chain(self.more.iter().flat_map(|more| more.iter()).map(|(peer, one)| (*peer, one)))
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub fn heap_bytes(&self) -> usize {
         self.more.as_ref().map_or(0, |more| {
             size_of::<Vec<(Node, Connection)>>() + more.capacity() * size_of::<(Node, Connection)>()

@@ -1,11 +1,11 @@
-//! The counters of a simulation.
+//! Simulation counters.
 
 /// The number and size of messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// The number of messages.
     pub messages: u64,
-    /// Their size in bytes, including framing.
+    /// The total size in bytes, including framing.
     pub bytes: u64,
 }
 
@@ -25,7 +25,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// The total of all kinds that `which` accepts.
+    /// Sums the counters for the message kinds that match `which`.
     pub fn sum(&self, which: impl Fn(u8) -> bool) -> Tally {
         let mut sum = Tally::default();
         for (_, tally) in self.sent.iter().enumerate().filter(|(kind, _)| which(*kind as u8)) {

@@ -1,10 +1,10 @@
-//! The interface of a simulated peer, and the context it gets.
+//! The trait that simulated peers implement, and the context passed to them.
 
 use super::traffic::Traffic;
 use rand::rngs::Xoshiro256PlusPlus;
 use skein_gossip::{Time, Unreachable};
 
-/// A peer's number in the simulation, from 0.
+/// A peer's zero-based index in the simulation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node(pub u32);
 
@@ -15,7 +15,7 @@ impl Node {
     }
 }
 
-/// An event of a peer.
+/// An event delivered to a peer.
 #[derive(Clone, Debug)]
 pub enum Event<M> {
     /// The peer starts. Delivered exactly once, before any other event.
@@ -27,20 +27,20 @@ pub enum Event<M> {
         /// The message.
         message: M,
     },
-    /// A peer that it sent to cannot be reached, or the connection was lost.
+    /// The destination of a message is unreachable, or the connection was lost.
     Unreachable {
         /// The unreachable peer.
         node: Node,
         /// The reason.
         why: Unreachable,
     },
-    /// The time that [`Protocol::next_deadline`] returned has come.
+    /// The deadline returned by [`Protocol::next_deadline`] has been reached.
     Deadline,
 }
 
 /// One peer's state machine.
 pub trait Protocol: Sized {
-    /// The messages between peers.
+    /// The type of message that peers exchange.
     type Message;
     /// The events that a peer reports to the simulation's owner, such as deliveries.
     type Report;
@@ -66,13 +66,13 @@ pub trait Protocol: Sized {
     fn digest(message: &Self::Message) -> u64;
 }
 
-/// The context of a peer while it handles an event.
+/// The context available to a peer while it handles an event.
 pub struct Io<'a, P: Protocol> {
     /// The current time.
     pub now: Time,
     /// The peer itself.
     pub me: Node,
-    /// Its only source of random numbers.
+    /// The peer's only source of randomness.
     pub rng: &'a mut Xoshiro256PlusPlus,
     /// The data that all peers share.
     pub shared: &'a mut P::Shared,
@@ -87,7 +87,7 @@ impl<P: Protocol> Io<'_, P> {
         self.post.send(to, message);
     }
 
-    /// Closes the connection after everything sent on it. Only the other end is informed.
+    /// Closes the connection after any messages already sent. Only the remote end is notified.
     pub fn close(&mut self, to: Node) {
         self.post.close(to);
     }
@@ -98,7 +98,7 @@ impl<P: Protocol> Io<'_, P> {
     }
 }
 
-/// Accepts the messages and reports of a peer.
+/// Collects a peer's outgoing messages and reports.
 pub(crate) struct Post<'a, P: Protocol> {
     pub(super) from: Node,
     pub(super) traffic: &'a mut Traffic<P>,

@@ -13,7 +13,7 @@ use skein_model::splitmix::mix;
 /// look-up is cheap.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Condition {
-    /// Added to the latency of every message from and to this peer, in microseconds.
+    /// Extra latency for every message to or from this peer, in microseconds.
     pub slow: u32,
     /// Messages between different groups are lost.
     pub group: u8,
@@ -43,7 +43,7 @@ pub(super) struct Pending<M> {
 
 /// The traffic between all peers.
 pub(super) struct Traffic<P: Protocol> {
-    /// By node, like `connections`.
+    /// Indexed by node, like `connections`.
     pub conditions: Vec<Condition>,
     /// Whether no peer was ever slow, isolated or dead, so that conditions need not be looked up.
     pub all_well: bool,
@@ -54,8 +54,8 @@ pub(super) struct Traffic<P: Protocol> {
     pub delays: Delays,
     pub now: Time,
     pub counters: Counters,
-    /// The network's random numbers. They are separate from the peers', so that a lossy network
-    /// does not change the peers' choices.
+    /// The network's random number generator. It is separate from the peers' generator, so that
+    /// packet loss does not change their choices.
     rng: Xoshiro256PlusPlus,
     next_connection: u32,
 }
@@ -121,7 +121,8 @@ impl<P: Protocol> Traffic<P> {
                     // The new connection replaces a broken one.
                     *mine = Connection::new(connection, self.now.0, false);
                 } else if opens {
-                    // Both ends dialled at once. They keep the same one of the two connections.
+                    // Both ends dialled simultaneously. Break the tie so that both keep the same
+                    // connection.
                     mine.id = mine.id.max(connection);
                 }
                 mine.note_used(self.now.0);
@@ -217,8 +218,8 @@ impl<P: Protocol> Traffic<P> {
         self.push(at, to, from, id, kind, Some(message));
     }
 
-    /// Starts a connection; `None` if it is going to fail, which is reported to the caller's peer
-    /// later.
+    /// Opens a connection. Returns `None` if the dial will fail, in which case the dialling peer is
+    /// notified later.
     pub(super) fn dial(&mut self, from: Node, to: Node) -> Option<u32> {
         self.counters.dials += 1;
         self.next_connection = self.next_connection.wrapping_add(1);

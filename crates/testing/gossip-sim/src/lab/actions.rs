@@ -1,5 +1,5 @@
-//! The actions of a user, as text short enough to share: `a10.t5000.bF.kH` adds ten peers, waits
-//! five seconds, broadcasts from F and kills H.
+//! A compact, shareable text encoding of user actions. For example, `a10.t5000.bF.kH` adds ten
+//! peers, waits five seconds, broadcasts from F and kills H.
 //!
 //! | word | action |
 //! | --- | --- |
@@ -27,14 +27,14 @@ pub const PEERS_MAX: usize = 1_000;
 pub const ACTIONS_MAX: usize = 10_000;
 /// The maximum length of the text, in bytes.
 pub const TEXT_BYTES_MAX: usize = 128 << 10;
-/// The maximum wait of one action, and the maximum length of a session, in milliseconds: an hour.
+/// The limit on both a single wait and the whole session, in milliseconds (one hour).
 pub const MILLIS_MAX: u32 = 3_600_000;
 /// The maximum number of messages or heartbeats to wait for in one action.
 pub const COUNT_MAX: u32 = 100_000;
 /// The maximum additional latency of a peer, in milliseconds.
 pub const SLOW_MILLIS_MAX: u32 = 10_000;
 
-/// A peer, identified by its number in the order of addition, from 0.
+/// A peer's zero-based index, assigned in the order that peers are added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerNo(pub u16);
 
@@ -59,7 +59,7 @@ impl fmt::Display for PeerNo {
     }
 }
 
-/// An action of the user.
+/// A user action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Adds this many peers.
@@ -105,7 +105,7 @@ impl fmt::Display for Action {
     }
 }
 
-/// The reason why a text is not a valid list of actions.
+/// An error from parsing a list of actions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseError {
@@ -121,16 +121,16 @@ pub enum ParseError {
     /// A word that is not an action.
     #[error("action {at}, {word:?}: {why}")]
     Word {
-        /// The position of the word, from 1, before merging.
+        /// The word's one-based position, before merging.
         at: usize,
         /// The word, truncated if it is long.
         word: String,
-        /// What is wrong with it.
+        /// Why the word is invalid.
         why: &'static str,
     },
 }
 
-/// The maximum length of a word in errors.
+/// The maximum length of a word quoted in an error message.
 const WORD_SHOWN_MAX: usize = 16;
 
 impl FromStr for Action {
@@ -257,7 +257,7 @@ impl Actions {
 }
 
 impl Action {
-    /// The rest of a counting action after a part of it; `None` if nothing is left.
+    /// Subtracts `part` from a counted action. Returns `None` if nothing remains.
     pub fn without(self, part: Action) -> Option<Action> {
         let left = |whole: u32, part: u32| whole.checked_sub(part).filter(|left| *left > 0);
         match (self, part) {
@@ -270,7 +270,7 @@ impl Action {
     }
 }
 
-/// Merges two adjacent actions, if that is equivalent.
+/// Merges two adjacent actions if a single action would have the same effect.
 fn merged(last: Action, next: Action) -> Option<Action> {
     let sum = |a: u32, b: u32, max: u32| a.checked_add(b).filter(|sum| *sum <= max);
     match (last, next) {

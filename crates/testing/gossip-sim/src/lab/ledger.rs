@@ -1,4 +1,4 @@
-//! The records of a session: messages that arrived, and the deliveries of broadcasts.
+//! A session's log of received messages and broadcast deliveries.
 
 use crate::Node;
 use crate::gossip_peer::peer_of;
@@ -7,7 +7,7 @@ use skein_gossip::Time;
 use skein_gossip::broadcast::{BroadcastMessage, Channel, MessageId};
 use std::collections::VecDeque;
 
-/// The maximum number of arrived messages that are kept for display.
+/// The maximum number of received messages kept for display.
 const ARRIVED_MAX: usize = 30_000;
 /// The maximum number of broadcasts that are kept.
 const BROADCASTS_MAX: usize = 50;
@@ -24,7 +24,7 @@ pub enum LedgerKind {
     Payload,
     /// An announcement of broadcasts.
     Ihave,
-    /// A request for a broadcast, and for the following ones.
+    /// A request for a broadcast and for subsequent broadcasts.
     Graft,
     /// A request to stop pushing.
     Prune,
@@ -37,7 +37,7 @@ pub enum LedgerKind {
 }
 
 impl LedgerKind {
-    /// All kinds, in the order of their numbers in a view.
+    /// All kinds, in the order that a view numbers them.
     pub const ALL: [LedgerKind; 9] = [
         LedgerKind::Liveness,
         LedgerKind::Membership,
@@ -77,7 +77,7 @@ pub(super) fn number(payload: &[u8]) -> Option<u64> {
 /// A broadcast and its deliveries.
 #[derive(Clone, Debug)]
 pub(super) struct LedgerBroadcast {
-    /// Its number in the session, from 0; the payload contains it.
+    /// The zero-based broadcast number within the session, which is embedded in the payload.
     pub number: u64,
     pub origin: Node,
     pub at: Time,
@@ -87,14 +87,14 @@ pub(super) struct LedgerBroadcast {
     pub got: Vec<Option<Got>>,
     /// The number of copies of the payload that were sent.
     pub payloads: u64,
-    /// Announcements, grafts and prunes for broadcasts of this run of the origin, from this one to
-    /// its next.
+    /// The announcements, grafts and prunes for this incarnation of the origin, counted from this
+    /// broadcast until its next.
     pub control: u64,
-    /// The tag of the origin's run in short IDs.
+    /// The tag that identifies the origin's incarnation in short IDs.
     tag: u32,
 }
 
-/// The records of a session.
+/// A session's message and broadcast log.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub arrived: VecDeque<Arrived>,
@@ -104,7 +104,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Records an arrived message.
+    /// Records a received message.
     pub fn arrived(&mut self, message: Arrived) {
         if self.arrived.len() == ARRIVED_MAX {
             self.arrived.pop_front();
@@ -112,7 +112,7 @@ impl Ledger {
         self.arrived.push_back(message);
     }
 
-    /// Records a new broadcast by the origin's run with this incarnation, and returns its payload.
+    /// Records a new broadcast from the given incarnation of `origin`, and returns its payload.
     pub fn begin(&mut self, origin: Node, incarnation: u64, at: Time, expected: u32) -> [u8; 8] {
         if self.broadcasts.len() == BROADCASTS_MAX {
             self.broadcasts.pop_front();
@@ -140,13 +140,13 @@ impl Ledger {
         self.broadcasts.get_mut(usize::try_from(number.checked_sub(first)?).ok()?)
     }
 
-    /// Records the first delivery of a broadcast to a run of a peer.
+    /// Records the first delivery of a broadcast to a peer incarnation.
     pub fn delivered(&mut self, to: Node, from: Node, at: Time, payload: &[u8], hops: u8) {
         let Some(broadcast) = self.find(payload) else { return };
         if broadcast.got.len() <= to.index() {
             broadcast.got.resize(to.index() + 1, None);
         }
-        // A restarted peer may receive it again; the first delivery counts.
+        // A restarted peer may receive the broadcast again. Keep only the first delivery.
         broadcast.got[to.index()].get_or_insert(Got { from, at, hops });
     }
 

@@ -1,4 +1,4 @@
-//! A simulated peer of an interactive session.
+//! A simulated peer in an interactive session.
 
 use super::actions::PeerNo;
 use super::ledger::{Arrived, Ledger, LedgerKind, number};
@@ -22,12 +22,12 @@ pub(super) struct Parcel {
 }
 
 impl Parcel {
-    /// Its purpose.
+    /// The message kind.
     pub fn kind(&self) -> LedgerKind {
         kind_of(&self.bytes)
     }
 
-    /// The number of the user's broadcast whose payload it carries.
+    /// The number of the user broadcast whose payload this message carries, if any.
     pub fn broadcast(&self) -> Option<u64> {
         match message_of(&self.bytes)? {
             BroadcastMessage::Gossip(gossip) | BroadcastMessage::Supply(gossip)
@@ -56,7 +56,7 @@ fn kind_of(bytes: &Frame) -> LedgerKind {
     kind_of_tag(bytes.get(0).unwrap_or(0))
 }
 
-/// The purpose of a message, by its tag.
+/// Maps a message tag to its kind.
 pub(super) fn kind_of_tag(tag: u8) -> LedgerKind {
     match tag {
         0x00..=0x0F => LedgerKind::Liveness,
@@ -72,7 +72,7 @@ pub(super) fn kind_of_tag(tag: u8) -> LedgerKind {
     }
 }
 
-/// The data that all peers of a session share.
+/// State shared by all peers in a session.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     pub ledger: Ledger,
@@ -84,24 +84,24 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct Resident {
     node: GossipNode,
-    /// The contacts that it last saved for its next start.
+    /// The contacts most recently saved for use after a restart.
     pub written: Vec<Addr>,
 }
 
 impl Resident {
-    /// A peer that has not started. `addrs`: its contacts.
+    /// Creates a peer with the contacts `addrs`, without starting it.
     pub fn new(config: &Arc<GossipConfig>, me: Node, addrs: Vec<Addr>, incarnation: u64) -> Self {
         let remembered = Remembered { addrs: addrs.clone(), incarnation };
         Self { node: GossipNode::new(config.clone(), peer_of(me), remembered), written: addrs }
     }
 
-    /// Its neighbours.
+    /// The peer's neighbours.
     pub fn links(&self) -> impl Iterator<Item = Node> {
         self.node.links().iter().filter_map(|(_, neighbour)| node_at(neighbour.peer.addr))
     }
 
-    /// Its neighbours, and whether it forwards the origin's broadcasts to them. Without an origin
-    /// the flag is always set.
+    /// The peer's neighbours, each with a flag indicating whether broadcasts from `origin` are
+    /// forwarded to it. The flag is always set if `origin` is `None`.
     pub fn pushes(&self, origin: Option<PeerNo>) -> impl Iterator<Item = (Node, bool)> {
         let eager = match origin {
             Some(origin) => self.node.broadcast().eager(peer_of(Node(u32::from(origin.0))).id),
@@ -111,17 +111,17 @@ impl Resident {
         all.filter_map(move |(link, neighbour)| Some((node_at(neighbour.peer.addr)?, eager.has(link))))
     }
 
-    /// Its passive view.
+    /// The peer's passive view.
     pub fn passive(&self) -> impl Iterator<Item = Node> {
         self.node.membership().passive().filter_map(node_at)
     }
 
-    /// The memory of its state, in bytes.
+    /// The memory used by the peer's state, in bytes.
     pub fn bytes(&self) -> usize {
         self.node.state_bytes()
     }
 
-    /// Passes it an input from outside, such as a broadcast.
+    /// Delivers an external input, such as a broadcast, to the peer.
     pub fn bring(&mut self, input: Input, io: &mut Io<'_, Self>) {
         self.take(input, None, io);
     }

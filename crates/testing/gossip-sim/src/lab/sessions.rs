@@ -1,4 +1,4 @@
-//! The cache of sessions, and queries for their state.
+//! The session cache, and queries for session state.
 
 use super::actions::{Action, Actions, PEERS_MAX, ParseError, PeerNo};
 use super::view::View;
@@ -7,25 +7,25 @@ use serde::Deserialize;
 
 /// The maximum number of cached sessions; the least recently used one is evicted.
 pub const SESSIONS_MAX: usize = 8;
-/// The maximum number of peers in all cached sessions together, which limits the memory.
+/// The maximum total number of peers across all cached sessions. This bounds memory usage.
 const PEERS_TOGETHER_MAX: usize = 4 * PEERS_MAX;
-/// The maximum seed: the largest integer range that is exact in JavaScript.
+/// The maximum seed, which is JavaScript's largest safe integer.
 pub const SEED_MAX: u64 = (1 << 53) - 1;
 
 /// A request from the web page for the state after some actions.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Question {
-    /// The seed of all random numbers; greater values count as [`SEED_MAX`].
+    /// The random seed, capped at [`SEED_MAX`].
     pub seed: u64,
     /// The actions; see [`Actions`].
     pub actions: String,
-    /// The name of the peer whose tree and latest broadcast to show. A peer that was not added yet
-    /// has none.
+    /// The name of the peer whose tree and latest broadcast are shown. Neither is shown if the peer
+    /// has not been added yet.
     #[serde(default)]
     pub origin: Option<String>,
-    /// Include messages that were in flight at any time since then, in microseconds; by default
-    /// only those in flight now.
+    /// Include all messages that have been in flight since this time, in microseconds. By default,
+    /// only messages currently in flight are included.
     #[serde(default)]
     pub since: Option<u64>,
 }
@@ -42,10 +42,10 @@ pub enum LabError {
         /// The name, truncated.
         name: String,
     },
-    /// An action that is not possible at its position.
+    /// An action is invalid at its position in the list.
     #[error("action {at}, {action}: {why}")]
     Impossible {
-        /// Its position in the canonical list, from 1.
+        /// The action's one-based position in the canonical list.
         at: usize,
         /// The action.
         action: String,
@@ -55,7 +55,7 @@ pub enum LabError {
     /// The session would exceed a limit.
     #[error("action {at}, {action}: {why}")]
     TooMuch {
-        /// The position of the action in the canonical list, from 1.
+        /// The action's one-based position in the canonical list.
         at: usize,
         /// The action.
         action: String,
@@ -69,7 +69,7 @@ struct Session {
     world: LabWorld,
 }
 
-/// A cache of sessions, the most recently used last.
+/// A session cache, ordered from least to most recently used.
 #[derive(Default)]
 pub struct Sessions {
     kept: Vec<Session>,
@@ -84,13 +84,13 @@ impl Sessions {
         let seed = question.seed.min(SEED_MAX);
         let mut session = self.take(seed, &wanted);
         if let Err(error) = session.catch_up(&wanted) {
-            // Up to the impossible action the session is valid, so it stays in the cache.
+            // The session is valid up to the failed action, so keep it in the cache.
             if matches!(error, LabError::Impossible { .. }) {
                 self.keep(session);
             }
             return Err(error);
         }
-        // In a session rewound to a time before the peer was added, it has no tree.
+        // The peer has no tree if the session was rewound to before it was added.
         let origin = origin.filter(|origin| origin.index() < session.world.len());
         let since = question.since.unwrap_or(session.world.now().0);
         let view = View::of(&session.world, wanted.to_string(), origin, since);
@@ -133,7 +133,7 @@ impl Sessions {
 }
 
 impl Session {
-    /// Executes the remaining actions, up to one that fails.
+    /// Executes the remaining actions, stopping at the first failure.
     fn catch_up(&mut self, wanted: &Actions) -> Result<(), LabError> {
         let (whole, part) = self.done.common_prefix(wanted);
         let rest = wanted.as_slice().get(whole..).unwrap_or_default();

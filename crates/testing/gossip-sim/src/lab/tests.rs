@@ -1,4 +1,4 @@
-//! A session is determined by its seed and its actions.
+//! Tests that a session is fully determined by its seed and actions.
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn playing_in_small_steps_and_rewinding_give_the_state_that_a_replay_gives() {
     let mut so_far = String::new();
     for word in &words {
         match word.strip_prefix('t').and_then(|millis| millis.parse::<u32>().ok()) {
-            // The page plays in many short waits.
+            // The web page advances playback in many short waits.
             Some(millis) => {
                 for _ in 0..millis / 100 {
                     so_far.push_str(".t100");

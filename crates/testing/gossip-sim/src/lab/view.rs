@@ -1,5 +1,5 @@
-//! The state of a session in the form that the web page gets. Peers are identified by their
-//! numbers; times are in microseconds of simulated time.
+//! The session state as sent to the web page. Peers are identified by number, and times are in
+//! microseconds of simulated time.
 
 use super::actions::PeerNo;
 use super::ledger::{Got, LedgerBroadcast, LedgerKind};
@@ -29,7 +29,7 @@ pub struct View {
     pub parts: usize,
     /// The peer whose tree the edges show.
     pub origin: Option<u16>,
-    /// All peers in the order of their addition.
+    /// All peers, in the order they were added.
     pub peers: Vec<PeerView>,
     /// Links: the lower peer, the higher peer, and flags. 1: the first forwards the origin's
     /// broadcasts to the second; 2: the second to the first; 4: one end is dead.
@@ -49,24 +49,24 @@ pub struct View {
 /// One peer.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct PeerView {
-    /// Its name, such as `F`.
+    /// The peer name, such as `F`.
     pub name: String,
-    /// Whether it is up.
+    /// Whether the peer is up.
     pub up: bool,
-    /// How many times it was started.
+    /// The number of times the peer has been started.
     pub runs: u32,
-    /// Its additional latency in milliseconds.
+    /// The peer's extra latency, in milliseconds.
     pub slow: u32,
-    /// Its neighbours, in its own view.
+    /// The peer's own view of its neighbours.
     pub links: Vec<u16>,
-    /// Its passive view.
+    /// The peer's passive view.
     pub passive: Vec<u16>,
-    /// The memory of its state, in bytes.
+    /// The memory used by the peer's state, in bytes.
     pub bytes: usize,
-    /// The hop count with which the shown broadcast arrived here; absent if it has not arrived.
+    /// The displayed broadcast's hop count at this peer. Absent if the broadcast has not arrived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hops: Option<u8>,
-    /// The peer from which the shown broadcast came; absent at its origin.
+    /// The peer that forwarded the displayed broadcast. Absent at the origin.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<u16>,
 }
@@ -78,7 +78,7 @@ pub struct Flight {
     pub from: u16,
     /// The receiver.
     pub to: u16,
-    /// The number of its kind.
+    /// The index of the message kind.
     pub kind: u8,
     /// The send time.
     pub sent: u64,
@@ -101,16 +101,16 @@ impl Serialize for Flight {
 /// A broadcast and its deliveries.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct BroadcastView {
-    /// Its origin's name.
+    /// The name of the originating peer.
     pub from: String,
-    /// When it was sent.
+    /// When the broadcast was sent.
     pub at: u64,
-    /// Whether the peers' `hops` and `from` refer to it: it is the latest broadcast of the shown
-    /// origin.
+    /// Whether this is the displayed origin's latest broadcast, which the peers' `hops` and `from`
+    /// fields describe.
     pub shown: bool,
-    /// The number of peers that received it, without the origin.
+    /// The number of peers reached, excluding the origin.
     pub reached: usize,
-    /// The number of peers that were up when it was sent, without the origin.
+    /// The number of peers that were up when the broadcast was sent, excluding the origin.
     pub expected: u32,
     /// The number of copies of the payload that have arrived or were lost.
     pub payloads: u64,
@@ -120,20 +120,21 @@ pub struct BroadcastView {
     pub rmr: f64,
     /// Last delivery hop: the maximum number of links to any peer.
     pub ldh: u8,
-    /// Last delivery time: the time until the last peer received it.
+    /// Last delivery time: the time taken to reach the last peer.
     pub ldt: u64,
-    /// Announcements, grafts and prunes for it, until the next broadcast of the same origin.
+    /// The announcements, grafts and prunes for this broadcast, counted until the origin's next
+    /// broadcast.
     pub control: u64,
 }
 
-/// The totals of one kind of message.
+/// Totals for one message kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Sent {
     /// The kind.
     pub kind: LedgerKind,
     /// The number of messages.
     pub messages: u64,
-    /// Their size on the wire in bytes, including framing.
+    /// The total wire size in bytes, including framing.
     pub bytes: u64,
 }
 

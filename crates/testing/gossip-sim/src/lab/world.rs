@@ -1,4 +1,4 @@
-//! The peers of a session, and the effects of a user's actions.
+//! The simulated peers in a session, and the effect of user actions on them.
 
 use super::actions::{Action, PEERS_MAX, PeerNo};
 use super::ledger::{Ledger, LedgerKind};
@@ -22,9 +22,9 @@ pub const EVENTS_MAX: u64 = 30_000_000;
 const TIME_MAX: Duration = Duration::from_secs(3600);
 /// How long [`Action::Messages`] waits for one message in an idle overlay.
 const QUIET_MAX: Duration = Duration::from_secs(10);
-/// The simulated time between two checks of the number of events.
+/// How often the event count is checked, in simulated time.
 const LOOK: Duration = Duration::from_millis(100);
-/// The median of the latencies between pairs of peers.
+/// The median latency between peers.
 const LATENCY_MEDIAN: Duration = Duration::from_millis(40);
 /// The spread of the latencies; the 95th percentile is 1.6 times the median.
 const LATENCY_SIGMA: f64 = 0.3;
@@ -48,18 +48,18 @@ pub enum Impossible {
     /// The session would exceed an hour of simulated time.
     #[error("a session runs for at most an hour of its own time")]
     TooLate,
-    /// The session has used up its events; see [`EVENTS_MAX`].
+    /// The session has exhausted its event budget; see [`EVENTS_MAX`].
     #[error("the session has taken {EVENTS_MAX} events, which is all that it may")]
     TooMuch,
 }
 
 /// A peer with its history.
 pub(super) struct PeerRef<'a> {
-    /// Its state while it is up.
+    /// The peer's state, if it is up.
     pub resident: Option<&'a Resident>,
-    /// How many times it was started.
+    /// The number of times the peer has been started.
     pub runs: u32,
-    /// Its additional latency in milliseconds.
+    /// The peer's extra latency, in milliseconds.
     pub slow_millis: u32,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct PeerRef<'a> {
 struct Register {
     runs: u32,
     slow_millis: u32,
-    /// The contacts that it saved in its last run.
+    /// The contacts that the peer saved during its last run.
     written: Vec<Addr>,
 }
 
@@ -76,8 +76,8 @@ pub struct LabWorld {
     sim: Sim<Resident>,
     config: Arc<GossipConfig>,
     registers: Vec<Register>,
-    /// Random numbers for the actions' own choices. They are separate from the peers', so that a
-    /// change of the protocol does not change which peers are killed.
+    /// The random number generator for actions. It is separate from the peers' generator, so that
+    /// protocol changes do not affect which peers are killed.
     rng: Xoshiro256PlusPlus,
 }
 
@@ -113,8 +113,8 @@ impl LabWorld {
             Action::Leave(who) => {
                 let node = self.up(who)?;
                 self.sim.act(node, |resident, io| resident.bring(Input::Leave, io));
-                // The process ends right after its leave messages: messages in flight still arrive,
-                // then its connections close.
+                // The process exits right after sending its leave messages. Messages in flight
+                // still arrive, and then its connections close.
                 self.end(node, Death::Refusing);
                 Ok(())
             }
@@ -263,7 +263,7 @@ impl LabWorld {
         self.sim.trace()
     }
 
-    /// All peers in the order of their addition.
+    /// All peers, in the order they were added.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerRef<'_>> {
         self.registers.iter().enumerate().map(|(at, register)| PeerRef {
             resident: self.sim.get(Node(at as u32)),

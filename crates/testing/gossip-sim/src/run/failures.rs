@@ -24,7 +24,7 @@ impl<P: Subject> Run<'_, P> {
         let steps = steps + (last_sent.as_millis() / LOOK_EVERY.as_millis()) as u32 + 1;
         for step in 0..=steps {
             let now = begin + LOOK_EVERY * step;
-            // The broadcasts before the next check, each at its own time.
+            // Send the broadcasts due before the next check, each at its scheduled time.
             while broadcasts.len() < kill.broadcasts && begin + kill.every.0 * broadcasts.len() as u32 <= now
             {
                 self.cluster.run_until(begin + kill.every.0 * broadcasts.len() as u32);
@@ -73,7 +73,7 @@ impl<P: Subject> Run<'_, P> {
         let mut times: Vec<f64> = of_dead.iter().map(|drop| drop.at.since(begin).as_secs_f64()).collect();
         let alarms = of_live.len();
         times.sort_by(f64::total_cmp);
-        // A failure that was not detected counts as infinite.
+        // An undetected failure has an infinite detection time.
         times.resize(times.len().max(due), f64::INFINITY);
         let quantile =
             |part: f64| times.get(((times.len() as f64 * part) as usize).min(times.len().max(1) - 1));

@@ -1,4 +1,4 @@
-//! The network as scenario files describe it.
+//! Network settings in scenario files.
 
 use super::{Share, Wait};
 use crate::network::{Latency, Network};

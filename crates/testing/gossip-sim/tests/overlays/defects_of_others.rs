@@ -1,5 +1,5 @@
-//! Problems that another implementation of the same papers has at scale, tested with Skein's
-//! gossip. `bench-compare/gossip` measures the other one in the same simulator.
+//! Tests Skein's gossip for problems that another implementation of the same papers has at scale.
+//! `bench-compare/gossip` measures that implementation in the same simulator.
 
 use skein_gossip_sim::{Cluster, Death, Node};
 use std::time::Duration;
@@ -12,7 +12,7 @@ fn settled(seed: u64) -> Cluster {
     cluster
 }
 
-/// Checks that a broadcast of each live peer reaches all others. This is a stronger test than
+/// Checks that a broadcast from each live peer reaches all the others. This is a stronger test than
 /// inspecting the links.
 fn all_hear_all(cluster: &mut Cluster) {
     let live = cluster.live();

@@ -1,5 +1,5 @@
-//! Node attributes and settings of whole overlays, with real membership and broadcasts on a lossy
-//! network.
+//! Tests the propagation of node attributes and settings, using real membership and broadcasts on a
+//! lossy network.
 
 use skein_gossip::facts::Facts;
 use skein_gossip::io::Input;

@@ -1,5 +1,5 @@
-//! The behaviour of whole overlays, at a size that suits every test run. `gossip-sim` tests the
-//! same with ten thousand peers.
+//! Overlay tests small enough for the regular test suite. `gossip-sim` tests the same behaviour
+//! with 10,000 peers.
 
 use skein_gossip::Time;
 use skein_gossip::health::Reach;
@@ -177,8 +177,8 @@ fn who_came_last_in_a_storm_of_joins_is_soon_known_to_about_as_many_as_who_came_
     for (_, peer) in cluster.sim.live() {
         peer.node.membership().contacts().filter_map(node_at).for_each(|node| known_to[node.index()] += 1);
     }
-    // The first hundred are excluded: all peers join through the very first, whose neighbours learn
-    // of all.
+    // Exclude the first hundred peers. Every peer joins through the very first, so its neighbours
+    // learn about all of them.
     let [early, late] = [100..300, 800..1_000].map(|range| known_to[range].iter().sum::<usize>() / 200);
     assert!(early <= 2 * late && late <= 2 * early, "{early} and {late}");
 }

@@ -1,5 +1,5 @@
-//! The scenario files with few peers, at a size that suits every test run. Their targets hold at
-//! that size too, except for those listed below.
+//! Runs the scenario files, scaled down for the regular test suite. Their targets also hold at this
+//! size, except for those listed below.
 
 use skein_gossip_sim::run::run;
 use skein_gossip_sim::{GossipPeer, Measure, Scenario, World};

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Counts a request until it ends, or its peer crashes.
+/// Counts a request as in flight until it completes or its peer crashes.
 struct RequestUnderWay<'a>(&'a RefCell<Ledger>);
 
 impl Drop for RequestUnderWay<'_> {
@@ -46,7 +46,7 @@ impl Site {
         }
     }
 
-    /// Enters a new request into the ledger, and returns its position.
+    /// Adds a random request to the ledger and returns its index.
     fn draw_request(&self, rng: &mut Rng) -> usize {
         let due = rng.one_in(4).then(|| match (rng.one_in(2), rng.below(2_000_000)) {
             (true, micros) => Due::After(Duration::from_micros(micros)),
@@ -68,7 +68,7 @@ impl Site {
             5..9 => ("raise", PAIR[either].into(), CallMode::Now, json!({ "row": PAIR[either] })),
             9..11 => ("look", lane, CallMode::Read(None), json!({})),
             11..14 => ("count", lane, queued, json!({})),
-            // Several of these wait at once, so their order is tested.
+            // Several of these events are queued at once, which tests their ordering.
             14..16 => ("count", PAIR[0].into(), CallMode::Queued { due: None, has_record: false }, json!({})),
             16 => (
                 "fan",
@@ -87,7 +87,7 @@ impl Site {
         self.enter(name, Some(key).filter(|_| !rng.one_in(4)), mode, id, data)
     }
 
-    /// Enters a request into the ledger, and returns its position.
+    /// Adds a request to the ledger and returns its index.
     pub(super) fn enter(
         &self,
         name: &str,
@@ -132,7 +132,7 @@ impl Site {
         }
     }
 
-    /// Sends a request of the ledger, and records the response.
+    /// Sends a request from the ledger and records the response.
     pub(super) async fn send(&self, position: usize, rng: &mut Rng) {
         let (request, sending) = {
             let asked = &mut self.ledger.borrow_mut().asked[position];

@@ -1,4 +1,4 @@
-//! The simulated workers of the app, and its handlers. `docs/WORKERS.md` defines what they send.
+//! The app's simulated workers and handlers. `docs/WORKERS.md` defines the protocol.
 
 use super::{APP, Json, PAIR, STOCKS, Site, number, parsed, pause, text};
 use crate::plan::Fault;
@@ -61,7 +61,7 @@ impl Site {
 }
 
 impl Conversation<'_> {
-    /// Sends a report. During the chaos the worker may be slow, fail, or die.
+    /// Sends a report. During the chaos phase, the worker may be slow, fail or die.
     async fn ask(&mut self, mut report: Json) -> Option<Json> {
         let shared = &self.site.shared;
         match if shared.phase.get() == Phase::Chaos { self.rng.below(400) } else { u64::MAX } {
@@ -160,7 +160,7 @@ impl Conversation<'_> {
         json!({ "name": name, "key": key, "value": { "id": id } })
     }
 
-    /// A step, a sleep, a call, and another step.
+    /// A workflow consisting of a step, a sleep, a call and another step.
     async fn flow(&mut self, id: &str) -> Option<Json> {
         let first = self.step(&format!("{id}/first")).await?;
         self.ask(json!({ "sleep": format!("{SLEEP_MILLIS}ms") })).await?;

@@ -1,5 +1,5 @@
-//! The checker of the app simulation: compares the responses that clients received with the rows
-//! that the handlers wrote.
+//! The checker for the app simulation. It compares client responses with the rows that the handlers
+//! wrote.
 
 use super::{Asked, Json, Ledger, PAIR, STOCKS, number, parsed, text};
 use crate::tally::Tally;
@@ -26,7 +26,7 @@ pub(super) struct Evidence {
     pub(super) runs: BTreeMap<RunId, Result<Option<Vec<Value>>, AppError>>,
 }
 
-/// The effects by their names.
+/// Effects, keyed by name.
 type Effects<'a> = BTreeMap<&'a str, &'a Version>;
 
 macro_rules! require {
@@ -54,7 +54,7 @@ impl Asked {
         parsed(&self.request.data.bytes)
     }
 
-    /// The names of its effects, in the order of its replies.
+    /// The names of the request's effects, in reply order.
     fn effect_names(&self) -> Vec<String> {
         let data = self.data();
         let id = text(&data["id"]).to_owned();
@@ -233,8 +233,8 @@ impl Evidence {
     }
 }
 
-/// Checks that an event without a delay takes effect after those of its key that were acknowledged
-/// before it was sent.
+/// Checks that an undelayed event takes effect after all events with the same key that were
+/// acknowledged before it was sent.
 fn check_event_order(ledger: &Ledger, effects: &Effects, tally: &mut Tally) -> Result<(), String> {
     let effect_time = |asked: &Asked| {
         let CallRequest { name, key, mode, .. } = &asked.request;

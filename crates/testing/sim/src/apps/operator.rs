@@ -14,8 +14,8 @@ use skein_model::system_tables::APP_EVENTS;
 use skein_model::{Pick, TableId};
 use std::fmt::Display;
 
-/// If the same events are still queued after this many polls, all clocks jump ahead by the longest
-/// pause between two attempts of an event. That saves simulating those minutes.
+/// If the same events are still queued after this many polls, all clocks jump ahead by the maximum
+/// retry backoff. This avoids simulating minutes of idle time.
 const IDLE_LOOKS: u32 = 10;
 const SKIPPED_MICROS: i64 = 300_000_000;
 
@@ -62,8 +62,8 @@ impl Site {
         self.ledger.borrow_mut().is_judged = true;
     }
 
-    /// Ends the run at the first duplicate effect. A workflow that runs twice doubles with each
-    /// sleep, so the run would not reach its end.
+    /// Stops the run at the first duplicate effect. A duplicated workflow doubles with each sleep,
+    /// so the run would otherwise never finish.
     pub(super) async fn watch_effects(self) {
         while matches!(self.shared.phase.get(), Phase::Beginning | Phase::Chaos) {
             pause(1000).await;

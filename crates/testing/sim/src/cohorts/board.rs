@@ -5,7 +5,7 @@ use skein_raft::ReplicaAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The catalog, which all peers share without delay.
+/// The catalog. Changes are visible to all peers immediately.
 pub struct Board {
     atlas: Arc<Atlas>,
     stores: BTreeMap<HostId, StoreId>,
@@ -99,12 +99,12 @@ impl Board {
         self.founders.get(cohort).is_some_and(|founders| founders.contains(&replica))
     }
 
-    /// The cohort has a leader.
+    /// Records that the cohort has a leader.
     pub fn opened(&mut self, cohort: usize) {
         self.opened.insert(cohort);
     }
 
-    /// The leader of a cohort reports that these members are committed.
+    /// Records the committed membership reported by a cohort's leader.
     pub fn has_members(&mut self, cohort: usize, members: BTreeSet<ReplicaAddr>) {
         let hosts: BTreeSet<HostId> = members.iter().map(|replica| replica.host).collect();
         self.members.insert(cohort, members);
@@ -130,7 +130,7 @@ impl Board {
         self.atlas = Arc::new(atlas);
     }
 
-    /// Whether a replica is certainly not needed any more.
+    /// Whether a replica is definitely no longer needed.
     pub fn is_spare(&self, cohort: usize, replica: ReplicaAddr) -> bool {
         let settled = self
             .atlas

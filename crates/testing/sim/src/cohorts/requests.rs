@@ -67,7 +67,7 @@ impl From<RequestError> for CohortResponse {
     }
 }
 
-/// Reports that there is always room, except where the log itself finds none.
+/// Always reports free space. Only the log itself can detect a full disk.
 pub fn room() -> Room {
     Arc::new(|| Ok(()))
 }
@@ -87,8 +87,8 @@ impl Link {
     }
 }
 
-/// Adds the target's directory and group to the message. A host with another directory must not
-/// respond to it.
+/// Adds the target directory and group to the message, so that a host with a different directory
+/// does not respond.
 fn framed(to: ReplicaAddr, group: RaftGroupId, body: &[u8]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(16 + body.len());
     bytes.put_u64_le(to.store.0);
@@ -350,7 +350,7 @@ async fn answer(cohort: &Cohort, ask: Ask, deadline: Instant) -> Result<CohortRe
     })
 }
 
-/// A scan over several cohorts. It reads one cohort after the other, and sorts the rows at the end.
+/// A multi-cohort scan, which reads the cohorts sequentially and then sorts the rows.
 pub async fn scan(
     inner: Arc<Inner>,
     table: TableId,

@@ -25,8 +25,8 @@ pub async fn run(inner: Arc<Inner>) {
     }
     loop {
         {
-            // Register again, as a peer of a cell does, in case this host has been forgotten. If
-            // another directory has taken its place, it stays out.
+            // Re-register, as a real peer does, in case this host has been forgotten. It cannot
+            // rejoin if another directory has replaced it.
             let machine = &inner.place.machine;
             let _ = locked(&inner.board).join(machine.host, machine.store);
         }

@@ -32,7 +32,7 @@ fn draw_op(row: u64, rng: &mut Rng) -> RowOp {
     RowOp { ttl, or_skip: rng.one_in(8), ..RowOp::new(DOCUMENTS, format!("document-{row}").into(), op) }
 }
 
-/// The numbers that a row has in a field.
+/// The numbers stored in one field of a row.
 fn numbers(row: &ScanRow, member: &str) -> BTreeSet<u64> {
     let document = row.value.as_ref().and_then(|value| serde_json::from_slice::<Json>(&value.bytes).ok());
     match &document.unwrap_or_default()[member] {

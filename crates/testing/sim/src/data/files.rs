@@ -21,7 +21,7 @@ fn key(file: u64) -> Bytes {
     format!("file-{file}").into()
 }
 
-/// The bytes of a chunk. They are long enough to be compressed.
+/// Generates a chunk that is long enough to be compressed.
 fn chunk(upload: UploadId, number: u32) -> Bytes {
     format!("{upload:x}/{number};").repeat(40).into()
 }
@@ -79,7 +79,7 @@ impl DataSite {
         Ok(manifest)
     }
 
-    /// Waits until only the chunks that rows refer to are left, with the records of their uploads.
+    /// Waits until only referenced chunks and their upload records remain.
     pub(super) async fn await_sweep(&self) {
         let Some(chunks) = FILES.chunks() else { return };
         for look in 1.. {

@@ -30,7 +30,7 @@ pub struct ClientWrite {
     pub answered: u64,
     /// The write's origin, if the write is known to be committed.
     pub origin: Option<Origin>,
-    /// Whether its outcome is unknown.
+    /// Whether the write's outcome is unknown.
     pub is_open: bool,
     /// Whether a new writer created this write by adopting one of its own divergent writes.
     pub is_adopted: bool,
@@ -70,7 +70,7 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
     }
 }
 
-/// Writes orders while the scenario asks for that, so that some are in progress when the writer
+/// Writes orders whenever the scenario requests it, so that some are in flight when the writer
 /// changes.
 pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
     while stage.clients_run.get() {
@@ -137,7 +137,7 @@ impl GroupClient {
         }
     }
 
-    /// Reads a row after the last write of another cell, like a client that switches cells.
+    /// Reads a row after another cell's latest write, like a client that switches cells.
     async fn follow(&self) {
         let is_foreign = |(number, it): (usize, &ClientWrite)| {
             let row = it.changes.keys().next().filter(|row| row.table != OFFERS && it.region != self.region);

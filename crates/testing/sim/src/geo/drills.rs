@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// How long a write waits for replication to other cells.
 const COPIES_WITHIN: Duration = Duration::from_secs(2);
 
-/// A committed write of one row. Its value is the number of its region.
+/// A committed write to one row. The value is the region number.
 #[derive(Debug, Clone)]
 struct DrillWrite {
     row: Row,
@@ -83,13 +83,13 @@ impl Stage {
         Ok(write)
     }
 
-    /// Waits until all cells are equal and have these writes.
+    /// Waits until all cells have converged and contain the given writes.
     async fn everywhere(&self, writes: &[DrillWrite]) -> Result<HeldRows, String> {
         let attempt = async || equal_heads(self).await.and_then(|all| has_all(&all, writes).map(|()| all));
         self.until("the writes to be in all cells", attempt).await
     }
 
-    /// Fails if more than this many seconds have passed since a moment.
+    /// Fails if more than `seconds` seconds have elapsed since the time `since`.
     fn in_time(&self, what: &str, since: u64, seconds: u64) -> Result<(), String> {
         let millis = (self.micros() - since) / 1000;
         ensure!(millis <= seconds * 1000, "{what} took {millis} ms instead of at most {seconds} s");

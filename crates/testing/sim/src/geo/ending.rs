@@ -1,5 +1,5 @@
-//! The convergence check at the end of a run: without faults and clients, the cells must become
-//! equal and quiescent.
+//! The final convergence check: once faults and clients have stopped, the cells must converge and
+//! become quiescent.
 
 use super::clients::scan;
 use super::stage::{GROUP, OFFERS, Stage, TABLES, soon};
@@ -60,7 +60,7 @@ async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
     for row in scan(&cell, DIVERGENT_WRITES, Pick::Latest).await?.1 {
         let mut key = &row.key[GROUP.len() + 1..];
         let [_, hash, time, site] = [(); 4].map(|()| key.get_u64());
-        // The row with the value follows the row with the record.
+        // The value row follows the record row.
         let value = row.value.filter(|_| !key.is_empty()).map(|it| it.bytes);
         divergent_writes.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
     }

@@ -1,4 +1,4 @@
-//! The checker of the geo-replication simulation: compares the final contents of the cells with the
+//! The checker for the geo-replication simulation. It compares the cells' final contents with the
 //! responses that their clients received.
 
 use super::clients::ClientWrite;
@@ -11,12 +11,12 @@ use skein_model::{Origin, TxClock, TxId};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A write that the status of a link may not have counted yet is at most this old, in µs.
+/// The maximum age of a write that the link status may not yet reflect, in µs.
 const LAG_MICROS: u64 = 2_500_000;
 /// The clocks of a run are at most this far ahead, unless a whole cell has a wrong clock.
 const AHEAD_MICROS: u64 = 15_000_000;
 
-/// A committed write of one row.
+/// A committed write to one row.
 #[derive(Debug, Clone, Copy)]
 struct RowWrite<'a> {
     origin: Origin,
@@ -29,7 +29,7 @@ struct Judge<'a> {
     stage: &'a Stage,
     cells: &'a [Remains],
     writes: &'a [ClientWrite],
-    /// The writes of each row, in ascending order of origin.
+    /// The writes to each row, sorted by origin.
     rows: BTreeMap<&'a Row, Vec<RowWrite<'a>>>,
 }
 
@@ -102,7 +102,7 @@ fn add_adoptions(stage: &Stage, cells: &[Remains]) {
     }
 }
 
-/// The timestamp from which a cell has this write of a row, or a later write.
+/// The earliest timestamp at which a cell has this write, or a later write to the same row.
 fn arrival(versions: &HeldRows, row: &Row, origin: Origin) -> TxClock {
     versions
         .get(row)
@@ -120,7 +120,7 @@ impl Judge<'_> {
         self.rows.get(row).map_or(&[], |it| it)
     }
 
-    /// The writes of a row in a destroyed region that may have been committed.
+    /// The writes to a row that may have committed in a destroyed region.
     fn open(&self, row: &Row) -> impl Iterator<Item = (&ClientWrite, Option<&Bytes>)> {
         self.writes.iter().filter(|it| it.is_open).filter_map(|it| Some((it, it.changes.get(row)?.value())))
     }
@@ -221,8 +221,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Whether a client of the write's own cell has replaced it. A cell that takes over accepts
-    /// writes before it has adopted its divergent writes.
+    /// Whether a client in the originating cell has overwritten the write. After a failover, a cell
+    /// accepts writes before it has adopted its divergent writes.
     fn is_overwritten_at_home(&self, row: &Row, write: &RowWrite<'_>) -> bool {
         let home = self.cells.iter().find(|it| it.region == write.of.region);
         let versions = home.and_then(|it| it.versions.as_ref()?.get(row)).map_or(&[][..], Vec::as_slice);
@@ -290,7 +290,8 @@ impl Judge<'_> {
         checks.iter().try_for_each(|check| check(&history, &truth)).map_err(|it| it.0)
     }
 
-    /// Checks that a cell writes an order only when it has all earlier valid writes of that row.
+    /// Checks that a cell writes an order only after receiving all earlier valid writes to that
+    /// row.
     fn one_writer(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == ORDERS) {
             let exists =

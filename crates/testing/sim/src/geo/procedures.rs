@@ -114,7 +114,7 @@ impl Operator<'_> {
 
     async fn settle(&self) -> Result<(), String> {
         let stage = self.stage;
-        // The status of the links is up to a second old.
+        // The link status can be up to a second out of date.
         stage.pause(1_500).await;
         let is_settled = async || {
             for region in stage.living() {

@@ -1,4 +1,4 @@
-//! The plan of a run, and the state that its scenario (story), its peers and its clients share.
+//! The run plan, and the state shared by the scenario (story), peers and clients.
 
 use super::clients::ClientWrite;
 use super::wan::Wan;
@@ -24,16 +24,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 pub const GROUP: &str = "shop";
-/// One cell writes this table.
+/// A table with a single writer cell.
 pub const ORDERS: TableId = TableId(1);
-/// All cells write this table.
+/// A table that all cells write to.
 pub const CARTS: TableId = TableId(2);
 /// All cells write this table, and some of its rows expire. It may join the replication group
 /// later.
 pub const OFFERS: TableId = TableId(3);
 pub const TABLES: [TableId; 3] = [ORDERS, CARTS, OFFERS];
 pub const TICK_MICROS: u64 = 4_000;
-/// How long a scenario waits for something that must happen.
+/// The timeout for any condition that a scenario waits for.
 const PATIENCE_MICROS: u64 = 45_000_000;
 
 /// The scenario of a run. Each is implemented in `stories.rs`.
@@ -69,9 +69,9 @@ pub enum Drill {
 #[derive(Debug)]
 pub struct GeoPlan {
     pub story: Story,
-    /// The numbers of peers and cohorts of each cell.
+    /// The peer count and cohort count for each cell.
     pub cells: Vec<(usize, usize)>,
-    /// Whether history is kept for seconds only.
+    /// Whether history is retained for only a few seconds.
     pub forgets: bool,
     pub keys: u64,
     latency_millis: u64,
@@ -122,7 +122,7 @@ impl GeoPlan {
             Some(Bug::IgnoredFence) => (HandOvers, 2),
             Some(_) => (Faults, 2),
         };
-        // Peers and cohorts cost time, so most cells are small.
+        // Peers and cohorts are expensive to simulate, so most cells are small.
         let large = if bug.is_some() { 0 } else { rng.below(count + 1) };
         let cells = (0..count).map(|at| match at == large {
             true => (3, 1 << rng.between(1, 2)),
@@ -145,9 +145,9 @@ pub struct Region {
     pub name: &'static str,
     pub id: CellId,
     pub machines: Range<usize>,
-    /// False before it is built, and after it is destroyed.
+    /// False before the region is created and after it is destroyed.
     pub exists: Slot<bool>,
-    /// The backup from which it is about to be restored.
+    /// The backup from which the region is about to be restored.
     pub backup: Slot<Option<Snapshot>>,
     pub site: Slot<Option<SiteId>>,
     /// The number of tables that the region shares with the replication group.
@@ -155,7 +155,7 @@ pub struct Region {
     /// For a destroyed region, the timestamp up to which another cell reported having replicated
     /// its writes.
     pub copied_until: Slot<TxClock>,
-    /// The calls of its clients, except those for [`OFFERS`].
+    /// The region's client calls, excluding calls to [`OFFERS`].
     pub history: RefCell<History>,
 }
 
@@ -171,13 +171,13 @@ pub enum Act {
     Mend(usize, usize),
 }
 
-/// Work for a peer.
+/// A job to run on a peer.
 type PeerJob = Box<dyn FnOnce(Geo) -> LocalBoxFuture<'static, ()>>;
 
-/// What the scenario has done, as far as the checks depend on it. Moments are in µs of the run.
+/// The scenario events that the checks depend on. Times are in µs since the start of the run.
 #[derive(Default)]
 pub struct Facts {
-    /// When the initial syncs of the last document were complete.
+    /// When the initial syncs for the latest group document completed.
     pub linked_at: u64,
     /// From this moment on no full sync is needed, so batches must arrive whole and in order.
     pub steady_from: Option<u64>,
@@ -199,7 +199,7 @@ pub struct Stage {
     /// The true time since the run began, in µs.
     pub now: Arc<AtomicU64>,
     pub wan: Wan,
-    /// The cells of the plan, and spare ones for restores.
+    /// The cells in the plan, plus spare cells for restores.
     pub regions: Vec<Region>,
     pub machines: RefCell<Vec<Machine>>,
     /// The running peers, by machine.
@@ -215,7 +215,7 @@ pub struct Stage {
     rng: RefCell<Rng>,
 }
 
-/// The deadline of an operator's request.
+/// The deadline for an operator request.
 pub fn soon() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
@@ -277,7 +277,7 @@ impl Stage {
         self.rng.borrow_mut().below(below)
     }
 
-    /// A random element of a list that is not empty.
+    /// Picks a random element from a non-empty list.
     pub fn pick<T: Copy>(&self, of: &[T]) -> T {
         of[self.draw(of.len() as u64) as usize]
     }
@@ -291,7 +291,7 @@ impl Stage {
         (0..self.regions.len()).filter(|it| self.regions[*it].exists.get()).collect()
     }
 
-    /// The regions that exist, except one.
+    /// All existing regions except `region`.
     pub fn others(&self, region: usize) -> Vec<usize> {
         self.living().into_iter().filter(|it| *it != region).collect()
     }
@@ -319,7 +319,7 @@ impl Stage {
         std::future::poll_fn(|_| if holds() { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
-    /// Runs a job on a random peer of a region.
+    /// Runs a job on a random peer in a region.
     pub async fn on<T: 'static, E: ToString>(
         &self,
         region: usize,
@@ -328,7 +328,7 @@ impl Stage {
         self.on_one_of(self.regions[region].machines.clone(), job).await
     }
 
-    /// Runs a job on the peer of one of these machines.
+    /// Runs a job on one of the given machines.
     pub async fn on_one_of<T: 'static, E: ToString>(
         &self,
         machines: Range<usize>,

@@ -90,7 +90,8 @@ impl Stage {
         self.on(region, async |cell| cell.group_status(GROUP, soon()).await).await
     }
 
-    /// Applies a document with the first tables in these regions, and waits for the initial syncs.
+    /// Applies a group document with the first `tables` tables to the given regions, and waits for
+    /// the initial syncs.
     pub async fn join(&self, regions: &[usize], tables: usize) -> Result<(), String> {
         self.apply_document(regions, tables).await?;
         for region in regions {
@@ -133,8 +134,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Succeeds if no full sync runs in a region. Approves the deletions of a full sync that is
-    /// waiting for confirmation.
+    /// Succeeds if no full sync is running in a region. If a full sync is awaiting confirmation,
+    /// approves its deletions.
     pub async fn linked(&self, region: usize) -> Result<GeoStatus, String> {
         let status = self.status(region).await?;
         if status.links.iter().flat_map(|it| &it.full_syncs).any(|it| it.needs_consent) {
@@ -161,7 +162,7 @@ impl Stage {
         self.pick(&self.regions[region].machines.clone().collect::<Vec<_>>())
     }
 
-    /// Cuts a peer off from the others of its cell for a while.
+    /// Temporarily partitions a peer from the rest of its cell.
     fn part_a_peer(&self, region: usize, millis: u64) {
         let machine = self.machine_of(region);
         for other in self.regions[region].machines.clone().filter(|it| *it != machine) {
@@ -195,7 +196,7 @@ impl Stage {
         }
     }
 
-    /// Faults inside the cells, and cut links between them.
+    /// Injects faults within the cells, and cuts the links between them.
     async fn faults_and_cuts(&self) {
         if let Some(region) = self.plan.cells.iter().position(|(peers, _)| *peers == 3) {
             let machine = self.machine_of(region);
@@ -227,7 +228,7 @@ impl Stage {
         for region in self.living() {
             if self.status(region).await?.ranges[0].writer == self.regions[region].name {
                 let to = self.regions[self.pick(&self.others(region))].name;
-                // The writes of this peer are allowed by an old catalog, and arrive late.
+                // This peer's writes are authorised by a stale catalog, and arrive late.
                 if parts_a_peer {
                     self.part_a_peer(region, 700);
                 }
@@ -243,7 +244,7 @@ impl Stage {
         Err("no cell is the writer".into())
     }
 
-    /// Planned changes of the writer (switchovers).
+    /// Performs planned switchovers.
     async fn hand_overs(&self) -> Result<(), String> {
         let hand_overs = async {
             for _ in 0..3 {
@@ -273,7 +274,7 @@ impl Stage {
         Ok(())
     }
 
-    /// A failover while the old writer still runs.
+    /// Fails over while the old writer is still running.
     async fn take_over_from_the_living(&self) -> Result<(), String> {
         self.facts.borrow_mut().away_from = Some(self.micros());
         if self.draw(4) != 0 {
@@ -299,7 +300,7 @@ impl Stage {
         self.insist_on_hand_over().await
     }
 
-    /// Changes of the writer at random, under faults. Most of them are rejected.
+    /// Attempts random writer changes under faults. Most attempts are rejected.
     async fn quarrel(&self) {
         let changes = async {
             for _ in 0..6 {
@@ -320,7 +321,7 @@ impl Stage {
         join(changes, self.faults(6_000)).await;
     }
 
-    /// A cell is unreachable for longer than the history is kept.
+    /// Makes a cell unreachable for longer than the retention period.
     async fn lapse(&self) {
         self.pause(2_000).await;
         self.facts.borrow_mut().away_from = Some(self.micros());
@@ -342,13 +343,13 @@ impl Stage {
         Ok(())
     }
 
-    /// Stops all machines of a region permanently.
+    /// Permanently stops every machine in a region.
     pub fn demolish(&self, region: usize) {
         self.regions[region].exists.set(false);
         self.regions[region].machines.clone().for_each(|machine| self.act_in(0, Act::Stop(machine)));
     }
 
-    /// A region is destroyed under load and with faults.
+    /// Destroys a region under load while injecting faults.
     async fn destruction(&self) -> Result<(), String> {
         self.pause(1_000).await;
         self.wan.cut(1 + self.draw(2) as usize, 0, true);
@@ -394,7 +395,7 @@ impl Stage {
         Ok(())
     }
 
-    /// The clocks of a cell jump ahead.
+    /// Makes a cell's clocks jump ahead.
     async fn clock_ahead(&self) -> Result<(), String> {
         let jump = |region: usize| {
             self.regions[region].machines.clone().for_each(|it| self.act_in(0, Act::Jump(it, HOUR_MICROS)));
@@ -431,7 +432,7 @@ impl Stage {
         {
             return Err(format!("the wrong clock has spread: {write:?}"));
         }
-        // The hour passes.
+        // Simulate the hour passing by advancing the other cells' clocks.
         self.others(ahead).into_iter().for_each(jump);
         Ok(())
     }

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 /// A request from another cell, and the channel for its response.
 type LinkCall = (Bytes, oneshot::Sender<Bytes>);
 
-/// Clones share the network. A cell's ID is the number of its region.
+/// A handle to the WAN, which all clones share. Each cell's ID is its region number.
 #[derive(Clone)]
 pub struct Wan(Arc<Mutex<WanState>>);
 
@@ -24,9 +24,9 @@ struct WanState {
     latency_millis: u64,
     /// One in this many messages is lost.
     loss: u64,
-    /// The first region of a pair cannot pull from the second one.
+    /// The cut links. The first region in each pair cannot pull from the second.
     cuts: BTreeSet<(usize, usize)>,
-    /// By region and machine.
+    /// Listeners, keyed by region and machine.
     listeners: BTreeMap<(usize, usize), UnboundedSender<LinkCall>>,
 }
 
@@ -72,7 +72,7 @@ impl Wan {
     }
 }
 
-/// The network as one region uses it.
+/// One region's view of the WAN.
 pub struct WanLinks {
     pub wan: Wan,
     pub region: usize,

@@ -6,8 +6,8 @@ use crate::system::System;
 use skein_model::failpoint;
 
 impl<S: System> Nemesis<S> {
-    /// Whether a machine may lose its disk: only if there are certainly other copies, and only once
-    /// in a run, because the lost data must be restored before more is lost.
+    /// Whether a machine may lose its disk. Other copies must be known to exist. This is allowed
+    /// only once per run, because lost data must be restored before any more is lost.
     pub(super) fn may_lose(&self, victim: usize) -> bool {
         let atlas = self.shared.atlas.borrow().clone();
         let host = self.shared.machines.borrow()[victim].host;
@@ -66,7 +66,7 @@ impl<S: System> Nemesis<S> {
         false
     }
 
-    /// Replaces a machine's disk by an empty one.
+    /// Replaces a machine's disk with an empty one.
     pub(super) fn wipe(&mut self, sim: &mut turmoil::Sim<'_>, victim: usize) -> bool {
         if self.forgot || !self.may_lose(victim) {
             return false;
@@ -75,7 +75,7 @@ impl<S: System> Nemesis<S> {
         true
     }
 
-    /// Flips a bit on the disk of a machine and stops the machine for a while.
+    /// Flips a bit on a machine's disk and temporarily stops the machine.
     pub(super) fn rot(&mut self, sim: &mut turmoil::Sim<'_>, victim: usize) -> bool {
         if self.forgot || !self.may_lose(victim) {
             return false;
@@ -89,8 +89,8 @@ impl<S: System> Nemesis<S> {
         flipped
     }
 
-    /// Gives a new disk to a server that does not start because of damaged data, as an
-    /// administrator would.
+    /// Replaces the disk of a server that fails to start because of corruption, as an administrator
+    /// would.
     pub(super) fn replace_disks(&mut self, sim: &mut turmoil::Sim<'_>) {
         let refused = std::mem::take(&mut *self.shared.refused.borrow_mut());
         for (index, damaged) in refused {

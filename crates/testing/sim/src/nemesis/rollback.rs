@@ -23,7 +23,7 @@ enum IncidentStep {
     /// may be a majority, and then nothing is excluded.
     Wipe(usize),
     Start(usize),
-    /// Processes that start from now on have no clients until this is switched off.
+    /// While enabled, newly started processes do not start their clients.
     HoldClients(bool),
     /// The operator runs `skein recover --keep` for this machine until nothing is left to do.
     Recover(usize),
@@ -109,7 +109,7 @@ impl Incident {
 }
 
 impl<S: System> Nemesis<S> {
-    /// Takes the steps of the incident that are due.
+    /// Executes any incident steps that are due.
     pub(super) fn stage_incident(&mut self, sim: &mut turmoil::Sim<'_>) {
         let now = self.shared.millis();
         while self.incident.next_millis <= now

@@ -1,5 +1,4 @@
-//! A database that is correct because it is trivial: a map that all peers share, outside all
-//! faults.
+//! A trivially correct database: a single map, shared by all peers and unaffected by faults.
 //!
 //! It shows that the simulator accepts a correct database and, with a planted [`Bug`], that it
 //! rejects an incorrect one.
@@ -37,11 +36,11 @@ pub enum Bug {
     LosesUpdates,
     /// One replica differs from the others.
     ReplicasDiffer,
-    /// A move never ends.
+    /// A move never completes.
     NeverSettles,
     /// A write takes effect although the response reported that it did not.
     LiesAboutNothing,
-    /// A conditional write of a catalog key ignores the condition.
+    /// A conditional write to a catalog key ignores the condition.
     OverwritesKeys,
     /// A peer panics.
     Panics,
@@ -85,7 +84,7 @@ impl Store {
         newest.map_or((TxClock::ZERO, None), |(time, value)| (*time, value.clone()))
     }
 
-    /// The reason why the transaction must be rejected, if it must.
+    /// The reason for rejecting the transaction, if any.
     fn refusal(&self, tx: &Transaction) -> Option<Answer> {
         let latest = tx.ops.iter().map(|op| self.newest(&row(op.table, &op.key), TxClock::MAX).0).max();
         tx.ops.iter().find_map(|op| {
@@ -166,7 +165,7 @@ impl System for Fake {
     }
 }
 
-/// A peer of the fake.
+/// A peer in the fake database.
 pub struct FakePeer {
     fake: Fake,
     index: usize,
@@ -254,7 +253,7 @@ impl Peer for FakePeer {
     async fn put_atlas(&self, cohorts: &[BTreeSet<HostId>]) -> Result<(), Trouble> {
         let wanted: Vec<Cohort> =
             cohorts.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
-        // The peer may be killed while it waits, and no other one would settle the atlas.
+        // The peer may be killed while it waits, and no other peer would settle the atlas.
         sleep(Duration::from_millis(300)).await;
         let next = self.fake.atlas.borrow().next(&wanted);
         if let Some(next) = next {

@@ -1,10 +1,10 @@
-//! Searches for the planted bugs of a server. A guided search tests the checkers, and a blind one
-//! tests the general workload and mix of faults.
+//! Searches for bugs planted in the server. A guided search tests the checkers, and a blind search
+//! tests the general workload and fault mix.
 
 use skein_model::planted::Bug;
 use std::process::Command;
 
-/// Runs up to 200 seeds of the simulation that has the bug's feature. Prints the result, and
+/// Runs up to 200 seeds of the simulation that covers the affected feature. Prints the result, and
 /// returns whether the bug was caught.
 fn search(bug: Bug, flags: &[&str]) -> bool {
     let what = match bug {

@@ -1,8 +1,8 @@
-//! A seed has the same result in every process.
+//! Tests that a seed produces the same result in every process.
 
 use std::process::Command;
 
-/// The trace hashes that runs of these seeds print.
+/// Runs the given seeds and returns the trace hashes that they print.
 fn traces(what: &str, first: u64, seeds: u64) -> Vec<String> {
     let ran = Command::new(env!("CARGO_BIN_EXE_skein-sim"))
         .args(["--what", what, "--first", &first.to_string(), "--seeds", &seeds.to_string(), "--jobs", "1"])

@@ -1,4 +1,4 @@
-//! The files of the page, embedded from `page/`.
+//! The page's static assets, embedded from `page/`.
 
 /// An embedded file.
 pub struct Asset {

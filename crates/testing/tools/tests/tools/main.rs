@@ -1,5 +1,5 @@
-//! The binary's command line. The tests that need a cell or a browser are in `crates/skein`, and
-//! Cargo builds the binary for them because this test exists.
+//! Command-line tests. Tests that need a cell or a browser are in `crates/skein`, and rely on this
+//! test target to make Cargo build the binary.
 
 #[test]
 fn the_help_names_both_tools() {

@@ -196,7 +196,7 @@ fn what_is_cancelled_before_anything_arrived_is_as_if_it_had_never_been() {
     replica.drop_all().unwrap();
     assert_eq!((replica.state().resharding.as_ref(), replica.groups()), (None, vec![1; 8]));
     assert_eq!(replica.state().atlas.cohorts, targets(&[&[1]]));
-    // Another target gets new groups.
+    // A different target is assigned new Raft groups.
     replica.put(&[&[1], &[2]]).unwrap();
     assert_eq!(replica.change().cohorts[0].group, RaftGroupId(4));
 }
@@ -211,10 +211,10 @@ fn what_has_arrived_is_not_cancelled_and_the_next_target_follows_it() {
     replica.open(&[1]).unwrap();
     assert_eq!(replica.change().phase, ReshardPhase::Moving);
     replica.open(&[0]).unwrap();
-    // From two to four at once.
+    // Goes directly from two cohorts to four.
     let froms: Vec<_> = replica.state().slice_moves().iter().map(|it| (it.from.0, it.to.0)).collect();
     assert_eq!(froms, [(2, 4), (3, 5), (2, 6), (3, 7)]);
-    // A target with the same number of cohorts becomes a move of hosts.
+    // A target with the same cohort count results in a move between hosts.
     replica.set_out();
     replica.open(&[0]).unwrap();
     replica.put(&[&[5], &[5], &[5], &[5]]).unwrap();
@@ -231,7 +231,7 @@ fn the_old_cohorts_come_back_though_something_had_arrived_when_they_were_wished_
     replica.put(&[&[1], &[2]]).unwrap();
     replica.set_out();
     replica.put(&[&[1]]).unwrap();
-    // This happened before, and is reported only now.
+    // A delayed report for a slice that was opened earlier.
     replica.open(&[1]).unwrap();
     assert_eq!(replica.change().phase, ReshardPhase::Moving);
     replica.open(&[0]).unwrap();

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A reservation lasts far longer than any request, as the outcome of its transaction does.
+/// The reservation TTL. Like a transaction outcome, a reservation is retained far longer than any
+/// request runs.
 const RESERVATION_KEPT: Ttl = Ttl::fixed(86_400);
 /// After waiting for this long, a transaction aborts the one that holds the reservation.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
@@ -43,7 +44,7 @@ impl Cell {
             if deadline <= Instant::now() {
                 return Err(RequestError::Unreserved { index_keys });
             }
-            // A common order makes it rare that two transactions wait for each other.
+            // Reserving in a consistent order makes deadlocks rare.
             index_keys.sort_by(|a, b| (a.index.rows, &a.index_key).cmp(&(b.index.rows, &b.index_key)));
             let rows = tx.ops.iter().enumerate().map(|(position, op)| ((op.table, op.key.clone()), position));
             let positions: BTreeMap<_, _> = rows.collect();
@@ -113,8 +114,8 @@ impl Cell {
         })
     }
 
-    /// Returns when the reservations of these index keys name this transaction. It takes all or
-    /// none, so it holds none of them while it waits.
+    /// Acquires the reservations on these index keys for this transaction. Acquisition is
+    /// all-or-nothing, so the transaction holds none of them while waiting.
     async fn take_reservations(
         &self,
         id: &TxId,

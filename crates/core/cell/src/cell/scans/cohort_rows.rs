@@ -16,18 +16,18 @@ use tokio::time::Instant;
 
 /// The timeout for one chunk, including an election.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
-/// After this time without a request, a chunk is read from the leader, so that it keeps the history
-/// that the scan needs.
+/// If the leader has not been contacted for this long, the next chunk is read from it, so that it
+/// retains the history that the scan needs.
 const KEEP_EVERY: Duration = Duration::from_secs(20);
 const _: () = assert!(
     2 * KEEP_EVERY.as_secs() < skein_cohort::KEPT_FOR.as_secs(),
     "the leader must be informed in time"
 );
-/// The timeout for that request if this peer's replica also has the rows.
+/// The timeout for the keep-alive request to the leader, if the local replica also has the rows.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The rows of one cohort for a scan. They come from this peer's replica once the scan's time is
-/// closed there, and otherwise from the leader.
+/// Reads one cohort's rows for a scan, from the local replica once the scan timestamp is closed
+/// there, and otherwise from the leader.
 #[derive(Clone)]
 pub(crate) struct CohortRows {
     router: Router,
@@ -37,12 +37,13 @@ pub(crate) struct CohortRows {
     spec: ScanSpec,
     /// Whether all versions after the start of the window must exist.
     all: bool,
-    /// When the leader was last asked, which made it keep the history.
+    /// The time of the last request to the leader, which caused it to retain the history.
     kept: Arc<Mutex<Option<Instant>>>,
 }
 
 impl CohortRows {
-    /// Fails if a version is gone that the window [needs](skein_model::Window::needs_all).
+    /// Fails if a version that the window [needs](skein_model::Window::needs_all) is no longer
+    /// available.
     ///
     /// `closed` indicates whether the scan's timestamp is known to be closed, so that the leader
     /// need not be asked first.
@@ -135,7 +136,7 @@ impl CohortRows {
         }
     }
 
-    /// This peer's replica, unless it leads. A leader is asked through the router.
+    /// The local replica, unless it is the leader. Requests to a leader go through the router.
     fn follower(&self, place: &Place) -> Option<Cohort> {
         self.router.replica(place.group).filter(|replica| !replica.leader().borrow().leading)
     }

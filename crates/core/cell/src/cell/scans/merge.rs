@@ -1,4 +1,4 @@
-//! A k-way merge of the rows of several cohorts into one scan, in key order.
+//! A k-way merge of rows from several cohorts into one scan, in key order.
 //!
 //! All chunks are read at the same timestamp, so the result is a snapshot however long the scan
 //! takes. Chunks are requested by position, so a leader change neither repeats nor skips a row.
@@ -17,17 +17,17 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use tokio::task::JoinHandle;
 
-/// The memory for the chunks of all cohorts, unless there are very many.
+/// The total chunk memory across all cohorts. May be exceeded if there are very many cohorts.
 const HELD_BYTES: usize = 1 << 20;
-/// The smallest and the largest chunk.
+/// The minimum and maximum chunk sizes.
 const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 16 << 10..=256 << 10;
 /// The maximum number of rows in a chunk.
 const CHUNK_ROWS: usize = 4096;
 
-/// Rows of one cohort, and the position of the next chunk.
+/// Rows from one cohort, and the position of the next chunk.
 pub(crate) type Chunk = (Vec<ScanRow>, Option<ScanPosition>);
 
-/// A source of rows of one cohort.
+/// A source of rows from one cohort.
 pub(crate) trait RowSource: Send + Sync + 'static {
     /// Reads the rows starting at a position. An empty chunk may be followed by more.
     fn chunk(
@@ -37,7 +37,7 @@ pub(crate) trait RowSource: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Chunk, RequestError>>;
 }
 
-/// The rows of several cohorts in key order.
+/// Merges rows from several cohorts in key order.
 pub(crate) struct Merge {
     streams: Vec<Stream>,
     /// The next key of each stream that has rows.
@@ -145,7 +145,7 @@ impl Merge {
         self.goes_on |= !first;
         loop {
             if !self.empty.is_empty() {
-                // Rows that are in order already need not wait for a leader.
+                // Return the rows already merged instead of waiting for a leader.
                 if !out.is_empty() {
                     return Ok(out);
                 }

@@ -1,5 +1,5 @@
-//! Memory accounting for scans and watches. A merge holds rows of every cohort before it returns
-//! one, so large values count from the moment they are read until their last reference is dropped.
+//! Memory accounting for scans and watches. A merge buffers rows from every cohort before returning
+//! any, so large values are charged from when they are read until their last reference is dropped.
 
 use bytes::Bytes;
 use skein_cohort::RequestError;
@@ -9,8 +9,8 @@ use skein_storage::rows::ScanRow;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The memory of one scan or watch: a reservation that its consumer chooses, and the buffers that
-/// are counted individually. Clones share it. Without a permit, everything fits.
+/// Tracks the memory used by one scan or watch: a reservation chosen by the consumer, plus
+/// individually charged buffers. Clones share the same state. Without a permit, there is no limit.
 #[derive(Clone, Default)]
 pub struct MemoryMeter(Arc<Mutex<MeterState>>);
 

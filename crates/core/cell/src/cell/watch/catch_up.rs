@@ -7,8 +7,8 @@
 //! (`cohort/src/replica/recent.rs`). The cohorts therefore need to buffer changes for one step
 //! only, however long the pass takes.
 //!
-//! If a cohort does not remember even that, for example because it has a new leader, the pass
-//! starts again at the first key. For each row it then returns only what has not been returned yet.
+//! If a cohort's buffer does not cover even one step, for example after a leader change, the pass
+//! restarts from the first key and skips the versions that it has already returned.
 //!
 //! Scans return the newest version of a row first, so the versions of one row are kept until the
 //! last one has arrived. If they exceed [`ROW_BYTES`], only the oldest are kept. The others are
@@ -27,7 +27,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The memory for versions of one row.
+/// The memory limit for buffering one row's versions.
 const ROW_BYTES: usize = 256 << 10;
 /// The duration of a step, and its minimum when the cohorts buffer fewer changes.
 const STEP: Duration = Duration::from_secs(1);
@@ -37,15 +37,15 @@ const STEP_MIN: Duration = Duration::from_millis(100);
 const AHEAD_MAX: usize = 256;
 /// How long to wait for a cohort without a leader.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause before a cohort that did not respond is asked again.
+/// The delay before retrying an unresponsive cohort.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The progress of some rows, for each cohort's slice.
+/// The delivery progress for a set of rows, per cohort slice.
 #[derive(Debug, Clone)]
 struct Delivered(Vec<(Slice, ChangesAt)>);
 
 impl Delivered {
-    /// The latest time up to which all versions of all these rows have been returned.
+    /// The latest timestamp up to which every version of these rows has been returned.
     fn whole(&self) -> TxClock {
         self.0.iter().map(|(_, at)| at.whole()).min().unwrap_or_default()
     }
@@ -65,11 +65,11 @@ struct Ahead {
 /// A running pass.
 pub(super) struct CatchUp {
     source: WatchSource,
-    /// In key order.
+    /// The ranges still to be read, in key order.
     ahead: VecDeque<Ahead>,
     /// The first key that is yet to be read.
     next: Bytes,
-    /// All rows before that key have been returned up to this timestamp.
+    /// All rows before `next` have been returned up to this timestamp.
     until: TxClock,
     step: CatchUpStep,
     length: Duration,
@@ -89,7 +89,7 @@ struct Following {
     until: TxClock,
     /// Where the next step starts; `None` after the last row.
     next: Option<Bytes>,
-    /// The cohorts, each with the progress in its recent changes.
+    /// The cohorts, each with the current position in its buffer of recent changes.
     places: Vec<(Place, ChangesAt)>,
     /// When one of the cohorts stopped responding.
     silent: Option<Instant>,

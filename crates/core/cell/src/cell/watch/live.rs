@@ -20,21 +20,21 @@ use tokio::time::Instant;
 
 /// The maximum number of rows in a chunk.
 const CHUNK_ROWS: usize = 512;
-/// The smallest and the largest chunk.
+/// The minimum and maximum chunk sizes.
 const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=64 << 10;
-/// How long a cohort without writes may delay the rows of the others.
+/// How long an idle cohort may delay rows from other cohorts.
 const HOLD: Duration = Duration::from_millis(100);
 /// The additional time that a leader may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a cohort that did not respond is asked again.
+/// The delay before retrying an unresponsive cohort.
 const RETRY: Duration = Duration::from_millis(200);
-/// A follower that is more out of date than this is not asked, because its leader may know more.
+/// A follower that is staler than this is skipped, because its leader may have newer changes.
 const FRESH: Duration = Duration::from_secs(3);
 
 /// Why the watch cannot continue following changes.
 #[derive(Debug)]
 pub(super) enum Moved {
-    /// A cohort no longer remembers the next changes.
+    /// The next changes are no longer in a cohort's buffer.
     Forgotten,
     /// The changes cannot be read.
     Failed(RequestError),
@@ -96,7 +96,7 @@ impl Pull {
     }
 }
 
-/// The changes of one cohort.
+/// The stream of changes from one cohort.
 struct CohortStream {
     place: Place,
     /// Rows that can be returned. They are complete up to `upto`.
@@ -114,7 +114,7 @@ impl CohortStream {
 
 type Pulled = (usize, Result<Changes, RequestError>);
 
-/// The changes of several cohorts in timestamp order.
+/// Merges changes from several cohorts in timestamp order.
 pub(super) struct Live {
     pull: Pull,
     streams: Vec<CohortStream>,
@@ -144,10 +144,10 @@ impl Live {
         closed(&self.streams)
     }
 
-    /// Waits for more changes of any cohort. Cancel safe.
+    /// Waits for more changes from any cohort. Cancel safe.
     pub(super) async fn more(&mut self) -> Result<(), Moved> {
         let count = self.streams.len();
-        // With a single cohort, no rows of others are delayed.
+        // With a single cohort, a long poll cannot delay rows from other cohorts.
         let hold = if count == 1 { HOLD_MAX } else { HOLD };
         for (at, stream) in self.streams.iter_mut().enumerate() {
             if stream.rows.is_empty() && !stream.pulling {

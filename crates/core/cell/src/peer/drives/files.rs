@@ -40,7 +40,7 @@ fn write(disk: &dyn Disk, name: &str, kind: Kind, value: &impl Serialize) -> Res
 }
 
 impl DriveLabel {
-    /// The label of a directory, if it is an additional drive of a peer.
+    /// Reads a directory's label, if the directory is an additional drive.
     pub fn read(disk: &dyn Disk) -> Result<Option<DriveLabel>, FileError> {
         read(disk, LABEL_FILE, LABEL)
     }

@@ -1,4 +1,4 @@
-//! Chooses the drive of a new replica, and finds that of an existing one.
+//! Chooses a drive for each new replica, and locates existing replicas.
 //!
 //! While a replica runs on an additional drive, the data directory records it as removed. So the
 //! data directory never starts a replica under that ID, whatever happens to the drive or the table.
@@ -44,7 +44,7 @@ impl PeerState {
         replicas
     }
 
-    /// The size of the rows of some replicas on disk. Blocks.
+    /// The on-disk size of the rows in the given replicas. Performs blocking I/O.
     pub(crate) fn rows_bytes(replicas: &[(RaftGroupId, Cohort)]) -> u64 {
         replicas.iter().flat_map(|(_, cohort)| cohort.rows().stats().disk_bytes).sum()
     }
@@ -65,8 +65,8 @@ impl PeerState {
         self.drive_set.working().into_iter().filter(takes).min_by_key(|it| self.share_of(it.id).density(1))
     }
 
-    /// Whether only this host keeps the group, and no drive has its replica any more. A new replica
-    /// would wait for a leader forever.
+    /// Whether this is the group's only host, and the replica is no longer on any drive. A new
+    /// replica would wait for a leader forever.
     pub(crate) async fn has_lost_the_only_copy(&self, group: RaftGroupId) -> bool {
         let (state, me) = (self.catalog_state(), self.me().host);
         if !state.known_groups().any(|it| it.group == group && it.hosts.iter().eq([&me])) {
@@ -76,8 +76,8 @@ impl PeerState {
         record.await == Ok(Some(ReplicaRecord::Removed))
     }
 
-    /// The drive on which to open the group's replica. Places a new replica first. `None` if that
-    /// must wait a moment.
+    /// Returns the drive on which to open the group's replica, placing the replica first if it is
+    /// new. `None` if the caller must retry shortly.
     pub(crate) async fn prepare_drive(
         &self,
         group: RaftGroupId,
@@ -97,7 +97,7 @@ impl PeerState {
         {
             return Ok(None);
         }
-        // A replica that does not open anyway need not wait for the copies.
+        // Do not wait for the recovery copies if the replica cannot be opened anyway.
         set.of(group).map_err(disk_failed)?;
         self.update_recovery_copies().await;
         if !self.recovery_copies_place(group).await {
@@ -120,7 +120,8 @@ impl PeerState {
         Ok(Some(drive))
     }
 
-    /// Places the group's replica, unless the data directory has one. `false` if that must wait.
+    /// Assigns the group's replica to a drive, unless the data directory already has one. Returns
+    /// `false` if placement must wait.
     async fn place_new(&self, group: RaftGroupId, founder: bool) -> Result<bool, RequestError> {
         let set = &self.drive_set;
         let found = set.run(move |set| {
@@ -142,7 +143,8 @@ impl PeerState {
                 drive.clear(group).await?;
                 record_replica(drive.stores.clone(), group, replica_id).await
             };
-            // An idle drive may hang unnoticed, and all changes of replicas wait here.
+            // An idle drive may be hung without being detected, which would block all replica
+            // changes here.
             let Ok(recorded) = tokio::time::timeout(DEAD_AFTER, record).await else {
                 set.fail_hung(drive);
                 return Ok(false);

@@ -22,10 +22,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A replica does not wait longer than this for the copy on a drive that hangs.
+/// The maximum time that a replica waits for the recovery copy to be written to a hung drive.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
 
-/// The content of the file `recovery` on an additional drive.
+/// The contents of the `recovery` file on an additional drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecoveryCopy {
     host: HostId,
@@ -35,7 +35,7 @@ pub(super) struct RecoveryCopy {
     catalog_replica: ReplicaId,
     /// The version of the catalog beside this file, and the number of log entries that it includes.
     catalog_at: (u64, u64),
-    /// When it was written, in microseconds since the Unix epoch.
+    /// When the copy was written, in microseconds since the Unix epoch.
     time: u64,
 }
 
@@ -88,7 +88,7 @@ impl PeerState {
                 Err(error) => set.fail_unless_it_passes(&drive, &error),
             }
         };
-        // The work ends early only when the process does.
+        // The task is cancelled only when the process exits.
         let _ = blocking(write).await;
     }
 }
@@ -98,7 +98,7 @@ struct FoundDrive {
     path: PathBuf,
     disk: Arc<dyn Disk>,
     label: DriveLabel,
-    /// `None` if a file is missing or damaged. The rows on the drive may still be whole.
+    /// `None` if a file is missing or damaged. The rows on the drive may still be intact.
     copy: Option<(RecoveryCopy, Saved)>,
 }
 
@@ -128,8 +128,8 @@ pub struct DirectoryRecovery {
 }
 
 impl DirectoryRecovery {
-    /// Finds all drives, beginning with the one at `path`, and takes their newest copy. The drives
-    /// in `dead` are given up. Changes nothing.
+    /// Finds all drives, starting from `path`, and selects the newest recovery copy. The drives in
+    /// `dead` are treated as lost. Does not modify anything.
     ///
     /// # Errors
     ///
@@ -214,8 +214,8 @@ impl DirectoryRecovery {
         self.copy.marks.is_ahead_of(directory)
     }
 
-    /// The names of the cohorts whose replicas on this host are lost, each with whether another
-    /// host keeps the cohort. `kept` are the groups that the data directory still has.
+    /// The names of the cohorts whose local replicas are lost, each with a flag indicating whether
+    /// another host holds the cohort. `kept` lists the groups still in the data directory.
     pub fn lost(&self, kept: &[RaftGroupId]) -> Vec<(String, bool)> {
         let state = &self.catalog.content.state;
         let here = state.known_groups().filter(|it| it.hosts.contains(&self.copy.host));
@@ -250,7 +250,7 @@ impl DirectoryRecovery {
     pub fn write_table(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
         let table = &mut self.copy.table;
         for group in table.placed.keys() {
-            // The next start would delete this one, and it may be the newer one.
+            // The next startup would delete this replica, even though it may be the newer copy.
             if let Some(ReplicaRecord::Exists(_)) =
                 directory.replica_record(*group).map_err(|error| in_words(&error))?
             {
@@ -259,7 +259,7 @@ impl DirectoryRecovery {
             }
         }
         for FoundDrive { disk, mut label, .. } in self.drives {
-            // If the old directory returns, it is an older copy than its drives.
+            // If the old directory reappears, it will be detected as older than its drives.
             label.mark += 2;
             path.clone_into(&mut label.primary);
             label.write(&*disk).map_err(|error| in_words(&error))?;

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The delay between two attempts to find missing hosts. A name may have another address by then.
+/// The delay between attempts to find missing hosts. A name may resolve to a different address by
+/// then.
 const PERIOD: Duration = Duration::from_secs(5);
-/// The number of addresses of one name that are tried.
+/// The maximum number of addresses to try per name.
 pub(crate) const ADDRS_MAX: usize = 8;
 
 /// The hailed hosts that are not known yet.
@@ -19,7 +20,7 @@ pub(super) struct Missing {
     pub(super) names: Vec<(HostId, String)>,
 }
 
-/// The hosts of `--hail`.
+/// The seed hosts given to `--hail`.
 pub(super) struct Hails {
     me: HostId,
     wanted: Vec<(HostId, String)>,

@@ -22,13 +22,13 @@ pub(super) struct Memory {
     pub(super) draining: bool,
     /// The addresses of peers, neighbours first.
     pub(super) addrs: Vec<SocketAddr>,
-    /// The hosts, each with its address and that of its HTTP server.
+    /// The known hosts, with their peer and HTTP addresses.
     pub(super) book: Vec<(HostId, SocketAddr, Option<String>)>,
 }
 
 impl Memory {
-    /// Reads the file. Without one the state is empty. A damaged file counts as lost and is logged,
-    /// because this peer can learn everything again.
+    /// Loads the state, which is empty if the file is missing. A corrupt file is logged and treated
+    /// as missing, because this peer can relearn its contents.
     pub(super) fn load(disk: &dyn Disk) -> Result<Memory, FileError> {
         let body = match small_file::read(disk, NAME, KIND) {
             Ok(Some(body)) => body,
@@ -53,8 +53,8 @@ impl Memory {
     }
 }
 
-/// Reads any bytes as the file, and as the body of a file with a valid first line. A peer starts
-/// with every such file, unless a newer release wrote it.
+/// Loads arbitrary bytes as the file, and as the body of a file with a valid header line. No file
+/// may prevent startup, unless a newer release wrote it.
 pub(crate) fn fuzz(bytes: &[u8]) {
     let as_it_is = MemDisk::new();
     let written = as_it_is.create(NAME, bytes.len() as u64).and_then(|file| file.write_at(bytes, 0));

@@ -21,13 +21,13 @@ impl Gossip {
         self.shared.requested.notify_one();
     }
 
-    /// A node attribute that the task has not taken yet. Without a task, that is every node
-    /// attribute.
+    /// Returns a node attribute that the gossip task has not picked up yet. If no task is running,
+    /// all attributes remain pending.
     pub(crate) fn unsent_fact(&self, key: &str) -> Option<Bytes> {
         self.requests().facts.get(key)?.clone()
     }
 
-    /// Spreads the summary of a catalog, unless a newer one is known.
+    /// Gossips a catalog summary, unless a newer one is known.
     pub(crate) fn announce_catalog(&self, version: u64, summary: Bytes) {
         let mut requests = self.requests();
         if requests.catalog.as_ref().is_none_or(|(known, _)| *known < version) {
@@ -36,7 +36,8 @@ impl Gossip {
         }
     }
 
-    /// Sets whether this peer drains. Saves that soon, and tells all peers.
+    /// Sets whether this peer is draining. The setting is saved asynchronously, and announced to
+    /// all peers.
     pub(crate) fn drain(&self, on: bool) {
         let leaving = {
             let mut requests = self.requests();
@@ -46,14 +47,14 @@ impl Gossip {
         self.publish(fact::DRAIN, (on || leaving).then(|| "1".into()));
     }
 
-    /// Tells all peers that this one leads nothing from now on, because it is about to stop. The
-    /// next run is not affected.
+    /// Announces to all peers that this peer is shutting down and will no longer act as a leader.
+    /// Does not persist across restarts.
     pub(crate) fn leave(&self) {
         self.requests().leaving = true;
         self.publish(fact::DRAIN, Some("1".into()));
     }
 
-    /// Whether this peer drains or is about to stop.
+    /// Whether this peer is draining or about to stop.
     pub(crate) fn leads_nothing(&self) -> bool {
         let requests = self.requests();
         requests.draining == Some(true) || requests.leaving

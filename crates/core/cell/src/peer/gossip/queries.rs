@@ -7,7 +7,7 @@ use skein_model::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
-/// A query that waits for its response.
+/// A query that is awaiting its response.
 pub(super) struct OpenQuery {
     /// The hosts that the response must either include or report as missing.
     members: BTreeSet<HostId>,
@@ -22,7 +22,7 @@ pub(super) struct OpenQueries {
 }
 
 impl Gossip {
-    /// Asks all peers. `None` if this peer has too many open queries, or stops.
+    /// Queries all peers. Returns `None` if this peer has too many open queries or is stopping.
     pub(crate) async fn query(&self, question: Question, members: BTreeSet<HostId>) -> Option<Answer> {
         let (done, answer) = oneshot::channel();
         let event = Event::Ask(Box::new((question, OpenQuery { members, done })));
@@ -33,7 +33,8 @@ impl Gossip {
 
 impl Driver {
     pub(super) fn ask(&mut self, (question, query): (Question, OpenQuery)) {
-        // Callers that have given up, for example after a change of address has lost their query.
+        // Remove queries whose callers have given up, for example because the query was lost in an
+        // address change.
         self.queries.open.retain(|_, query| !query.done.is_closed());
         self.queries.tickets += 1;
         let ticket = self.queries.tickets;

@@ -1,8 +1,7 @@
 use super::*;
 use skein_storage::disk::MemDisk;
 
-/// Carries messages between the peers of one process, without delay. A host that is cut off gets
-/// none.
+/// Delivers messages instantly between in-process peers. A disconnected host receives nothing.
 #[derive(Clone, Default)]
 struct Wires(Arc<Mutex<BTreeMap<SocketAddr, Gossip>>>);
 
@@ -52,7 +51,7 @@ async fn start(wires: &Wires, disk: &MemDisk, host: u64, port: u16, hail: &[(u64
     start_at(1_000_000, wires, disk, host, port, hail).await
 }
 
-/// Starts a peer whose clock shows this many microseconds.
+/// Starts a peer with the given wall clock time, in microseconds.
 async fn start_at(
     wall: u64,
     wires: &Wires,
@@ -188,7 +187,7 @@ async fn a_peer_that_drains_drains_after_a_restart_too() {
     node.gossip.drain(true);
     node.stop.send_replace(true);
     node.task.await.unwrap();
-    // A node attribute may be published just before the order to stop. It is saved all the same.
+    // A node attribute published just before shutdown is still saved.
     let node = start(&wires, &disk, 1, 6278, &[]).await;
     assert!(node.was_draining && node.gossip.is_draining());
     node.gossip.drain(false);

@@ -13,37 +13,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The setting with the summary of the newest catalog.
+/// The gossip setting that holds the newest catalog summary.
 pub(crate) const CATALOG_SETTING: &str = "catalog";
 
 /// The node attributes of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PeerFacts {
-    /// Its address for peers.
+    /// The address for peer connections.
     pub(crate) addr: SocketAddr,
-    /// The address of its HTTP server.
+    /// The HTTP address.
     pub(crate) http: Option<String>,
-    /// Its release.
+    /// The release that the peer is running.
     pub(crate) build: Option<String>,
-    /// Whether it drains or is about to stop.
+    /// Whether the peer is draining or about to stop.
     pub(crate) draining: bool,
-    /// Whether it leads only what no other peer can lead.
+    /// Whether the peer leads a cohort only when no other peer can.
     pub(crate) leads_last: bool,
-    /// The catalog version that it uses.
+    /// The catalog version that the peer is using.
     pub(crate) seen: Option<u64>,
-    /// Free bytes on its drive.
+    /// The free space on the peer's drive, in bytes.
     pub(crate) disk_free: Option<u64>,
-    /// Whether it should lead nothing because of its disk.
+    /// Whether a disk problem makes the peer unfit to lead.
     pub(crate) bad_disk: bool,
-    /// Whether its wall clock is wrong.
+    /// Whether the peer's wall clock is skewed.
     pub(crate) clock_off: bool,
-    /// The encoded node attributes that other programs have published there. Copies of the view
-    /// share them.
+    /// The encoded node attributes that other programs have published on the peer. Shared between
+    /// clones of the view.
     published: Arc<BTreeMap<String, Bytes>>,
 }
 
 impl PeerFacts {
-    /// A peer of which only the address is known.
+    /// Creates an entry for a peer when only its address is known.
     pub(super) fn at(addr: SocketAddr) -> PeerFacts {
         PeerFacts {
             addr,
@@ -59,7 +59,7 @@ impl PeerFacts {
         }
     }
 
-    /// The node attributes that other programs have published there.
+    /// The node attributes that other programs have published on the peer.
     pub(crate) fn published(&self) -> BTreeMap<String, FactValue> {
         self.published.iter().filter_map(|(name, value)| Some((name.clone(), decode_fact(value)?))).collect()
     }
@@ -68,9 +68,9 @@ impl PeerFacts {
 /// All known peers except this one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct View {
-    /// Their node attributes.
+    /// Each peer's node attributes.
     pub(crate) peers: BTreeMap<HostId, PeerFacts>,
-    /// Those that are not healthy.
+    /// The unhealthy peers.
     pub(crate) unwell: BTreeMap<HostId, Health>,
     /// The newest summary of the catalog, with its version.
     pub(crate) catalog: Option<(u64, Bytes)>,
@@ -80,26 +80,26 @@ pub(crate) struct View {
     pub(crate) duplicate: Option<DuplicateHost>,
 }
 
-/// Another process with this host's ID. It is visible in gossip, because the two processes
-/// contradict each other's node attributes again and again.
+/// Another process with this host's ID. Gossip detects it because the two processes repeatedly
+/// contradict each other's node attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DuplicateHost {
     /// When the current run of sightings began.
     since: Instant,
     last: Instant,
     times: u32,
-    /// Whether it started before this process.
+    /// Whether the other process started before this one.
     pub(crate) is_older: bool,
 }
 
 impl DuplicateHost {
     /// The maximum gap between sightings. Peers compare their attributes more often than this.
     const SILENCE_MAX: Duration = Duration::from_secs(120);
-    /// Node attributes of this host's last run may still circulate for this long.
+    /// How long node attributes from this host's previous run may remain in circulation.
     const CERTAIN_AFTER: Duration = Duration::from_secs(30);
     const TIMES_MIN: u32 = 4;
 
-    /// Records one more sign of the other process.
+    /// Records another sighting of the duplicate process.
     pub(super) fn heard(known: Option<&DuplicateHost>, is_older: bool, now: Instant) -> DuplicateHost {
         match known.filter(|duplicate| now <= duplicate.last + DuplicateHost::SILENCE_MAX) {
             Some(duplicate) => {
@@ -109,7 +109,7 @@ impl DuplicateHost {
         }
     }
 
-    /// Whether there is certainly a second live process.
+    /// Whether a second live process is confirmed.
     pub(crate) fn is_certain(&self, now: Instant) -> bool {
         DuplicateHost::TIMES_MIN <= self.times
             && self.since + DuplicateHost::CERTAIN_AFTER <= self.last

@@ -23,14 +23,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The first timeout for one host; another one may have become leader by then. It doubles after
-/// each host that did not respond, so that a slow leader gets the time that it needs.
+/// The initial per-host timeout, after which another host may have become the leader. It doubles
+/// after each unresponsive host, so that a slow leader eventually gets enough time.
 const TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 /// The initial pause after all hosts have been tried without success. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The maximum pause.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// How many named leaders are followed in one round, besides asking every host once.
+/// The maximum number of leader hints followed per round, in addition to trying each host once.
 const HINTS_MAX: usize = 4;
 /// How long a stopping peer still waits for elections. It has just caused some by transferring its
 /// leaderships.
@@ -43,7 +43,7 @@ pub(crate) enum Attempt<T> {
     Done(T),
     /// An error from the leader that any other leader would also return.
     Final(RequestError),
-    /// The host does not lead, and may name the leader. Nothing was done.
+    /// The host is not the leader, and may provide a leader hint. Nothing was done.
     Elsewhere(Option<HostId>),
     /// Nothing was done. A later attempt, or another host, may succeed.
     NotDone(String),
@@ -56,7 +56,7 @@ pub(crate) enum Attempt<T> {
     Moved,
 }
 
-/// The known leader of each group, and the random numbers for pauses.
+/// The last known leader of each group, and the random number generator for backoff jitter.
 pub(crate) struct Leaders {
     state: Mutex<KnownLeaders>,
     /// The instant after which requests no longer wait for an election.
@@ -72,14 +72,13 @@ struct KnownLeaders {
 pub(crate) struct RoutedRequest<'a> {
     /// The group.
     pub(crate) group: RaftGroupId,
-    /// The hosts that may lead it, in the order in which to ask them.
+    /// The candidate leaders, in the order in which to try them.
     pub(crate) hosts: &'a [HostId],
-    /// The ID, if the request is about a transaction. An ambiguous result is then reported as
-    /// unknown.
+    /// The transaction ID, if any. When set, an ambiguous result is reported as an unknown outcome.
     pub(crate) id: Option<&'a TxId>,
     /// When to give up.
     pub(crate) deadline: Instant,
-    /// Why the request may have been carried out already, if so.
+    /// The reason, if any, that the request may already have been executed.
     pub(crate) ambiguous: Option<String>,
     /// Returns the leadership changes that this peer's own replica of the group sees, if there is a
     /// replica. Called only when the request must wait.
@@ -87,7 +86,7 @@ pub(crate) struct RoutedRequest<'a> {
 }
 
 impl Leaders {
-    /// No leader is known yet.
+    /// Creates an empty leader cache.
     pub(crate) fn new(seed: u64) -> Leaders {
         let state = KnownLeaders { known: BTreeMap::new(), rng: Xoshiro256PlusPlus::seed_from_u64(seed) };
         Leaders { state: Mutex::new(state), waits_until: OnceLock::new() }
@@ -129,7 +128,7 @@ impl Leaders {
         self.state().known.retain(|group, _| groups.contains(group));
     }
 
-    /// A random duration between half of the pause and all of it.
+    /// A random duration between `pause / 2` and `pause`.
     fn jitter(&self, pause: Duration) -> Duration {
         pause.mul_f64(self.state().rng.random_range(0.5..=1.0))
     }
@@ -167,7 +166,7 @@ impl Leaders {
                         backoff.pause();
                     }
                 }
-                // The new round already uses what is known by now.
+                // The new round already takes the latest known leader into account.
                 note(news);
                 round = Round::new(self.known(group), hosts);
                 continue;
@@ -206,8 +205,8 @@ impl Leaders {
                 }
             }
             if until <= Instant::now() {
-                // The host may need this long. The timeout here and the deadline of the attempt
-                // pass at the same moment, and either may be noticed first.
+                // The host may need more time. This timeout and the attempt's deadline expire
+                // simultaneously, so either may fire first.
                 timeout *= 2;
             }
         }
@@ -236,7 +235,7 @@ async fn next_leader(news: &mut Option<watch::Receiver<Role>>) -> HostId {
     std::future::pending().await
 }
 
-/// What the attempts so far have shown.
+/// The accumulated results of previous attempts.
 struct Attempts {
     /// Why an attempt may have been executed.
     ambiguous: Option<String>,
@@ -273,7 +272,7 @@ impl Attempts {
     }
 }
 
-/// One round: every host once, and some hosts that others named.
+/// One round of attempts: each host once, plus some leader hints.
 struct Round {
     queue: VecDeque<HostId>,
     hints: usize,

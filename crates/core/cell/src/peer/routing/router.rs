@@ -22,18 +22,18 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The maximum time for which a leader holds a request for changes when there are none.
+/// The maximum time for which a leader holds a long poll for changes.
 pub(crate) const HOLD_MAX: Duration = Duration::from_secs(1);
-/// How long a request waits for an atlas on a peer that knows none.
+/// How long a request waits for an atlas if the peer does not have one yet.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_millis(300);
 /// The minimum and maximum pause before a request for moving rows is retried.
 const MOVED_PAUSE_MIN: Duration = Duration::from_millis(2);
 const MOVED_PAUSE_MAX: Duration = Duration::from_millis(16);
 
-/// The pauses of a request whose rows are moving.
+/// The retry backoff for requests whose rows are moving.
 pub(crate) const MOVED_BACKOFF: Backoff = Backoff::new(MOVED_PAUSE_MIN, MOVED_PAUSE_MAX);
 
-/// Routes requests. Clones share what they learn.
+/// Routes requests. Clones share their routing state.
 #[derive(Clone)]
 pub(crate) struct Router {
     me: HostId,
@@ -61,7 +61,7 @@ impl Router {
         Router { me, client, leaders: Arc::new(Leaders::new(seed)), routes, catalog, forwards, memory_tables }
     }
 
-    /// The tables in memory, with the rows of the cohorts that this peer leads.
+    /// The in-memory tables, which hold rows for the cohorts that this peer leads.
     pub(crate) fn memory_tables(&self) -> &Mutex<MemoryTables> {
         &self.memory_tables
     }
@@ -113,20 +113,20 @@ impl Router {
         let _ = tokio::time::timeout_at(until, changes.changed()).await;
     }
 
-    /// Puts this peer first if it has a replica: asking it costs no message, and its response names
-    /// the leader.
+    /// Tries this peer first if it has a replica, because a local attempt needs no network message
+    /// and identifies the leader.
     pub(crate) fn near(&self, mut place: Place) -> Place {
         place.hosts.sort_by_key(|host| *host != self.me);
         place
     }
 
-    /// The place of a slice.
+    /// Returns the location of a slice.
     pub(crate) fn place(&self, routes: &Routes, slice_index: usize) -> Result<Place, RequestError> {
         routes.place(slice_index).map(|place| self.near(place))
     }
 
-    /// The current place of rows that were at `place`. Fails if they are no longer in that one
-    /// group.
+    /// Returns the current location of the rows that were at `place`. Fails if they are no longer
+    /// all in that group.
     pub(crate) fn place_again(&self, place: &Place) -> Result<Place, RequestError> {
         let routes = self.routes.borrow().clone();
         match routes.place_of(place.slice) {
@@ -135,7 +135,7 @@ impl Router {
         }
     }
 
-    /// The current places of the rows of a slice. Each place has some of them.
+    /// Returns the current locations of a slice's rows. Each location holds a subset of the rows.
     pub(crate) fn places_of(&self, slice: Slice) -> Result<Vec<Place>, RequestError> {
         let routes = self.routes.borrow().clone();
         match routes.place_of(slice) {
@@ -144,7 +144,8 @@ impl Router {
         }
     }
 
-    /// The places of all slices that have rows of a slice, each restricted to those rows.
+    /// Returns the locations of all routing slices that overlap `slice`, each restricted to the
+    /// overlap.
     pub(crate) fn places_of_slices(&self, routes: &Routes, slice: Slice) -> Result<Vec<Place>, RequestError> {
         let place = |slice_index: &usize| {
             let place = self.place(routes, *slice_index)?;
@@ -154,11 +155,10 @@ impl Router {
         routes.slice_indexes(slice).iter().map(place).collect()
     }
 
-    /// Sends a request to the leader of a place's cohort. `id` is the transaction's ID if the
-    /// request is about one.
+    /// Sends a request to the leader of the cohort at `place`. `id` is the transaction ID, if any.
     ///
-    /// If the rows have moved meanwhile, a request about one row, one transaction or one chunk
-    /// follows them. Any other request fails with [`RequestError::Moved`].
+    /// If the rows have moved, a request for a single row, transaction or chunk is rerouted. Any
+    /// other request fails with [`RequestError::Moved`].
     pub(crate) async fn ask(
         &self,
         place: &Place,
@@ -190,7 +190,8 @@ impl Router {
                 });
             }
             self.await_news(&mut pause, deadline).await;
-            // The new cohort may serve the rows a little before the catalog says so.
+            // The new cohort may start serving the rows shortly before the catalog reflects the
+            // move.
             let ahead = match place.ahead {
                 true => None,
                 false => self.routes.borrow().place_ahead(&now).map(|place| self.near(place)),
@@ -263,7 +264,7 @@ impl Router {
         match execute(&cohort, self, request, again, deadline).await {
             Ok(response) => Attempt::Done(response),
             Err(RequestError::Moved { .. }) => Attempt::Moved,
-            // The replica closes because its rows belong to another cohort now.
+            // The replica is closing because its rows now belong to another cohort.
             Err(RequestError::Closing) if !self.routes.borrow().is_at(place) => Attempt::Moved,
             // This peer is the only voter, so no other peer has a better response.
             Err(error) if place.hosts == [self.me] && !cohort.is_relocating() => match error {
@@ -351,8 +352,8 @@ impl Router {
         self.routes.borrow().replicas.get(&group).cloned()
     }
 
-    /// Handles another peer's request about rows. Only a replica on this peer serves it, so no
-    /// request is forwarded twice.
+    /// Handles a row request from another peer. Only a local replica may serve it, so no request is
+    /// forwarded twice.
     pub(crate) async fn answer(&self, ask: RowCall, deadline: Instant) -> Result<RowResponse, RequestError> {
         let deadline = Instant::now().checked_add(ask.timeout).map_or(deadline, |it| it.min(deadline));
         let cohort = self.replica(ask.group).ok_or(RequestError::NotLeader { leader: None })?;
@@ -498,7 +499,7 @@ pub(crate) fn check_kept(cohort: &Cohort, table: TableId, since: TxClock) -> Res
     if since < oldest { Err(RequestError::Gone { oldest }) } else { Ok(()) }
 }
 
-/// What an error of the replica on `host` means for the search for the leader.
+/// Classifies an error from the replica on `host` for leader discovery.
 pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse> {
     match error {
         RequestError::NotLeader { leader } => Attempt::Elsewhere(leader.map(|leader| leader.host)),
@@ -532,7 +533,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         | RequestError::TooLarge { .. }
         | RequestError::Unreserved { .. }
         | RequestError::StaleHandoff => Attempt::Final(error),
-        // No request about rows gets these from a replica.
+        // A replica never returns these errors for a row request.
         RequestError::Members { .. }
         | RequestError::Unreachable { .. }
         | RequestError::NoAtlas
@@ -541,7 +542,7 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
     }
 }
 
-/// The error for a response that does not fit the request.
+/// The error for a response that does not match the request.
 pub(crate) fn unexpected(response: &RowResponse) -> RequestError {
     RequestError::Unreachable { detail: format!("a peer sent a response of the wrong kind: {response:?}") }
 }

@@ -27,13 +27,13 @@ pub(crate) struct Routes {
 /// The location of a set of rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The group of their cohort.
+    /// The Raft group of the cohort that owns the rows.
     pub(crate) group: RaftGroupId,
     /// The hosts that may lead the group, in the order in which to ask them.
     pub(crate) hosts: Vec<HostId>,
-    /// The rows that the request is about.
+    /// The rows that the request covers.
     pub(crate) slice: Slice,
-    /// Whether the known catalog still names another cohort for the rows.
+    /// Whether the local catalog still assigns the rows to another cohort.
     pub(crate) ahead: bool,
 }
 
@@ -104,14 +104,14 @@ impl Routes {
         (first..self.slices.len()).step_by(slice.nslices() as usize).collect()
     }
 
-    /// The place of a slice.
+    /// Returns the location of a slice.
     pub(crate) fn place(&self, slice_index: usize) -> Result<Place, RequestError> {
         let (group, hosts) = self.slices.get(slice_index).cloned().ok_or(RequestError::NoAtlas)?;
         let slice = Slice::new(slice_index as i64, self.slices.len() as i64).unwrap_or(Slice::ALL);
         Ok(Place { group, hosts, slice, ahead: false })
     }
 
-    /// The place of a row or transaction with this hash.
+    /// Returns the location of the row or transaction with this hash.
     pub(crate) fn place_at(&self, hash: u32) -> Result<Place, RequestError> {
         self.place(self.slice_for(hash))
     }
@@ -128,7 +128,7 @@ impl Routes {
         tx.ops.iter().all(|op| is_there(self.slice_for(row_hash(op.table, &op.key)))).then_some(anchor)
     }
 
-    /// The place of a slice. `None` if its rows are in several groups.
+    /// Returns the location of a slice, or `None` if its rows span several groups.
     pub(crate) fn place_of(&self, slice: Slice) -> Option<Place> {
         let slices = self.slice_indexes(slice);
         let place = self.place(*slices.first()?).ok()?;
@@ -141,8 +141,8 @@ impl Routes {
         self.group(self.slice_for(place.slice.slice())) == Some(place.group)
     }
 
-    /// The current place for a request that was sent to a place with this slice. `None` if the
-    /// caller must plan the request again.
+    /// Reroutes a request that was originally sent to `slice`. Returns `None` if the caller must
+    /// replan the request.
     pub(crate) fn place_for(&self, request: &RowRequest, slice: Slice) -> Option<Place> {
         match request {
             RowRequest::Write(tx) => self.place(self.slice_of(tx)?).ok(),
@@ -169,7 +169,7 @@ impl Routes {
         self.state.schema.memory(table).map_or(Ok(()), |_| Err(RequestError::MemoryTable { table }))
     }
 
-    /// The place that all rows of `place` are moving to, if they are.
+    /// The destination to which all rows at `place` are moving, if any.
     pub(crate) fn place_ahead(&self, place: &Place) -> Option<Place> {
         let change = self.state.resharding.as_ref()?;
         let new = |slice_index: usize| &change.cohorts[slice_index % change.cohorts.len()];

@@ -54,7 +54,8 @@ fn every_error_reaches_another_peer_unchanged() {
         assert_eq!(encode(error).unwrap()[0], number as u8, "a new variant belongs at the end: {error:?}");
         assert_eq!(round(error), *error);
     }
-    // The bytes of a variant that exists end too early. Only an unknown number is invalid.
+    // An existing variant would fail with a truncation error. Only an unknown discriminant is
+    // reported as invalid.
     let next = postcard::from_bytes::<RequestError>(&[errors.len() as u8]);
     assert_eq!(next, Err(postcard::Error::SerdeDeCustom), "a variant is missing in this test");
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 /// The maximum pause between two steps.
 const REST_MAX: Duration = Duration::from_millis(100);
-/// Without progress for this long, the import cannot catch up before there are fewer writes.
+/// After this long without progress, the import cannot catch up until the write rate drops.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The smallest backlog so far.
@@ -22,9 +22,9 @@ impl Backlog {
 
     /// How long to pause after a step that took `worked` and left a backlog of `left`.
     ///
-    /// There is a rest only when the backlog is smaller than ever before. With a rest after each
-    /// step, or after each one with some progress, the backlog could grow although the import is
-    /// faster than the writers.
+    /// The import pauses only when the backlog reaches a new minimum. If it paused after every
+    /// step, or after every step that made progress, the backlog could grow even though the import
+    /// is faster than the writers.
     pub(super) fn rest(&mut self, left: u64, worked: Duration, now: Instant) -> Duration {
         if self.least <= left {
             return Duration::ZERO;
@@ -33,7 +33,7 @@ impl Backlog {
         (worked * 2).min(REST_MAX)
     }
 
-    /// Whether the writers are too fast.
+    /// Whether writes arrive too fast for the import to catch up.
     pub(super) fn is_stuck(&self, now: Instant) -> bool {
         self.since + TIMEOUT <= now
     }

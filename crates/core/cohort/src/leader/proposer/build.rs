@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 /// The maximum size of an entry, in bytes. A single larger transaction may exceed it.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// A client that reads more often than this between two writes is probably not the only client.
+/// More reads than this between two writes suggest that there is more than one client.
 const READS_OF_ONE: u32 = 2;
 /// The maximum time that multi-cohort transactions are paused after the last attempt to freeze or
 /// open a slice.
@@ -44,9 +44,10 @@ struct Building {
 }
 
 impl Proposer {
-    /// Validates requests, up to the size of an entry, and proposes the decisions.
+    /// Validates as many requests as fit in one entry, and proposes the decisions.
     pub(super) async fn build(&mut self, batch: &mut VecDeque<Request>, permit: OwnedSemaphorePermit) {
-        // The leadership is taken out while the entry is built, so that no other code can end it.
+        // Take the leadership state while building the entry, so that no other code can end the
+        // leadership.
         let Some(mut leadership) = self.state.leadership.take() else { return };
         let applied = self.shared.applied();
         for request in leadership.lock_queue.each() {
@@ -68,8 +69,8 @@ impl Proposer {
         let bytes_max = self.entry_bytes_max();
         loop {
             let Some(request) = batch.front() else {
-                // Requests whose rows this entry unlocks may join it, and so may those that waited
-                // behind others in it.
+                // Requests that this entry unlocks may join it, as may requests that were queued
+                // behind one of its transactions.
                 if leadership.may_admit() {
                     self.admit_into(&mut leadership, batch);
                 }
@@ -100,8 +101,8 @@ impl Proposer {
         }
     }
 
-    /// Whether the only client of the only replica waits for this entry. Then blocking this thread
-    /// during the disk write delays no other request.
+    /// Whether this entry is for the sole client of a single-replica cohort. If so, blocking this
+    /// thread on the disk write does not delay any other request.
     fn is_for_one_client(&self) -> bool {
         self.may_block
             && self.state.commit_delay.is_one()
@@ -164,7 +165,8 @@ impl Proposer {
         let before = sequencer.bytes();
         let wall = self.shared.wall();
         let issue = |sequence, after| self.shared.leader_state().clock.issue(sequence, wall, after);
-        // Readers wait for the entry of every issued timestamp, even if nothing is written at it.
+        // Readers wait for an entry for every issued timestamp, even if nothing is written at that
+        // timestamp.
         let touch_if_issued = |sequencer: &mut Sequencer| {
             if sequencer.bytes() == 0 && self.shared.leader_state().clock.has_issued_for(sequencer.sequence())
             {

@@ -1,13 +1,13 @@
 //! The group commit delay: whether an entry waits for more requests.
 //!
-//! The cost of an entry hardly depends on its size. A client that has just received a response
-//! often sends its next request immediately. So after an entry is completed, it pays to wait
-//! briefly for its clients, which would otherwise need an entry of their own. When the wait brings
-//! no requests, it is tried less and less often, because it then only costs time.
+//! The cost of an entry is almost independent of its size, and a client often sends its next
+//! request as soon as it receives a response. After an entry completes, it is therefore worth
+//! waiting briefly for its clients, whose next requests would otherwise need a separate entry. If
+//! waiting yields no requests, it only adds latency, so it is tried progressively less often.
 //!
-//! With many clients, it is better if they do not all move in lockstep: the CPUs would be idle
-//! while their one entry is written to the disks. So their entries overlap. Each is proposed when
-//! half of the clients have sent requests, and the other half is served meanwhile.
+//! With many clients, running them all in lockstep would leave the CPUs idle while their shared
+//! entry is written to disk, so entries are pipelined. An entry is proposed once half of the
+//! clients have sent requests, and the other half are served while it is in flight.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl CommitDelay {
         self.size <= 1
     }
 
-    /// How long the last entry took while requests waited for it.
+    /// The latency of the last entry that requests had to wait for.
     pub(super) fn took(&self) -> Duration {
         self.took
     }
@@ -105,7 +105,7 @@ impl CommitDelay {
         }
     }
 
-    /// Records that an entry with this many requests is proposed.
+    /// Records the proposal of an entry containing this many requests.
     pub(super) fn proposed(&mut self, requests: usize) {
         self.last = requests;
         self.size = self.size.max(requests);
@@ -192,7 +192,7 @@ mod tests {
             commit_delay.proposed(10);
         }
         assert!((5..15).contains(&waits), "{waits}");
-        // Once waiting helps, it happens every time.
+        // After one productive wait, every entry waits again.
         while commit_delay.wait(10, false, Pipelining::Alone, Some(FLIGHT)).is_none() {}
         commit_delay.waited(Gathering { requests: 20, patience: FLIGHT }, 10, 20);
         assert!(

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
-/// Accompanies a proposed entry. Dropping it resolves the entry's waiters.
+/// A guard attached to a proposed entry. Dropping it resolves the entry's waiters.
 pub(super) struct Report {
     pub(super) shared: Arc<Shared>,
     pub(super) term: u64,
@@ -21,7 +21,7 @@ pub(super) struct Report {
     pub(super) permit: Option<OwnedSemaphorePermit>,
     pub(super) throttle: Option<Arc<dyn Throttle>>,
     pub(super) proposed: Instant,
-    /// Held for the same time, which is slightly longer than the log needs.
+    /// Also held until the result is known, which is slightly longer than the log requires.
     pub(super) _room: Vec<Reservation>,
 }
 

@@ -1,4 +1,4 @@
-//! The requests to the proposer.
+//! Requests handled by the proposer.
 
 use crate::leader::lock_queue;
 use crate::leader::sequencer::{Observed, OwnershipCommand, Sequencer};
@@ -14,14 +14,15 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// A request to the sequencer. It is valid only in the leadership for which it was made: before the
-/// next one, another leader may have carried it out. The reply is sent when the result is durable.
+/// A request to the sequencer. It is valid only within the leadership period in which it was made,
+/// because another leader may execute it before the next period. The reply is sent once the result
+/// is durable.
 pub(crate) struct Request {
-    /// The leadership, identified by the sequence of its first entry.
+    /// The leadership period, identified by the sequence number of its first entry.
     pub(crate) first: u64,
     pub(crate) command: Command,
-    /// Whether the request has left the lock queue. It then does not wait for requests that came
-    /// after it.
+    /// Whether the request has left the lock queue. An admitted request does not wait behind later
+    /// arrivals.
     pub(crate) admitted: bool,
     /// The deadline for waiting on locked rows.
     pub(crate) until: Instant,
@@ -39,9 +40,9 @@ pub(crate) struct CancelState(AtomicU8);
 /// What a withdrawn request was waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitedFor {
-    /// Its turn in the queue.
+    /// The request was still in the proposer's queue.
     Turn,
-    /// Locked rows.
+    /// The request was waiting for row locks.
     Rows,
 }
 
@@ -52,7 +53,7 @@ const JUDGED: u8 = 2;
 const CANCELLED: u8 = 3;
 
 impl CancelState {
-    /// Takes the request for the proposer. Returns false if the client has withdrawn it.
+    /// Claims the request for the proposer. Returns false if the client has withdrawn it.
     pub(super) fn judge(&self) -> bool {
         self.0.fetch_max(JUDGED, Ordering::AcqRel) != CANCELLED
     }
@@ -85,14 +86,14 @@ pub(crate) enum Command {
     },
     /// Extends the sliding TTL of this version of the operation's row.
     ExtendTtl { op: Box<RowOp>, version: TxClock, observed: Observed },
-    /// Takes part in an attempt of a multi-cohort transaction.
+    /// Joins a multi-cohort transaction attempt.
     Begin { begin: Arc<Begin>, given_up: u32, observed: Observed },
-    /// Any other request about such a transaction.
+    /// Any other request about a multi-cohort transaction.
     Ask { asked: TxQuery, given_up: u32, observed: Observed },
     /// All participants of a committed transaction know its outcome.
     Settled {
         id: TxId,
-        /// Whether to create an entry for this alone, if necessary.
+        /// Whether to propose an entry just for this command, if necessary.
         at_once: bool,
     },
     /// Changes the cohort's ownership.
@@ -104,27 +105,28 @@ pub(crate) enum Command {
 /// The values to raise.
 #[derive(Debug, Default)]
 pub(crate) struct Rise {
-    /// The ceiling must rise above this.
+    /// The ceiling must be raised above this timestamp.
     pub(crate) floor: TxClock,
     /// The oldest readable timestamps, per table and (`None`) for all other tables.
     pub(crate) horizons: Vec<(Option<TableId>, TxClock)>,
-    /// The latest target atlas that is known to be complete. While there is a later one, no horizon
-    /// rises.
+    /// The latest target atlas that is known to be complete. Horizons do not advance while a later
+    /// target exists.
     pub(crate) over: u64,
 }
 
 impl Request {
-    /// The proposer's own request for an entry, in the leadership that began with entry `first`.
+    /// An internal request that forces an entry, in the leadership period that began with entry
+    /// `first`.
     pub(super) fn empty_entry(first: u64) -> Request {
         let (now, command) = (Instant::now(), Command::Raise(Rise::default()));
         let (cancel_state, reply) = (Arc::default(), oneshot::channel().0);
         Request { first, command, admitted: false, until: now, arrived: now, cancel_state, reply }
     }
 
-    /// Whether the request has spent more time in the queue than it has left, and its remaining
-    /// time is shorter than the last entry took. Its entry would be applied after the client has
-    /// gone. The first condition gives every request a chance, so that a single slow entry causes
-    /// no rejections.
+    /// Whether the request's remaining time is less than both its time in the queue and the last
+    /// entry's latency, so that it would be applied after the client has timed out. The first
+    /// comparison gives every request a chance, so that a single slow entry does not cause
+    /// rejections.
     pub(super) fn is_late(&self, now: Instant, entry_took: Duration) -> bool {
         let left = self.until.saturating_duration_since(now);
         left < entry_took && left < now.saturating_duration_since(self.arrived)
@@ -179,7 +181,7 @@ impl Request {
         matches!(self.command, Command::Begin { .. })
     }
 
-    /// Updates the request's lookup.
+    /// Refreshes the request's lookup results.
     pub(super) fn keep_current(&mut self, sequencer: &Sequencer) {
         match &mut self.command {
             Command::Write { tx, observed, .. } => sequencer.keep_current(tx, observed),
@@ -227,7 +229,7 @@ pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
     tx.ops.iter().map(|op| ((op.table, op.key.clone()), op.op != WriteOp::Hold)).chain(tables).collect()
 }
 
-/// An upper bound on the bytes of the transaction in the log.
+/// An upper bound on the transaction's size in the log, in bytes.
 fn transaction_bytes(tx: &Transaction) -> usize {
     use skein_model::{ContentType, WriteOp};
     let rows: usize = tx

@@ -1,4 +1,4 @@
-//! Secondary index maintenance: adds index rows to the writes that change them.
+//! Secondary index maintenance: adds index updates to the writes that affect an index.
 
 use super::{Changed, Observed, Plan, Sequencer, Stop, Verdict};
 use crate::rules::entry::Write;
@@ -23,7 +23,7 @@ pub struct Indexed {
     state: Arc<TableState>,
     /// The index keys of the version that the lookup found.
     old: IndexKeys,
-    /// When that version expires, if ever.
+    /// The expiry time of the version that the lookup found, if any.
     pub(crate) old_ends: Option<TxClock>,
     /// The index keys of the new version, unless the sequencer computes its value.
     new: Option<Result<IndexKeys, PatchFault>>,
@@ -34,8 +34,8 @@ pub struct Indexed {
 }
 
 impl Indexed {
-    /// Finds the index keys of an operation, and those of the newest stored version of its row.
-    /// `changed` has the results of a patch, and `bytes_max` is the size of the largest entry.
+    /// Extracts the index keys for an operation and for the latest stored version of its row.
+    /// `changed` holds the patch results, and `bytes_max` is the maximum entry size.
     pub(crate) fn of(
         (position, op): (usize, &RowOp),
         state: Arc<TableState>,
@@ -49,7 +49,7 @@ impl Indexed {
         let size = |index_keys: &IndexKeys| {
             index_keys.iter().flatten().map(|index_key| write_bytes(index_key.len() + op.key.len())).sum()
         };
-        // A row with too many index keys is older than the index, and was never added to it.
+        // A row with too many index keys predates the index and was never added to it.
         let old =
             indexes.iter().map(|index| Ok(index.index_keys_within(old_value, budget)?.unwrap_or_default()));
         let old: IndexKeys = old.collect::<Result<_, OverBudget>>()?;
@@ -87,7 +87,7 @@ impl Indexed {
             }
             WriteOp::Delete | WriteOp::Hold => (Some(Ok(none())), 0),
         };
-        // The margin is for a version that is proposed meanwhile.
+        // The margin allows for a version that is proposed in the meantime.
         let bytes = size(&old) + new_bytes + 2 * write_bytes(op.key.len() + 32);
         budget.allocate(bytes)?;
         Ok(Ok(Indexed { position, state, old, old_ends, new, computed, bytes }))
@@ -117,7 +117,7 @@ fn index_keys<'a>(
     indexes.iter().map(of_index).collect()
 }
 
-/// What one operation changes in the indexes of its table.
+/// The changes that one operation makes to its table's indexes.
 #[derive(Default)]
 struct IndexChange {
     writes: Vec<Write>,
@@ -173,7 +173,7 @@ impl IndexChange {
     }
 }
 
-/// The latest reservation of an operation on an index key.
+/// The operation's latest reservation for an index key.
 fn reservation<'a>(op: &'a RowOp, index: &Index, index_key: &IndexKey) -> Option<&'a UniqueReservation> {
     op.expect.iter().rev().find_map(|expect| match expect {
         Expect::Reserved(reservation)
@@ -210,7 +210,8 @@ impl Sequencer {
             };
             let renews = ends.is_some_and(|end| time.is_none_or(|time| end <= time));
             let value = plan.values.get(position);
-            // A result of the lookup is passed on without being copied.
+            // Lookup results are passed through without copying, so they can be compared by
+            // pointer.
             let is_written = |it: &Value| value.is_some_and(|value| std::ptr::eq(&*value.bytes, &*it.bytes));
             let new = match (new, computed.iter().find(|(it, _)| is_written(it))) {
                 (Some(new), _) => new.clone(),
@@ -220,7 +221,7 @@ impl Sequencer {
                     .map_err(|(_, fault)| fault),
             };
             match new.and_then(|new| Ok((IndexChange::of(op, state, old, &new, renews)?, new))) {
-                // Only that many bytes are reserved in the log.
+                // The index change would exceed the space reserved in the log.
                 Ok((change, _)) if entry != 0 && *bytes < change.bytes => return Err(self.look_after(entry)),
                 Ok((change, new)) => {
                     plan.added.extend(change.writes);

@@ -9,16 +9,16 @@ use skein_model::{Conflict, Expect, Origin, Precedes, RowOp, Ttl, TxClock, Versi
 pub struct Latest {
     /// The timestamp of the newest version; zero if the row was never written.
     pub time: TxClock,
-    /// Whether that version is a value, not a tombstone.
+    /// Whether the version is a value rather than a tombstone.
     pub live: bool,
-    /// Its [absolute TTL](VersionInfo::absolute_ttl).
+    /// The version's [absolute TTL](VersionInfo::absolute_ttl).
     pub ttl: Option<Ttl>,
-    /// Its [origin](VersionInfo::origin), as it is stored.
+    /// The version's stored [origin](VersionInfo::origin).
     pub origin: Option<Origin>,
 }
 
 impl Latest {
-    /// A version that is written at this timestamp.
+    /// Describes a version written at the given timestamp.
     pub(crate) fn written(time: TxClock, live: bool, info: &VersionInfo) -> Latest {
         Latest { time, live, ttl: info.absolute_ttl(time).filter(|_| live), origin: info.origin }
     }
@@ -28,7 +28,7 @@ impl Latest {
         self.ttl.map(|ttl| ttl.deadline)
     }
 
-    /// The TTL of the value that an operation writes over this version at the given timestamp.
+    /// The TTL of the new value when an operation overwrites this version at the given timestamp.
     pub(crate) fn next_ttl(self, op: &RowOp, at: TxClock) -> Option<Ttl> {
         match self.ttl {
             _ if !op.keeps_ttl || !self.at(at).live => op.ttl,

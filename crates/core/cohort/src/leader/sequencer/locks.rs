@@ -1,8 +1,8 @@
 //! The sequencer's role in two-phase commit, for multi-cohort transactions. It carries out the
 //! decisions of [`rule`] in the entry being built.
 //!
-//! A lock is in force from its proposal to the proposal of its release. Every request validated
-//! after a release is in the same entry or a later one, and that entry takes effect only if the
+//! A lock is held from the time that it is proposed until its release is proposed. Every request
+//! validated after a release is in the same or a later entry, which takes effect only if the
 //! release does.
 
 use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes};
@@ -20,8 +20,8 @@ pub const INTENTS_MAX: usize = 16 << 10;
 pub const INTENTS_BYTES_MAX: usize = 128 << 20;
 
 impl Sequencer {
-    /// Starts with these intents, which the store holds after the last entry before this
-    /// leadership.
+    /// Initialises the sequencer with the intents in the store at the start of this leadership
+    /// period.
     pub fn holding(mut self, locks: impl Iterator<Item = Arc<PreparedTx>>) -> Sequencer {
         locks.for_each(|intent| self.locks.insert(intent));
         self
@@ -32,7 +32,7 @@ impl Sequencer {
         self.locks.is_empty()
     }
 
-    /// Whether another transaction has locked a row of this one.
+    /// Whether another transaction has locked any of this transaction's rows.
     pub fn is_blocked(&self, tx: &Transaction) -> bool {
         if self.locks.is_empty() {
             return false;
@@ -53,17 +53,17 @@ impl Sequencer {
         std::mem::take(&mut self.unlocked)
     }
 
-    /// Registers a request about the transaction that enters the lock queue. Proposals about the
-    /// transaction are remembered until each such request [has left the
-    /// queue](Sequencer::awaited_no_more). There may be several copies of one request.
+    /// Registers a request for this transaction as it enters the lock queue. The transaction's
+    /// proposals stay cached until every registered request [has left the
+    /// queue](Sequencer::awaited_no_more). Requests may be duplicated.
     pub fn await_turn(&mut self, id: &TxId) {
         *self.waiting.entry(id.clone()).or_default() += 1;
     }
 
-    /// Updates the lookup of a request in the lock queue.
+    /// Refreshes the lookup results for a request in the lock queue.
     pub fn keep_current(&self, tx: &Transaction, observed: &mut Observed) {
-        // The update is complete only as long as no version after the lookup can have been
-        // forgotten.
+        // The refresh is complete only if no version written since the lookup can have been
+        // evicted.
         if observed.sequence < self.forgotten.max(self.table_event)
             || self.applied <= observed.sequence
             || has_changes(tx)
@@ -82,7 +82,7 @@ impl Sequencer {
         observed.sequence = self.applied;
     }
 
-    /// Unregisters a request that has been validated or no longer waits.
+    /// Unregisters a request that has been validated or is no longer waiting.
     pub fn awaited_no_more(&mut self, id: &TxId) {
         let Some(waiting) = self.waiting.get_mut(id) else { return };
         *waiting -= 1;
@@ -134,7 +134,7 @@ impl Sequencer {
             if observed.sequence < self.table_event {
                 return Verdict::RereadAfter { sequence: self.table_event };
             }
-            // The transaction may commit a little later than this cohort prepares it.
+            // The commit timestamp may be slightly later than this cohort's prepare timestamp.
             plan = match self.plan(&mut issue, tx, observed, false) {
                 Ok(plan) => plan,
                 Err(Stop::Look(verdict)) => return verdict,
@@ -166,7 +166,8 @@ impl Sequencer {
         let (mut holds, mut writes) = (Vec::new(), added);
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
             if skipped.contains(&position) {
-                // Later events of the lane wait for this one, which may be acknowledged first.
+                // Later events in the same lane wait for this event, which may be acknowledged
+                // first.
                 holds.extend(EventKey::placeholder_of(op).map(|_| (op.table, op.key.clone())));
                 continue;
             }
@@ -232,8 +233,8 @@ impl Sequencer {
             }
             _ => {}
         }
-        // An attempt of a different transaction does not count for this one. Neither does an
-        // attempt that another cohort prepared before its rows moved to this one.
+        // Ignore an attempt that belongs to a different transaction, or that another cohort
+        // prepared before its rows moved here.
         let is_intent = |intent: &Arc<PreparedTx>| {
             intent.rows.iter().any(|((table, key), _)| row_hash(*table, key) == *about)
         };
@@ -370,7 +371,7 @@ impl Sequencer {
         Some(intent)
     }
 
-    /// Adds a step to the entry being built. Returns the sequence of the entry.
+    /// Adds a step to the entry being built, and returns the entry's sequence number.
     fn step(&mut self, id: &TxId, fingerprint: u64, fate: ProposedState, step: &Step) -> u64 {
         let sequence = self.sequence;
         let (builder, proposed) = self.open();

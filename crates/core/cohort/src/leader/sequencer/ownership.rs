@@ -14,7 +14,7 @@ use crate::rules::ownership::{ExportState, Ownership, OwnershipStep};
 use skein_model::{Marker, Refusal, Slice, TableId, Transaction, TxClock, TxId, row_hash};
 use skein_storage::rows::{TxOutcome, TxRecord};
 
-/// A requested change of the cohort's ownership.
+/// A requested ownership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnershipCommand {
     /// Any step that need not wait, with the transaction records that it contains.
@@ -24,8 +24,8 @@ pub enum OwnershipCommand {
         /// The transactions and their records.
         records: Vec<(TxId, TxRecord)>,
     },
-    /// Freeze a slice once no intent here concerns it. Until then, no new multi-cohort transaction
-    /// begins with its rows.
+    /// Freeze a slice once no local intent touches it. Until then, no new multi-cohort transactions
+    /// start on its rows.
     Freeze(OwnershipStep),
     /// Open an imported slice once there are no intents here at all.
     Open {
@@ -47,8 +47,8 @@ fn concerns(slice: Slice, table: TableId, key: &[u8]) -> bool {
 }
 
 impl Sequencer {
-    /// Starts with this ownership, which the store holds after the last entry before this
-    /// leadership.
+    /// Initialises the sequencer with the ownership in the store at the start of this leadership
+    /// period.
     pub fn with_ownership(mut self, ownership: Ownership) -> Sequencer {
         self.ownership = ownership;
         self
@@ -68,8 +68,8 @@ impl Sequencer {
             })
     }
 
-    /// Whether the transaction must wait because a freeze or an opening of its rows, or of its
-    /// outcome, is pending.
+    /// Whether the transaction must wait because a slice containing its rows or its outcome is
+    /// about to be frozen or opened.
     pub(super) fn is_paused(&self, tx: &Transaction, is_anchor: bool) -> bool {
         let Some(slice) = self.paused else { return false };
         (is_anchor && slice.has(tx.id.anchor())) || tx.ops.iter().any(|op| concerns(slice, op.table, &op.key))
@@ -80,7 +80,7 @@ impl Sequencer {
         self.paused = None;
     }
 
-    /// The ownership according to the proposed entries.
+    /// The ownership as of the latest proposed entry.
     pub fn proposed_ownership(&self) -> &Ownership {
         &self.ownership
     }
@@ -90,8 +90,8 @@ impl Sequencer {
     pub fn change_ownership(&mut self, pass: impl FnOnce(TxClock), command: &OwnershipCommand) -> Verdict {
         let waits = !matches!(command, OwnershipCommand::Step { .. });
         if waits && !self.settled.is_empty() {
-            // The next entry removes these records, and there might be no other reason for an
-            // entry.
+            // Force an entry to remove these records, because there may be no other reason to
+            // propose one.
             self.open();
             self.say_settled();
         }
@@ -216,7 +216,7 @@ impl Sequencer {
         records.iter().filter(|(id, record)| !wrote(record) && is_held(id)).count()
     }
 
-    /// The number of transactions with an intent that concerns a slice.
+    /// The number of transactions with an intent that touches the slice.
     fn held_about(&self, slice: Slice) -> usize {
         let touches = |intent: &PreparedTx| {
             let is_anchor = intent.attempt.staged.is_some() || intent.committed.is_some();

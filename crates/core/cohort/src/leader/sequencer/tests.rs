@@ -226,7 +226,7 @@ fn expectations_are_judged_with_the_conditions() {
     assert_eq!(refused(&b.write(&tx, &missing)), Refusal::Stale { op: 0, latest: TxClock(9) });
 }
 
-/// A random transaction over three rows: the rows, their operations, and the age of the lookup.
+/// A random transaction on three rows: the rows, their operations, and the age of the lookup.
 #[derive(Debug, Clone)]
 struct Step {
     ops: Vec<(usize, u8)>,
@@ -246,8 +246,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Whether a request has a fresh or an old lookup, the sequencer decides like a database that
-    /// runs one transaction after the other.
+    /// The sequencer's decisions match a serial execution, whether lookups are fresh or stale.
     #[test]
     fn outcomes_are_those_of_a_serial_execution(steps in proptest::collection::vec(step(), 1..60)) {
         let mut b = Bench::new();
@@ -308,7 +307,7 @@ fn the_refusal_of_a_transaction_that_may_come_again_is_recorded() {
     let verdict = b.sequencer.write(|_, _| unreachable!("it is refused"), &tx, true, 0, &live);
     assert_eq!(refused(&verdict), Refusal::Collision { op: 0 });
     assert_eq!(b.take().decisions[0].outcome, Outcome::Refused(Refusal::Collision { op: 0 }));
-    // The row has been deleted meanwhile, and the duplicate arrives.
+    // The duplicate arrives after the row has been deleted.
     let gone = Observed {
         sequence: 1,
         rows: vec![Latest { time: TxClock(6), live: false, ttl: None, origin: None }],

@@ -60,7 +60,7 @@ pub(super) fn events<'a>(
     })
 }
 
-/// The row that replaces an operation, if that adds an event under a
+/// Returns the row that replaces an operation which adds an event under a
 /// [placeholder](EventKey::placeholder).
 pub(super) fn stamped(position: usize, op: &RowOp, time: TxClock) -> Option<Write> {
     let (placeholder, value) = EventKey::placeholder_of(op)?;

@@ -8,10 +8,11 @@ use skein_model::{RowOp, TxClock, row_hash};
 use skein_storage::rows::TtlExtension;
 
 impl Sequencer {
-    /// Extends the sliding TTL of a row, if `version` is still its newest one and has not expired.
-    /// `op` names the row, and `issue` is as in [`Sequencer::write`].
+    /// Extends a row's sliding TTL, if `version` is still the latest version and has not expired.
+    /// `op` identifies the row, and `issue` is as in [`Sequencer::write`].
     ///
-    /// The verdict names the entry after which readers see the result. Its outcome has no meaning.
+    /// The verdict identifies the entry that makes the result visible to readers. Its outcome field
+    /// should be ignored.
     pub fn extend_ttl(
         &mut self,
         issue: impl FnOnce(u64, TxClock) -> TxClock,

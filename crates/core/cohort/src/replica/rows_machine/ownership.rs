@@ -31,7 +31,7 @@ pub(super) struct OwnershipChange {
 }
 
 impl OwnershipChange {
-    /// The effects of a valid entry. `rows` is the state before it.
+    /// Computes the effects of a valid entry. `rows` is the state before the entry.
     pub(super) fn of(
         entry: &WriteEntry,
         before: &Arc<Ownership>,
@@ -87,9 +87,9 @@ impl OwnershipChange {
         Ok(change)
     }
 
-    /// Adds a transaction record, unless there is an intent of the transaction here. The intent
-    /// will reach the same outcome. A record would show the transaction as ended before its rows
-    /// are unlocked.
+    /// Adds a transaction record, unless the transaction has a local intent. The intent will
+    /// resolve to the same outcome, whereas a record would make the transaction appear finished
+    /// while its rows are still locked.
     fn put_record(
         &mut self,
         id: &TxId,
@@ -140,7 +140,7 @@ impl OwnershipChange {
     }
 }
 
-/// An ownership that may include an opened slice that is not visible yet.
+/// Ownership state that may include a newly opened slice that is not yet visible.
 pub(super) struct Opened {
     ownership: Arc<Ownership>,
     opened: bool,
@@ -152,7 +152,7 @@ impl Opened {
             shared.slice_opened();
             let owned = self.ownership.owned.clone();
             shared.ownership_changed(self.ownership, owned);
-            // Expiry starts again after this call, and must find the slice owned.
+            // This call restarts TTL expiry, which must see the slice as owned.
             shared.slice_opened();
         }
     }

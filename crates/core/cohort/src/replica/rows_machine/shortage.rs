@@ -1,4 +1,4 @@
-//! Backoff before a copy of the rows is retried, after it did not fit on the drive.
+//! Backoff for retrying a row copy that ran out of disk space.
 
 use skein_model::locked;
 use skein_model::probe::{self, Probe};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// The backoff after a failed attempt, as a multiple of the attempt's duration.
 const REST: u32 = 10;
-/// The bounds of the backoff.
+/// The minimum and maximum backoff.
 const REST_MIN: Duration = Duration::from_secs(5);
 const REST_MAX: Duration = Duration::from_secs(600);
 
@@ -29,14 +29,14 @@ struct Short {
     /// The free space at the start of the attempt, in bytes.
     free: u64,
     until: Instant,
-    /// Whether the remains of the attempt are deleted.
+    /// Whether the attempt's leftover data has been deleted.
     clean: bool,
 }
 
 impl Shortage {
-    /// Checks whether an attempt may begin with `free` bytes. `clean` indicates that the remains of
-    /// earlier attempts are deleted; otherwise the caller repeats the check after deleting them.
-    /// Fails if the last attempt recently failed for lack of space and no more space is free now.
+    /// Checks whether an attempt may start with `free` bytes available. `clean` indicates that data
+    /// left by earlier attempts has been deleted; otherwise the caller deletes it and checks again.
+    /// Fails if the last attempt recently ran out of space and free space has not increased.
     pub(super) fn begin(&self, free: u64, clean: bool) -> Result<Begun, MachineError> {
         let now = Instant::now();
         if let Some(short) = &mut *locked(&self.0)
@@ -56,7 +56,7 @@ impl Shortage {
         Ok(Begun { at: now, free })
     }
 
-    /// Records a lack of space and returns the result of the step unchanged.
+    /// Records an out-of-space error, if any, and returns the step's result unchanged.
     pub(super) fn note<T>(&self, begun: Begun, step: Result<T, MachineError>) -> Result<T, MachineError> {
         if let Err(MachineError::Full(_)) = &step {
             let rest = (begun.at.elapsed() * REST).clamp(REST_MIN, REST_MAX);

@@ -1,4 +1,4 @@
-//! Applies the two-phase commit steps and the decisions of entries to the intents.
+//! Updates intents from the two-phase commit steps and decisions in log entries.
 
 use super::{commit_of, machine_error};
 use crate::rules::entry::{Intent, Step, WriteEntry};
@@ -11,10 +11,10 @@ use skein_storage::rows::{Changes, Rows, TxOutcome, TxRecord};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The changes of one entry, or of several that are applied as a batch.
+/// The changes made by one entry or by a batch of entries.
 #[derive(Default)]
 pub(super) struct Steps {
-    /// The resulting intents of the transactions concerned; `None` if the intent is gone.
+    /// The resulting intent for each affected transaction; `None` if the intent was removed.
     held: BTreeMap<TxId, Option<Intent>>,
     committed: Vec<(Intent, TxClock)>,
     given_up: BTreeMap<TxId, TxRecord>,
@@ -22,7 +22,7 @@ pub(super) struct Steps {
 
 /// The combined result of all steps, without intermediate states.
 pub(super) struct EndedSteps {
-    /// The resulting locks; `None` for those that are gone.
+    /// The resulting locks; `None` for released locks.
     pub(super) locks: Vec<(TxId, Option<Arc<PreparedTx>>)>,
     /// The committed transactions with their timestamps.
     pub(super) committed: Vec<(Intent, TxClock)>,
@@ -31,7 +31,7 @@ pub(super) struct EndedSteps {
 }
 
 impl Steps {
-    /// Adds the next entry. `rows` is the state before the first one.
+    /// Adds the next entry. `rows` is the state before the first entry in the batch.
     pub(super) fn add(&mut self, entry: &WriteEntry, rows: &Rows) -> Result<(), MachineError> {
         for step in &entry.steps {
             match step {
@@ -77,7 +77,8 @@ impl Steps {
                 }
             }
         }
-        // A decision follows all steps about its transaction, and replaces their record.
+        // A decision comes after all of its transaction's steps, and replaces any record that they
+        // wrote.
         for decision in &entry.decisions {
             self.given_up.remove(&decision.id);
         }

@@ -46,7 +46,7 @@ fn after(
 
 const IDS: u8 = 6;
 
-/// Writes entries about a few transactions like a sequencer.
+/// Generates entries for a few transactions, as a sequencer would.
 #[derive(Default)]
 struct Writer {
     entries: Vec<skein_raft::CommittedEntry>,
@@ -138,7 +138,7 @@ fn assert_replayed(entries: &[skein_raft::CommittedEntry], checkpoint: usize, fl
 #[test]
 fn versions_of_a_row_come_in_the_order_of_their_times_when_entries_are_replayed_as_one() {
     let mut writer = Writer::default();
-    // Three transactions write the same row, and the last one covers several cohorts.
+    // Three transactions write the same row. The last is a multi-cohort transaction.
     [(0, 4), (1, 4), (2, 1), (2, 2)].into_iter().for_each(|action| writer.entry(&[action]));
     (0..=4).for_each(|flushed| assert_replayed(&writer.entries, 1, flushed));
 }

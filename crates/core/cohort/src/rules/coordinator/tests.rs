@@ -1,9 +1,9 @@
-//! Explores every order of events within bounds. There are two coordinators of the same
-//! transaction, and each may stop at any point. Requests are lost, delayed and duplicated. Rows are
-//! locked or reject the transaction, or are reported as moved, whether or not they were prepared
-//! before. Participants forget what they once committed. A recovery task resolves undecided
-//! attempts. Two clients never learn different outcomes, and the transaction is written completely,
-//! and once, or not at all.
+//! Bounded model checking of all event interleavings. Two coordinators run the same transaction,
+//! and either may stop at any point. Requests may be lost, delayed or duplicated. Rows may be
+//! locked, fail a condition or be reported as moved, whether or not they were prepared earlier.
+//! Participants may forget committed transactions. A recovery task resolves undecided attempts. The
+//! invariants are that two clients never see different outcomes, and that the transaction is
+//! applied atomically and at most once.
 
 use super::*;
 use crate::two_phase::{TxAttempt, TxDecision, TxKnowledge, TxRequest, rule};
@@ -17,11 +17,11 @@ type Core = Coordinator<u8>;
 struct Faults {
     /// Requests that are carried out twice.
     repeated: u8,
-    /// Requests whose reply is lost, or that are not carried out for now.
+    /// Requests that are delayed or whose reply is lost.
     lost: u8,
     /// Attempts that encounter locked rows.
     blocked: u8,
-    /// Attempts that a condition rejects.
+    /// Attempts that fail a condition.
     refused: u8,
     /// Attempts for which the rows are reported as moved.
     moved: u8,
@@ -29,12 +29,12 @@ struct Faults {
     forgotten: u8,
 }
 
-/// A request in progress, and the sender that waits for the reply.
+/// An in-flight request and the sender awaiting its reply.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 struct Request {
     to: usize,
     from: usize,
-    /// The number of the request, unique within a run.
+    /// The request number, unique within a run.
     ticket: u8,
 }
 
@@ -45,13 +45,13 @@ struct Running {
     follows: bool,
 }
 
-/// A recovery task, which sends one request after the other.
+/// A recovery task, which sends its requests sequentially.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Look {
     attempt: u32,
     prevent: bool,
     answers: Vec<Option<TxState>>,
-    /// What the anchor has recorded, after it was asked to.
+    /// The result that the anchor recorded when asked.
     commit: Option<Option<TxClock>>,
     informed: usize,
 }
@@ -67,7 +67,8 @@ struct World {
     running: Vec<Option<Running>>,
     look: Option<Look>,
     faults: Faults,
-    /// The outcome that a client has learned: the timestamp of the commit, or that there was none.
+    /// The outcome observed by a client: the commit timestamp, or that the transaction did not
+    /// commit.
     outcome: Option<Option<TxClock>>,
 }
 
@@ -118,8 +119,8 @@ impl World {
         assert_eq!(known, end, "two ends were told: {self:#?}");
     }
 
-    /// Carries out a request, with all possible results. `outcome` is the one to record, if the
-    /// request asks for that.
+    /// Executes a request and returns all possible results. `outcome` is recorded if the request
+    /// calls for a decision.
     fn execute(&self, to: usize, question: &TxRequest, outcome: &Outcome) -> Vec<(World, SiteReply<u8>)> {
         let mut world = self.clone();
         let known = &mut world.known[to];
@@ -137,7 +138,7 @@ impl World {
                 let staged = if stage { owner } else { same.as_ref().and_then(|it| it.staged) };
                 // Each cohort assigns a different timestamp, and never reuses one.
                 let time = u64::from(attempt) * 10 + [5, 7, 6][to];
-                // Nor does it assign a timestamp at or before an existing version.
+                // A cohort never assigns a timestamp at or before an existing version.
                 let time = TxClock(if self.written[to].is_some() { 1000 + time } else { time });
                 let prepared = if prepare { Some(time) } else { same.and_then(|it| it.prepared) };
                 known.attempt = Some(TxAttempt { number: attempt, staged, prepared, division: 0 });
@@ -265,7 +266,7 @@ impl World {
                 world.hear(request, reply);
                 all.push(world);
             }
-            // The sender no longer waits for it, so it may arrive at any time.
+            // The sender has stopped waiting for the request, which may now arrive at any time.
             let waits = self.running[request.from].as_ref();
             if self.faults.lost != 0 && waits.is_some_and(|it| it.waits_for.contains(&request.ticket)) {
                 let mut world = self.clone();
@@ -406,8 +407,8 @@ impl World {
         }
     }
 
-    /// The anchor may report the commit to the participants at any time. A participant that need
-    /// not be told again has written its rows.
+    /// The anchor may notify participants of the commit at any time. Checks that a participant that
+    /// needs no further notification has written its rows.
     fn check_recovery(&self, time: TxClock) {
         // Each attempt commits at a different timestamp.
         let committed = (1..=9).find(|attempt| {
@@ -424,7 +425,7 @@ impl World {
         }
     }
 
-    /// Runs recovery from here until no lock is left.
+    /// Runs recovery from this state until no locks remain.
     fn bring_to_an_end(&self) {
         let mut world = self.clone();
         world.requests.clear();
@@ -447,8 +448,8 @@ impl World {
     }
 }
 
-/// Visits all states that can follow within this number of requests. Returns their number, and the
-/// outcomes that clients learned.
+/// Visits all states reachable within the given number of requests. Returns the number of states
+/// and the outcomes that clients observed.
 fn explore(world: World, questions_max: usize) -> (usize, HashSet<Option<Option<TxClock>>>) {
     let hash = |world: &World| {
         let mut hasher = DefaultHasher::new();
@@ -465,7 +466,7 @@ fn explore(world: World, questions_max: usize) -> (usize, HashSet<Option<Option<
             world.bring_to_an_end();
         }
         for next in world.successors() {
-            // The number of requests grows with the attempts, so it is limited.
+            // Bound the number of requests, which grows with each attempt.
             if next.questions.len() <= questions_max && seen.insert(hash(&next)) {
                 stack.push(next);
             }

@@ -1,5 +1,5 @@
-//! Finds a consistent cut, which is one timestamp for a scan of current data over several cohorts,
-//! in three rounds of requests.
+//! Finds a consistent cut (a single timestamp for a multi-cohort scan of current data) in three
+//! rounds of requests.
 
 use super::{CutRequest, CutResponse};
 use futures_util::future::try_join_all;
@@ -8,18 +8,18 @@ use skein_model::{Slice, TxClock};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of attempts without a write pause.
+/// The number of attempts made before requesting a write pause.
 const TRIES_WITHOUT_LULL: u32 = 3;
-/// The chosen timestamp is normally this far ahead of every leader's clock. Timestamps that are
-/// issued before the leaders are raised then lie before it.
+/// The chosen timestamp is normally this far ahead of every leader's clock, so that it exceeds any
+/// timestamps issued before the leaders advance their clocks.
 const MARGIN_MIN: Duration = Duration::from_micros(500);
 /// The maximum margin, even if the leaders take longer to respond.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 
-/// How long a leader waits before it is raised to `at`. Without the wait, the margin would put its
-/// clock ahead of real time, and TTLs would expire early. The minimum margin is shorter than a
-/// timer's resolution. A timestamp beyond the maximum margin comes from a wrong clock, and waiting
-/// would not help.
+/// How long a leader waits before advancing its clock to `at`. Without the wait, the margin would
+/// put its clock ahead of real time, and TTLs would expire early. The minimum margin is below timer
+/// resolution. A timestamp beyond the maximum margin indicates a faulty clock, so waiting would not
+/// help.
 pub(crate) fn wait_before_raise(at: TxClock, wall: u64) -> Option<Duration> {
     Some(Duration::from_micros(at.0.saturating_sub(wall)))
         .filter(|ahead| MARGIN_MIN < *ahead && *ahead <= MARGIN_MAX + MARGIN_MIN)
@@ -40,24 +40,24 @@ pub enum CutError<E> {
         /// The response.
         response: CutResponse,
     },
-    /// No timestamp was suitable before the deadline.
+    /// No suitable timestamp was found before the deadline.
     #[error("found no consistent time for a scan of all cohorts within {waited:?}")]
     TimedOut {
-        /// The time spent.
+        /// The elapsed time.
         waited: Duration,
     },
 }
 
-/// Finds a timestamp at which rows of these slices can be read consistently. `ask` sends a request
-/// to the leader of the cohort at the given position. A scan at the returned timestamp shows all
-/// writes to these cohorts that were acknowledged before the call. If it omits a write, it shows
-/// none that began after that write had ended.
+/// Finds a timestamp at which these slices can be read consistently. `ask` sends a request to the
+/// leader of the cohort at the given position. A scan at the returned timestamp sees all writes to
+/// these cohorts that were acknowledged before the call. If it omits a write, it also omits every
+/// write that started after that write completed.
 ///
 /// `beyond` indicates that there are cohorts besides these. `wall` is the caller's wall clock.
 ///
 /// # Errors
 ///
-/// Those of `ask`; [`CutError::TimedOut`] if no timestamp was found before the deadline.
+/// Any error from `ask`, or [`CutError::TimedOut`] if no timestamp was found before the deadline.
 pub async fn find_cut<E, F>(
     slices: &[Slice],
     beyond: bool,
@@ -96,7 +96,8 @@ where
             _ => present.0,
         };
         let at = present.max(TxClock(from.min(present.0).saturating_add(margin)));
-        // The pause is long enough to raise all leaders and to ask them again.
+        // The pause is long enough to advance every leader's clock and then query the leaders
+        // again.
         let write_pause = match attempt.checked_sub(TRIES_WITHOUT_LULL) {
             Some(more) => round * 2 * (1 << more.min(8)) + Duration::from_millis(2),
             None => Duration::ZERO,
@@ -107,7 +108,7 @@ where
                 response => Err(CutError::Mistaken { response }),
             }
         });
-        // The cut takes place at the moment when the last of these responses has arrived.
+        // The cut takes effect when the last of these responses arrives.
         let terms = try_join_all(raised).await?;
         let unshown = terms.iter().enumerate().map(|(cohort, term)| async move {
             let about = slices[cohort];

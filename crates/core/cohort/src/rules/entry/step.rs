@@ -1,5 +1,5 @@
-//! The two-phase commit steps in an entry: how this cohort's state of a transaction's attempts
-//! changes.
+//! Two-phase commit steps in a log entry, which update this cohort's state for a transaction
+//! attempt.
 //!
 //! ```text
 //! step:      | kind u8 | id length u16 | id | fingerprint u64 | attempt u32 | by kind |
@@ -19,7 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use skein_model::limits::{KEY_BYTES_MAX, TX_ID_DIGITS_MAX};
 use skein_model::{TableId, TxClock, TxId};
 
-/// The layout of an intent in the store.
+/// The format version of a stored intent.
 const HELD_VERSION: u8 = 1;
 const STAGED: u8 = 1;
 const PREPARED: u8 = 2;
@@ -29,15 +29,15 @@ const DIVIDED: u8 = 8;
 /// The state of an undecided attempt in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Intent {
-    /// The transaction.
+    /// The transaction ID.
     pub id: TxId,
-    /// A hash of all operations in all cohorts if the client chose the ID, else zero.
+    /// A hash of the operations across all cohorts if the client chose the ID; otherwise zero.
     pub fingerprint: u64,
-    /// The attempt's number.
+    /// The attempt number.
     pub attempt: u32,
     /// See [`Begin::division`](crate::rules::two_phase::Begin::division).
     pub division: u64,
-    /// The coordinator's number, if the attempt is staged here.
+    /// The coordinator's ID, if the attempt is staged in this cohort.
     pub staged: Option<u64>,
     /// The timestamp that this cohort assigned, if it has prepared rows.
     pub prepared: Option<TxClock>,
@@ -56,11 +56,11 @@ pub struct Intent {
 /// A step of a transaction in this cohort.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// The cohort stores this intent and replaces any earlier one of the transaction.
+    /// Stores this intent, replacing any earlier intent for the transaction.
     Intent(Intent),
     /// This attempt and all earlier ones are abandoned here.
     GivenUp {
-        /// The transaction.
+        /// The transaction ID.
         id: TxId,
         /// See [`Intent::fingerprint`].
         fingerprint: u64,
@@ -69,7 +69,7 @@ pub enum Step {
     },
     /// The transaction is committed, and the cohort writes the versions of its intent.
     Committed {
-        /// The transaction.
+        /// The transaction ID.
         id: TxId,
         /// See [`Intent::fingerprint`].
         fingerprint: u64,
@@ -80,7 +80,7 @@ pub enum Step {
     },
     /// Only the outcome of the transaction needs to be kept.
     Forgotten {
-        /// The transaction.
+        /// The transaction ID.
         id: TxId,
     },
 }
@@ -94,7 +94,7 @@ impl Intent {
         out.freeze()
     }
 
-    /// Decodes [`Intent::encode`]. Returns an error if bytes are left over.
+    /// Decodes the output of [`Intent::encode`]. Returns an error if there are trailing bytes.
     pub fn decode(bytes: Bytes) -> Result<Intent, EntryError> {
         let mut r = Reader(bytes);
         match r.u8("held version")? {

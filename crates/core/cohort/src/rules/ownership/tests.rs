@@ -18,7 +18,7 @@ proptest! {
         imported in prop::collection::vec(any_slice(), 0..5), frozen in prop::collection::vec(any_slice(), 0..2), of in any_slice(), limited: bool,
     ) {
         let owned = OwnedSlices { version: 1, limited, imported, frozen };
-        // No slice is finer than an eighth.
+        // The smallest slice covers one eighth of the hash space.
         let all = (0..8u32).filter(|hash| of.has(*hash)).all(|hash| owned.has(hash));
         prop_assert_eq!(owned.covers(of), all);
     }
@@ -51,8 +51,8 @@ proptest! {
         let _ = Ownership::decode(&bytes);
     }
 
-    /// Messages are sent once their state is durable. Random numbers decide which are lost,
-    /// repeated or delayed.
+    /// Messages are sent once their state is durable, and are randomly dropped, duplicated or
+    /// delayed.
     #[test]
     fn never_do_two_cohorts_answer_for_a_row_and_in_the_end_one_does(steps in prop::collection::vec(any::<(u8, u8)>(), 0..120)) {
         let mut world = World::default();

@@ -153,7 +153,7 @@ fn a_chunk_is_read_at_a_time_that_a_leader_a_day_ahead_promised() {
         let budget = ChunkBudget { rows: 10, bytes: 1000 };
         let (rows, next) = cohort.scan_chunk(spec, from, budget, soon()).await.unwrap();
         assert_eq!((rows.len(), next), (1, None));
-        // What was read remains unchanged, because later writes get later timestamps.
+        // The read is repeatable, because later writes get later timestamps.
         let Outcome::Committed(time) = cohort.write(put(2, "k", "two"), false, soon()).await.unwrap() else {
             panic!("a plain put is committed")
         };

@@ -1,4 +1,4 @@
-//! The cohort shuts down while clients write.
+//! Tests shutting down a cohort while clients are writing.
 
 use crate::faults::journal::Journal;
 use crate::faults::machine::{Machine, on_runtime, put, seeds, soon};

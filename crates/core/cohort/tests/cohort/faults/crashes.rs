@@ -1,12 +1,12 @@
-//! The power fails at every sync of the log.
+//! Simulates a power failure at every log sync.
 
 use crate::faults::journal::Journal;
 use crate::faults::machine::{HOUR, Machine, on_runtime, seeds};
 use crate::faults::survive::assert_survived;
 use crate::faults::workload::{Plan, run};
 
-/// Runs a plan on a new machine, starting before its first startup, and checks each possible crash
-/// on the way.
+/// Runs a plan on a new machine and checks every possible crash point, including those during the
+/// first startup.
 pub fn survive_every_crash(seed: u64, plan: Plan, tune: impl Fn(&mut Machine)) -> usize {
     let mut machine = Machine::new();
     tune(&mut machine);
@@ -21,7 +21,7 @@ pub fn survive_every_crash(seed: u64, plan: Plan, tune: impl Fn(&mut Machine)) -
     let count = images.len();
     for (number, (image, seen)) in images.into_iter().enumerate() {
         let what = format!("seed {seed}, sync {number}, {seen} events seen");
-        // The clock may have been wrong before, or be wrong now.
+        // The clock may be wrong either before or after the crash.
         match number % 3 {
             0 => image.set_wall(image.wall.load(std::sync::atomic::Ordering::SeqCst) - HOUR),
             1 => image.advance(HOUR),
@@ -55,7 +55,7 @@ fn crashing_again_right_after_a_crash_changes_nothing() {
         });
         let events = journal.events();
         for (number, (image, seen)) in crashes.take().into_iter().enumerate().step_by(6) {
-            // The second crash comes during the recovery from the first, at each sync.
+            // Inject a second crash at each sync during recovery from the first.
             let again = image.keep_crashes(seed, &journal);
             on_runtime(async { drop(image.start().await) });
             for (round, (image, _)) in again.take().into_iter().enumerate() {

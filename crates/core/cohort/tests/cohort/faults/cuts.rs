@@ -62,7 +62,7 @@ fn writes_wait_for_the_end_of_a_write_pause() {
         let cohort = machine.start().await;
         let at = cohort.present().unwrap();
         let began = tokio::time::Instant::now();
-        // However long a pause is requested, writers wait at most for the longest allowed pause.
+        // Writers never wait longer than the maximum pause, whatever duration is requested.
         let term = cohort.raise_to(at, Duration::from_secs(3_600), soon()).await.unwrap();
         let writer = tokio::spawn({
             let cohort = cohort.clone();

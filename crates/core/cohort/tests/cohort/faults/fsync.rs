@@ -1,4 +1,4 @@
-//! A sync of the log fails, so the contents of the disk are unknown.
+//! Tests a failed log sync, which leaves the disk contents unknown.
 
 use crate::faults::journal::Journal;
 use crate::faults::machine::{EPOCH, HOUR, Machine, Random, TABLE, json, on_runtime, put, seeds, soon};
@@ -25,7 +25,7 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
                 let error = result.unwrap_err();
                 assert!(says_so(&error), "{error}");
             }
-            // Later syncs may succeed, which makes no difference.
+            // It makes no difference if later syncs succeed.
             machine.disk.fail_sync_after(u64::MAX);
             for n in 10..13 {
                 let error = journal.write(&cohort, put(n, "a", "after"), soon()).await.unwrap_err();
@@ -78,7 +78,8 @@ fn a_sync_that_fails_during_the_start_fails_the_start() {
         });
         let machine = machine.crashed(failing);
         on_runtime(async {
-            // The log also syncs while it opens. A failure there does not concern the cohort.
+            // The log also syncs while opening, but a failure at that point does not involve the
+            // cohort.
             let log = machine.open_log();
             machine.disk.fail_sync_after(failing);
             match machine.try_start_with(log).await {

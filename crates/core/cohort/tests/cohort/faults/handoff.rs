@@ -1,4 +1,4 @@
-//! Rows move from one cohort to another while clients write them, on machines that lose power.
+//! Tests row migration between cohorts under concurrent writes and power failures.
 
 use crate::faults::machine::{EPOCH, Machine, Random, TABLE, json, on_runtime, op, seeds, soon};
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The cohorts' IDs in ownership records. On its machine, each cohort is the only one.
+/// The cohort IDs used in ownership records. Each cohort runs alone on its own machine.
 const EXPORTER: RaftGroupId = RaftGroupId(11);
 const IMPORTER: RaftGroupId = RaftGroupId(12);
 
@@ -169,7 +169,7 @@ struct Writes {
 }
 
 impl Writes {
-    /// Writes or reads a row at the cohort that owns it. Returns whether one does.
+    /// Writes or reads a row in the cohort that owns it. Returns false if the row has no owner.
     async fn work(&mut self, cohorts: &[&Cohort], random: &mut Random) -> bool {
         let key = keys()[random.below(24) as usize].clone();
         self.writes += 1;
@@ -217,8 +217,8 @@ impl Writes {
         false
     }
 
-    /// Checks that the one cohort that owns each row or transaction has its complete history or
-    /// outcome.
+    /// Checks that each row and transaction has exactly one owner, which holds its complete history
+    /// or outcome.
     async fn check(&self, cohorts: &[&Cohort]) {
         for (key, versions) in &self.versions {
             let owner = owner(cohorts, hash(key));
@@ -280,7 +280,7 @@ fn rows_that_are_written_while_they_go_over_lose_nothing_though_machines_lose_po
                         carrier.phase = Phase::Begin;
                     }
                     2..=8 => {
-                        // A moving row has no owner for a moment.
+                        // A row briefly has no owner while it is being moved.
                         writes.work(&[&from, &to], &mut random).await;
                     }
                     9 if crashes => carrier.phase = Phase::Begin,
@@ -314,7 +314,7 @@ fn two_cohorts_become_one_with_all_that_both_had() {
             for _ in 0..50 {
                 writes.work(&[&whole], &mut random).await;
             }
-            // First, two cohorts import from one.
+            // First, split one cohort into two.
             let mut carrier = Carrier::new(slice(1, 2), Slice::ALL, EXPORTER);
             carrier.go_all_the_way(&whole, &half).await;
             for _ in 0..50 {
@@ -362,7 +362,7 @@ fn frozen_slices_are_served_again_when_their_importer_drops_them() {
         from.cancel_export(slice(0, 2), IMPORTER, dropped, soon()).await.unwrap();
         from.cancel_export(slice(0, 2), IMPORTER, dropped, soon()).await.unwrap();
         assert!(from.write(tx, false, soon()).await.is_ok());
-        // A late freeze belongs to an epoch that is over.
+        // A delayed freeze request carries a stale epoch.
         let late = ChangeLogScope { slice: slice(0, 2), of: Slice::ALL, to: IMPORTER, epoch };
         assert_eq!(from.freeze(late, soon()).await, Err(RequestError::StaleHandoff));
         assert_eq!(from.start_export(late, soon()).await, Err(RequestError::StaleHandoff));
@@ -398,7 +398,7 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         let Phase::Follow { epoch, .. } = carrier.phase else { unreachable!() };
         let of = carrier.scope_of(epoch);
         assert_eq!(from.freeze(of, soon()).await, Err(RequestError::TransactionsPending { held: 1 }));
-        // No new transaction begins that the freeze would have to wait for.
+        // New transactions that would delay the freeze cannot start.
         let another = write_of(2, &key, WriteOp::Delete);
         let refused = from.begin(begin(&another), Duration::ZERO, soon()).await;
         assert!(matches!(refused, Err(RequestError::Moved { .. })), "{refused:?}");
@@ -478,7 +478,7 @@ fn an_attempt_knows_of_a_chunk_that_was_on_its_way_when_it_began() {
         let late = to.import_rows(first.epoch, given.settled, piece, soon());
         let (late, second) = tokio::join!(biased; late, to.start_import(slice(1, 2), EXPORTER, 0, soon()));
         assert_eq!(late, Ok(()));
-        // Rows that the first chunk included may have been written since.
+        // Rows in the first chunk may have been modified since it was read.
         assert!(!second.unwrap().whole);
     });
 }

@@ -17,7 +17,7 @@ pub enum Event {
     Found(String, Read),
 }
 
-/// A shared journal. Clones share it.
+/// An event journal. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Journal {
     events: Arc<Mutex<Vec<Event>>>,

@@ -1,5 +1,4 @@
-//! An in-memory machine: a disk for the log, an engine for the rows, and a wall clock. Starts a
-//! cohort on them.
+//! An in-memory machine for running a cohort, with a log disk, a storage engine and a wall clock.
 
 use crate::faults::journal::Journal;
 use bytes::Bytes;
@@ -50,7 +49,7 @@ impl Random {
     }
 }
 
-/// The seeds of a scenario: as many as `SKEIN_SEEDS` specifies, or `default`.
+/// The seeds for a scenario. `SKEIN_SEEDS` overrides the `default` count.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let count = std::env::var("SKEIN_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default);
     1..count + 1
@@ -72,13 +71,13 @@ pub fn after_millis(millis: u64) -> Instant {
     Instant::now() + Duration::from_millis(millis)
 }
 
-/// The parts of a machine that survive its process.
+/// The machine state that survives a process restart.
 #[derive(Clone)]
 pub struct Machine {
     pub disk: MemDisk,
     pub engine: Arc<MemEngine>,
     pub wall: Arc<AtomicU64>,
-    /// Whether the cohort is told that the drive has no space.
+    /// Whether to report to the cohort that the drive is full.
     pub no_room: Arc<AtomicBool>,
     pub segment_bytes: u64,
     pub checkpoint_log_bytes: u64,
@@ -88,7 +87,7 @@ pub struct Machine {
     pub throttle: Option<Arc<dyn Throttle>>,
 }
 
-/// A different number for each start, like the random number that a cell chooses.
+/// A unique number for each startup, standing in for the random number that a cell would choose.
 static RUNS: AtomicU64 = AtomicU64::new(1);
 
 impl Machine {
@@ -166,7 +165,7 @@ impl Machine {
         }
     }
 
-    /// Makes the next syncs wait until they are released.
+    /// Blocks subsequent syncs until they are released.
     pub fn hold_syncs(&self) -> HeldSyncs {
         let held = HeldSyncs::default();
         let gate = held.clone();
@@ -220,8 +219,8 @@ impl Machine {
         Ok(cohort)
     }
 
-    /// From now on, at every sync of the log's disk, keeps the state that a crash at that moment
-    /// would leave. Also keeps the number of events in the journal just before.
+    /// Captures a crash image at every subsequent sync of the log disk, together with the number of
+    /// journal events just before the sync.
     pub fn keep_crashes(&self, seed: u64, journal: &Journal) -> Crashes {
         let crashes = Crashes::default();
         let (kept, machine, journal) = (crashes.clone(), self.clone(), journal.clone());
@@ -295,7 +294,7 @@ impl Drives for OneStore {
     }
 }
 
-/// The crash states that [`Machine::keep_crashes`] keeps.
+/// The crash images captured by [`Machine::keep_crashes`].
 #[derive(Clone, Default)]
 pub struct Crashes {
     images: Arc<Mutex<Vec<(Machine, usize)>>>,
@@ -307,7 +306,7 @@ impl Crashes {
     }
 }
 
-/// Waiting syncs; see [`Machine::hold_syncs`].
+/// A handle to blocked syncs; see [`Machine::hold_syncs`].
 #[derive(Clone, Default)]
 pub struct HeldSyncs {
     reached: Arc<AtomicU64>,
@@ -322,7 +321,7 @@ impl HeldSyncs {
         }
     }
 
-    /// Releases all syncs, now and later.
+    /// Unblocks all current and future syncs.
     pub fn release(&self) {
         *self.gate.0.lock().unwrap() = true;
         self.gate.1.notify_all();
@@ -341,7 +340,7 @@ pub fn op(key: &str, op: WriteOp) -> RowOp {
     RowOp::new(TABLE, Bytes::copy_from_slice(key.as_bytes()), op)
 }
 
-/// A transaction with an ID chosen by the client and without a condition.
+/// An unconditional transaction with a client-chosen ID.
 pub fn tx(number: u64, ops: Vec<RowOp>) -> Transaction {
     Transaction { id: id(number), id_from_client: true, condition: None, author: None, ops }
 }

@@ -1,5 +1,5 @@
-//! Many simultaneous clients without faults. Each row must behave as if calls came one at a time,
-//! and the timestamps must agree with that.
+//! Tests many concurrent clients without faults. Operations on each row must appear to run one at a
+//! time, in an order consistent with their timestamps.
 
 use crate::faults::machine::{Machine, Random, TABLE, json, op, put, seeds, soon, tx};
 use skein_check::linear::{Action, RowCall, Version, check};
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 
 const KEYS: [&str; 3] = ["x", "y", "z"];
 
-/// A call on a row, and its timestamp: that of the version written, or that of the read.
+/// A call on a row, with its write or read timestamp.
 type Recorded = (&'static str, RowCall, TxClock);
 
 #[derive(Clone, Default)]

@@ -1,4 +1,4 @@
-//! Checkpoints and purges of the log while clients write.
+//! Tests checkpoints and log purging under concurrent writes.
 
 use crate::faults::crashes::survive_every_crash;
 use crate::faults::journal::Journal;

@@ -1,4 +1,4 @@
-//! History that is no longer kept, and history that a scan still needs.
+//! Tests history expiry, and retention of history that a scan still needs.
 
 use crate::faults::machine::{DAY, EPOCH, Machine, TABLE, json, on_runtime, op, put, soon, tx};
 use bytes::Bytes;

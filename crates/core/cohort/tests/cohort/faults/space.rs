@@ -1,4 +1,4 @@
-//! The drive is full, and later has space again.
+//! Tests running out of disk space and recovering once space is freed.
 
 use crate::faults::journal::Journal;
 use crate::faults::machine::{Machine, after_millis, id, json, on_runtime, op, put, soon, tx};
@@ -32,7 +32,7 @@ async fn fill(cohort: &Cohort, journal: &Journal, first: u64, bytes: usize, at_o
     panic!("the drive never filled up");
 }
 
-/// The log and the store notice new space within a few milliseconds.
+/// The log and the store detect freed space within a few milliseconds.
 async fn until_there_is_room<T, F>(attempt: impl Fn() -> F) -> T
 where
     F: Future<Output = Result<T, RequestError>>,
@@ -58,7 +58,7 @@ fn a_full_log_refuses_writes_and_goes_on_when_there_is_space_again() {
             machine.disk.set_capacity(90 << 10);
             let next = fill(&cohort, &journal, 0, bytes, at_once).await;
             assert_eq!(cohort.failure(), None);
-            // Reads continue.
+            // Reads still work.
             for key in 0..9 {
                 journal.read(&cohort, &format!("k{key}"), None, soon()).await.unwrap();
             }
@@ -110,7 +110,7 @@ fn a_cohort_told_that_there_is_no_room_writes_nothing_and_reads_on() {
         assert!(is_full(&journal.write(&cohort, put(2, "k", "during"), soon()).await));
         // Even a status request needs a write if the transaction is undecided.
         assert!(is_full(&journal.status(&cohort, id(2), soon()).await));
-        // The ceiling cannot rise any more, however much time passes.
+        // The ceiling can no longer be raised, no matter how much time passes.
         machine.advance(crate::faults::machine::HOUR);
         let read = journal.read(&cohort, "k", None, soon()).await.unwrap();
         assert_eq!(read.value, Some(json("before")));
@@ -130,8 +130,8 @@ fn a_full_store_keeps_what_the_log_has_refuses_more_and_catches_up_when_there_is
         let cohort = machine.start().await;
         journal.write(&cohort, put(1, "a", "before"), soon()).await.unwrap();
         machine.engine.set_full(true);
-        // The transaction is in the log and waits for space in the store. Its outcome is unknown,
-        // and its writes never become visible separately.
+        // The transaction is in the log and is waiting for space in the store. Its outcome is
+        // unknown, but it is never partially visible.
         let both = vec![op("a", WriteOp::Update(json("two"))), op("b", WriteOp::Update(json("two")))];
         let stuck = journal.write(&cohort, tx(2, both), after_millis(30)).await;
         assert!(matches!(stuck, Err(RequestError::Unknown { .. })), "{stuck:?}");

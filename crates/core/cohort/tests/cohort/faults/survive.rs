@@ -1,4 +1,4 @@
-//! The checks for a cohort that was started after a crash.
+//! Consistency checks for a cohort that has restarted after a crash.
 
 use crate::faults::journal::Event;
 use crate::faults::machine::{Machine, TABLE, id, on_runtime, put, soon};
@@ -82,7 +82,7 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
     let found = versions(cohort).await;
     assert_each_whole(&found, &sent, &answered, what);
 
-    // Every earlier read can be repeated.
+    // Every earlier read is repeatable.
     for event in seen {
         if let Event::Found(key, before) = event {
             let now = cohort.read(TABLE, key.as_bytes(), Some(before.read_time), soon()).await;
@@ -91,13 +91,13 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
         }
     }
 
-    // Known outcomes remain. Unknown ones must agree with the stored versions.
+    // Known outcomes must be unchanged. Previously unknown outcomes must match the stored versions.
     let by_row: HashMap<(&Bytes, &Bytes), TxClock> = found
         .iter()
         .flat_map(|(time, rows)| rows.iter().map(move |(key, value)| (key, value, *time)))
         .filter_map(|(key, value, time)| value.as_ref().map(|value| ((key, &value.bytes), time)))
         .collect();
-    // The requests are sent together, so that they share their entries.
+    // Send the requests concurrently, so that they are batched into shared entries.
     let ask = sent.keys().map(|id| cohort.tx_status(id.clone(), soon()));
     let statuses = futures_util::future::join_all(ask).await;
     for ((id, tx), status) in sent.iter().zip(statuses) {
@@ -131,8 +131,8 @@ pub async fn check(cohort: &Cohort, seen: &[Event], all: &[Event], what: &str) {
     assert_eq!(read.time, time, "{what}: the newest write is read");
 }
 
-/// Each timestamp in the store must belong to one transaction with all its writes, and every
-/// transaction reported as committed must be there.
+/// Asserts that each timestamp in the store belongs to exactly one complete transaction, and that
+/// every transaction reported as committed is present.
 fn assert_each_whole(
     found: &BTreeMap<TxClock, Writes>,
     sent: &HashMap<TxId, &Transaction>,

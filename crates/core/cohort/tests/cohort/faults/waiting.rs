@@ -1,5 +1,5 @@
-//! Writers that wait for rows locked by a multi-cohort transaction, or for their turn behind a slow
-//! disk.
+//! Tests writers that are blocked by a multi-cohort transaction's row locks, or queued behind a
+//! slow disk.
 
 use crate::faults::machine::{HeldSyncs, Machine, TABLE, after_millis, json, on_runtime, op, put, soon, tx};
 use futures_util::future::join_all;
@@ -132,7 +132,7 @@ fn who_waits_in_vain_behind_a_slow_disk_hears_that_nothing_was_written() {
         for writer in writers {
             writer.await.unwrap();
         }
-        // The transaction is not written later either, when the disk resumes.
+        // The transaction stays unwritten even after the disk resumes.
         assert_eq!(cohort.tx_status(put(3, "late", "x").id, soon()).await, Ok(Outcome::Aborted));
         assert_eq!(cohort.read(TABLE, b"late", None, soon()).await.unwrap().value, None);
     });

@@ -1,4 +1,4 @@
-//! Clients that put, create, delete, batch, read and ask for outcomes, all from one seed.
+//! A seeded client workload of puts, creates, deletes, batches, reads and status queries.
 
 use crate::faults::journal::Journal;
 use crate::faults::machine::{HOUR, Machine, Random, SECOND, id, json, op, soon, tx};
@@ -13,7 +13,7 @@ pub struct Plan {
     pub clients: u64,
     pub steps: u64,
     pub checkpoints: bool,
-    /// Whether the wall clock stands still, steps, and jumps forwards and backwards.
+    /// Whether to make the wall clock stall, step, and jump forwards and backwards.
     pub clock_jumps: bool,
 }
 
@@ -52,7 +52,7 @@ async fn one_step(
     plan: Plan,
 ) -> Result<(), RequestError> {
     if plan.clock_jumps && random.one_in(12) {
-        // Ahead of every timestamp so far, or far back.
+        // Jump either past every timestamp so far or far into the past.
         let now = cohort.now().0;
         machine.set_wall(if random.one_in(2) { now + random.below(10 * SECOND) } else { now - HOUR });
     } else {
@@ -83,7 +83,7 @@ async fn one_step(
             journal.read(cohort, key, Some(at), soon()).await?;
             *latest_seen = at.max(*latest_seen);
         }
-        // The status of one of this client's last transactions, of this one, or of a future one.
+        // Query the status of a recent, current or future transaction from this client.
         16 | 17 => {
             let other = number.wrapping_add(random.below(6)).wrapping_sub(4);
             journal.status(cohort, id(other), soon()).await?;
@@ -94,7 +94,7 @@ async fn one_step(
     Ok(())
 }
 
-/// A transaction over one to four rows, whose values identify it.
+/// Generates a transaction on one to four rows, with values that identify the transaction.
 fn draw(random: &mut Random, number: u64, latest_seen: TxClock) -> Transaction {
     let mut keys = KEYS.to_vec();
     let count = if random.one_in(2) { 1 } else { 1 + random.below(4) };

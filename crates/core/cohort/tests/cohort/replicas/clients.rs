@@ -37,7 +37,7 @@ struct Open {
     invoked: u64,
 }
 
-/// The calls and results of the clients. Clones share the same state.
+/// The history of client calls and results. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Histories {
     calls: Arc<Mutex<BTreeMap<&'static str, Vec<RowCall>>>>,
@@ -50,13 +50,13 @@ impl Histories {
         self.calls.lock().unwrap().entry(key).or_default().push(RowCall { invoked, answered, action });
     }
 
-    /// The numbers of completed calls, of writes with unknown outcomes, and of retried calls.
+    /// Counts the completed calls, the writes with unknown outcomes, and the retried calls.
     pub fn counts(&self) -> (usize, usize, u64) {
         let calls = self.calls.lock().unwrap().values().map(Vec::len).sum();
         (calls, self.open.lock().unwrap().len(), *self.repeated.lock().unwrap())
     }
 
-    /// Finds the outcomes of the open writes, and then checks that each row's history is
+    /// Resolves writes with unknown outcomes, and then checks that each row's history is
     /// linearizable.
     pub async fn check(&self, world: &World, what: &str) {
         let open = std::mem::take(&mut *self.open.lock().unwrap());

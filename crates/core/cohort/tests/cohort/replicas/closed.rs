@@ -1,5 +1,5 @@
-//! Follower reads at closed timestamps. They must show final data, and include everything
-//! acknowledged before the moment that the replica reports.
+//! Tests follower reads at closed timestamps. Results must be final, and must include every write
+//! acknowledged before the instant that the replica reports.
 
 use crate::replicas::clients::{Histories, TABLE, client, value, write_of};
 use crate::replicas::stories::trouble;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 const KEYS: [&str; 4] = ["a", "b", "c", "mine"];
 
-/// The result of a replica at a closed timestamp.
+/// The result of reading from a replica at a closed timestamp.
 struct Seen {
     replica: u64,
     key: &'static str,
@@ -22,8 +22,8 @@ struct Seen {
     shows: Option<Instant>,
 }
 
-/// Lets every replica that believes it leads close timestamps, deposed or not. The others receive
-/// them late and out of order.
+/// Closes timestamps on every replica that considers itself the leader, even if deposed. The other
+/// replicas receive the timestamps late and out of order.
 async fn closer(world: World, end: Instant) {
     while Instant::now() < end {
         pause(20 + world.below(200)).await;
@@ -79,7 +79,7 @@ fn run_seed(seed: u64, machines: u64, members: u64) {
         tasks.push(tokio::spawn(closer(world.clone(), end)));
         let seen: Arc<Mutex<Vec<Seen>>> = Arc::default();
         tasks.push(tokio::spawn(reader(world.clone(), seen.clone(), end)));
-        // A row whose acknowledgements are recorded with their times.
+        // The timestamp and acknowledgement time of each write to one row.
         let acked: Arc<Mutex<Vec<(TxClock, Instant)>>> = Arc::default();
         let (writing, noted) = (world.clone(), acked.clone());
         tasks.push(tokio::spawn(async move {

@@ -37,7 +37,7 @@ pub struct Network {
 struct State {
     random: Random,
     alive: BTreeMap<StoreId, Cohort>,
-    /// Cut links: from, to.
+    /// Severed links, as (from, to) pairs.
     cuts: BTreeSet<(StoreId, StoreId)>,
     /// One message in this many is lost; 0 for none.
     lost_one_in: u64,

@@ -25,7 +25,7 @@ pub fn on_runtime<T>(story: impl Future<Output = T>) -> T {
     builder.enable_time().start_paused(true).build().unwrap().block_on(story)
 }
 
-/// The seeds of a scenario: as many as `SKEIN_SEEDS` specifies, or `default`.
+/// The seeds for a scenario. `SKEIN_SEEDS` overrides the `default` count.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
     let count = std::env::var("SKEIN_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default);
     1..count + 1
@@ -45,7 +45,7 @@ pub fn replica(number: u64) -> ReplicaAddr {
 
 struct Machine {
     drives: MemDrives,
-    /// The error of the machine's wall clock, in microseconds.
+    /// The machine's wall clock skew, in microseconds.
     skew: Arc<AtomicI64>,
     driver: Option<JoinHandle<()>>,
 }
@@ -57,7 +57,7 @@ pub struct World {
     pub random: Arc<Mutex<Random>>,
     machines: Arc<Mutex<BTreeMap<u64, Machine>>>,
     wanted: Arc<Mutex<BTreeSet<ReplicaAddr>>>,
-    /// The number of machines with the cohort's first members.
+    /// The number of machines that host the cohort's initial members.
     founders: u64,
     start: Instant,
     runs: Arc<AtomicU64>,
@@ -185,7 +185,7 @@ impl World {
         self.network.put(StoreId(number), Some(cohort));
     }
 
-    /// Cuts a machine's power. Random numbers decide which unsynced data survives.
+    /// Cuts a machine's power. A random subset of the unsynced data survives.
     pub fn crash(&self, number: u64) {
         let seed = self.random.lock().unwrap().next();
         self.network.put(StoreId(number), None);
@@ -197,7 +197,7 @@ impl World {
         machine.drives = machine.drives.crash(seed);
     }
 
-    /// The replica that claims to lead the latest term.
+    /// The replica that claims leadership in the highest term.
     pub fn leader(&self) -> Option<u64> {
         let leads = |number: u64| {
             let role = *self.cohort(number)?.leader().borrow();
@@ -226,14 +226,14 @@ impl World {
         }
     }
 
-    /// Lets the leader take one step towards the target members.
+    /// Has the leader take one step towards the target membership.
     pub async fn reconcile(&self) -> Option<Result<Reconcile, RequestError>> {
         let leader = self.cohort(self.leader()?)?;
         Some(leader.reconcile(&self.wanted()).await)
     }
 
-    /// Repairs everything, waits until the members equal the target and have applied the same
-    /// entries, and compares them.
+    /// Heals all faults, waits until the membership matches the target and all members have applied
+    /// the same entries, and then compares the replicas.
     pub async fn settle(&self, what: &str) {
         self.network.heal();
         for number in 1..=self.machines() {

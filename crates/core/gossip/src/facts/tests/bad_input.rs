@@ -33,7 +33,7 @@ impl Net {
         self.receive(HONEST, peer(LIAR), &FactsMessage::Items { more: false, items }.encode())
     }
 
-    /// Checks that `act` changes no facts of the honest peer.
+    /// Checks that `act` leaves the facts held by the honest peer unchanged.
     fn unmoved<T>(&mut self, act: impl FnOnce(&mut Self) -> T) -> T {
         let (sums, bytes) = (self.sums(), self.nodes[HONEST].facts.state_bytes());
         let result = act(self);
@@ -97,7 +97,7 @@ fn an_owner_that_is_quoted_falsely_sets_it_right() {
     net.run(MINUTE);
     assert_eq!(net.get(HONEST, OTHER, "k").as_deref(), Some("true"));
     assert!(net.agree());
-    // At the same version, too.
+    // Repeat the forgery with the current version number.
     let now = net.nodes[OTHER].facts.own;
     let mut body = Writer::bare(0);
     record::write(Entry { key: "k", counter: now.counter, value: Some(b"zzzzz") }, &mut body);
@@ -107,7 +107,7 @@ fn an_owner_that_is_quoted_falsely_sets_it_right() {
     net.run(MINUTE);
     assert_eq!(net.get(LIAR, OTHER, "k").as_deref(), Some("true"));
     assert!(net.agree());
-    // Facts of the honest peer itself are forged as well.
+    // Also forge the honest peer's own facts.
     net.lie(vec![whole(peer(HONEST).id.0, version(1, 4), &[("mine", b"false")])]).unwrap();
     net.run(MINUTE);
     assert_eq!(net.get(OTHER, HONEST, "mine").as_deref(), Some("true"));
@@ -143,7 +143,7 @@ fn facts_over_their_owners_budget_are_refused() {
     let entries: Vec<(&str, &[u8])> = keys.iter().map(|key| (key.as_str(), &[][..])).collect();
     let refused = net.unmoved(|net| net.lie(vec![whole(50, version(1, 1), &entries)]));
     assert_eq!(refused, Err(Refused::Implausible("more keys than an owner may have")));
-    // Small steps do not help either.
+    // The limit cannot be bypassed with small increments either.
     net.lie(vec![whole(50, version(1, 1), &entries[..64])]).unwrap();
     let mut changes = Writer::bare(0);
     record::write(Entry { key: "x", counter: 2, value: Some(b"") }, &mut changes);

@@ -14,7 +14,8 @@ fn record_of(owner: u64, counter: u64, text: &str) -> Record {
     Record::new(host, addr, Version { incarnation: 1_700_000_000_000_000, counter }, 0, &body(counter, text))
 }
 
-/// Two peers that know `known` others; then one of them receives `missed` further changes.
+/// Sets up two peers that know `known` other peers, and then applies `missed` changes to only one
+/// of them.
 fn catch_up(known: u64, missed: u64, seed: u64) -> (u64, u64) {
     let mut net = Net::of(2, seed);
     for owner in 0..known {
@@ -36,7 +37,7 @@ fn catch_up(known: u64, missed: u64, seed: u64) -> (u64, u64) {
 #[test]
 fn an_exchange_that_finds_nothing_costs_eighteen_bytes() {
     for known in [0, 1, 1000] {
-        // No probes.
+        // Disable probes.
         let config = FactsConfig { probe_every: 10_000 * MINUTE, ..FactsConfig::default() };
         let mut net = Net::with(2, 1, config);
         for owner in 0..known {
@@ -115,7 +116,7 @@ fn two_that_ask_each_other_at_the_same_moment_tell_everything_once() {
 
 #[test]
 fn what_was_on_its_way_when_a_link_went_down_is_taken_in_and_no_more_than_that() {
-    // Few enough to fit into one message.
+    // Use few enough records to fit in one message.
     let mut net = about_to_catch_up(6);
     open(&mut net, 1);
     let news = |bytes: &Bytes| bytes[0] == message::tag::ITEMS;

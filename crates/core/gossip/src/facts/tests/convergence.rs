@@ -1,6 +1,7 @@
 use super::*;
 
-/// A hundred random events, then a quiet period. In the end all peers agree with the owners.
+/// Runs a hundred random events followed by a quiet period, after which every peer's copy of each
+/// record must match the owner's.
 fn a_stormy_hour(seed: u64) {
     let count = 12;
     let mut net = Net::ring(count, seed);
@@ -57,7 +58,7 @@ fn a_stormy_hour(seed: u64) {
     for (key, (version, value)) in &settings {
         let _ = net.step(up[0], |facts, cx| facts.set(key, *version, value.as_deref(), cx));
     }
-    // Long enough for a probe to each dead peer, and for the grace period after it.
+    // Wait long enough for every dead peer to be probed and for its grace period to expire.
     net.run(30 * MINUTE);
     assert!(net.agree(), "seed {seed}: {:?}", net.sums());
     let known: Vec<HostId> = net.nodes[up[0]].facts.hosts().collect();
@@ -132,7 +133,7 @@ fn changes_heard_out_of_order_are_asked_for_and_not_half_taken_in() {
     net.run(5 * SECOND);
     net.publish(0, "a", "1");
     net.run(2 * SECOND);
-    // The second change does not reach peer 2, the third does.
+    // Peer 2 misses the second change but receives the third.
     net.loss = 100;
     net.publish(0, "b", "2");
     net.run(2 * SECOND);
@@ -190,8 +191,8 @@ fn news_that_comes_with_a_link_goes_on_from_neighbour_to_neighbour() {
     assert_eq!(net.get(15, 0, "k"), None);
     let broadcasts = net.broadcasts;
     net.link(7, 8);
-    // Eight peers on either side, one after the other. With periodic exchanges alone it would take
-    // a minute or two.
+    // The changes must pass through a chain of eight peers on each side, which would take a minute
+    // or two with periodic exchanges alone.
     net.run(25 * SECOND);
     assert_eq!(net.broadcasts, broadcasts);
     assert!(net.agree());

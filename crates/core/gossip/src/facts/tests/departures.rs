@@ -38,7 +38,7 @@ fn the_dead_of_whom_no_neighbour_is_left_are_found_by_asking() {
     let mut net = Net::ring(30, 3);
     (0..30).for_each(|at| net.publish(at, "k", "v"));
     net.run(MINUTE);
-    // All but six die at the same moment; the six find each other.
+    // All but six peers fail simultaneously, and the survivors reconnect.
     let alive = [0, 5, 10, 15, 20, 25];
     (0..30).filter(|at| !alive.contains(at)).for_each(|at| net.nodes[at].up = false);
     for pair in alive.windows(2) {

@@ -1,17 +1,17 @@
-//! A list of 32-bit numbers whose upper halves are dictionary-encoded, which is compact when few
-//! are distinct, as in the addresses of one network.
+//! A list of 32-bit integers with dictionary-encoded upper halves. It is compact when there are few
+//! distinct upper halves, as with addresses in a single network.
 
-/// After this many removals the list checks whether fewer bits suffice.
+/// After this many removals, the list checks whether it can use narrower indexes.
 const REMOVALS: u8 = 255;
 
-/// The block size of a search.
+/// The number of elements compared at a time during a search.
 const TOGETHER: usize = 64;
 
-/// The block size within a block that has a match.
+/// The sub-block size used to search a block that contains a match.
 const FEW: usize = 8;
 
-/// A list of 32-bit numbers. Each takes two bytes for its lower half, and as many bits as it takes
-/// to number the distinct upper halves.
+/// A list of 32-bit integers. Each uses two bytes for its lower half, plus enough bits to index the
+/// dictionary of upper halves.
 ///
 /// | upper halves | bits for each number |
 /// | --- | --- |
@@ -25,7 +25,7 @@ pub(super) struct Halves {
     /// For each number, the index of its upper half in `uppers`, in `width` bits; the upper half
     /// itself if `width` is 16.
     names: Vec<u16>,
-    /// 0, 1, 2, 4, 8 or 16, so that no index straddles two words.
+    /// The index width in bits: 0, 1, 2, 4, 8 or 16, so that no index straddles two words.
     width: u8,
     removed: u8,
 }
@@ -35,7 +35,7 @@ impl Halves {
         self.lower.len()
     }
 
-    /// Bits per number, without the table of upper halves.
+    /// Bits per element, excluding the dictionary.
     pub(super) fn bits_each(&self) -> usize {
         16 + usize::from(self.width)
     }
@@ -54,8 +54,8 @@ impl Halves {
     pub(super) fn position(&self, number: u32) -> Option<usize> {
         let (upper, lower) = halves(number);
         let name = self.name_of(upper)?;
-        // Compares whole blocks without branches: a message can bring dozens of contacts, each of
-        // which is looked up among hundreds.
+        // Compare whole blocks without branching, because a message can carry dozens of contacts
+        // and each is looked up among hundreds.
         let (blocks, rest) = self.lower.as_chunks();
         for (block, from) in blocks.iter().zip((0..).step_by(TOGETHER)) {
             if has::<TOGETHER>(block, lower)
@@ -131,18 +131,18 @@ impl Halves {
         self.recode(None);
     }
 
-    /// See [`GossipNode::touch`](crate::GossipNode::touch): reads one number of each cache line
-    /// that a search needs.
+    /// Prefetches each cache line that a search needs; see
+    /// [`GossipNode::touch`](crate::GossipNode::touch).
     pub(super) fn touch(&self) -> u64 {
         self.lower.iter().step_by(32).fold(0, |sum, lower| sum ^ u64::from(*lower))
     }
 
-    /// Memory on the heap, in bytes.
+    /// Heap usage, in bytes.
     pub(super) fn heap_bytes(&self) -> usize {
         (self.lower.capacity() + self.uppers.capacity() + self.names.capacity()) * size_of::<u16>()
     }
 
-    /// The index that stands for the upper half, if there is one.
+    /// The dictionary index for an upper half, if present.
     fn name_of(&self, upper: u16) -> Option<u16> {
         if self.width == 16 {
             return Some(upper);
@@ -160,7 +160,7 @@ impl Halves {
         self.name_of(upper).unwrap_or_default()
     }
 
-    /// Rebuilds the table from the upper halves that occur, and `more`.
+    /// Rebuilds the dictionary from the upper halves still in use, plus `more`.
     fn recode(&mut self, more: Option<u16>) {
         let all: Vec<u16> = self.iter().map(|number| halves(number).0).collect();
         let mut uppers: Vec<u16> = all.iter().copied().chain(more).collect();
@@ -256,7 +256,7 @@ mod tests {
     }
 
     proptest! {
-        /// Compares it with a plain `Vec`.
+        /// Checks the list against a plain `Vec`.
         #[test]
         fn it_is_a_list_of_numbers(
             networks in prop::sample::select(vec![1_u32, 2, 3, 5, 17, 300]),

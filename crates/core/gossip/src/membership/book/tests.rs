@@ -122,7 +122,7 @@ proptest! {
     ) {
         let (mut book, mut rng) = (Book::new(7400), Xoshiro256PlusPlus::seed_from_u64(seed));
         for (what, number) in steps {
-            // Every fourth contact has another port.
+            // Every fourth contact uses a different port.
             let addr = match number % 4 {
                 0 => SocketAddr::from((Ipv4Addr::from(0x0A00_0000 + number), 1)).into(),
                 _ => addr(number),

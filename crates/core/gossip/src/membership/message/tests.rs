@@ -41,7 +41,7 @@ fn messages() -> impl Strategy<Value = MembershipMessage> {
     ]
 }
 
-/// The order in a list is irrelevant: addresses with the usual port come first.
+/// Normalises address order, because the encoding puts addresses with the common port first.
 fn sorted(message: MembershipMessage) -> MembershipMessage {
     let sort = |mut known: Vec<Addr>| {
         known.sort_unstable();

@@ -50,7 +50,7 @@ impl Local for Facts {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Happens {
-    /// A push of the broadcast, with the number of hops after it.
+    /// A broadcast push, with the hop count on arrival.
     Push {
         from: u64,
         to: u64,
@@ -85,7 +85,7 @@ pub(crate) struct One {
     pub(crate) links: Links,
     pub(crate) facts: Facts,
     pub(crate) alive: bool,
-    /// The number of hops with which it arrived, and the sender.
+    /// The hop count and sender of the received query.
     question: Option<(u8, Option<u64>)>,
 }
 
@@ -104,7 +104,7 @@ pub(crate) struct World {
     pub(crate) answers: Vec<(Time, Answer)>,
     pub(crate) refused: Vec<(u64, Refused)>,
     pub(crate) messages: usize,
-    /// The maximum time until a neighbour detects a death.
+    /// The maximum time for a neighbour to detect a peer failure.
     pub(crate) notice: Duration,
 }
 
@@ -347,7 +347,7 @@ impl World {
         }
     }
 
-    /// The live peers that are reachable from a peer over links between live ones.
+    /// The live peers reachable from `from` through other live peers.
     pub(crate) fn reachable(&self, from: u64) -> BTreeSet<u64> {
         let (mut seen, mut line) = (BTreeSet::from([from]), vec![from]);
         while let Some(at) = line.pop() {
@@ -366,7 +366,7 @@ impl World {
         let (at, answer) = &self.answers[0];
         let Found::Sum { ints, .. } = answer.tally.found else { panic!("not a sum") };
         let counted: BTreeSet<u64> = (0..100).filter(|bit| ints >> bit & 1 == 1).collect();
-        // A peer counted twice would carry over into the bit of another.
+        // Counting a peer twice would carry into another peer's bit.
         assert_eq!(counted.len(), answer.coverage.counted, "each counted once: {ints:b}");
         assert_eq!(answer.tally.valued, answer.coverage.counted as u64);
         assert_eq!(answer.coverage.counted + answer.coverage.missing, answer.coverage.known);

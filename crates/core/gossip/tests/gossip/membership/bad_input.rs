@@ -132,7 +132,7 @@ fn a_liar_about_views_fills_no_more_than_an_exchange() {
     assert_eq!(taken.count(), 1, "one answer to one shuffle");
     let believed = one.contacts().intersection(&lies).count();
     assert!(believed <= asked && one.contacts().len() == 600, "{believed} lies");
-    // Addresses of another network take a few bits more.
+    // Addresses in a different network take a few more bits.
     assert!(one.node.membership().state_bytes() <= bytes + 600);
 }
 

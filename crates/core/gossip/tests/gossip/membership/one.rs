@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub const ACTIVE: usize = 5;
 
-/// A peer with its clock and random numbers.
+/// A peer with its clock and random number generator.
 pub struct One {
     pub node: GossipNode,
     pub now: Time,
@@ -21,7 +21,7 @@ pub struct One {
 }
 
 impl One {
-    /// Peer 1, which knows `contacts` and has started at one second.
+    /// Creates peer 1 with `contacts`, and starts it at t = 1 s.
     pub fn knowing(contacts: impl IntoIterator<Item = u32>) -> (Self, Vec<(Addr, MembershipMessage)>) {
         let addrs = contacts.into_iter().map(|number| peer(number).addr).collect();
         let node =
@@ -60,8 +60,8 @@ impl One {
         self.handle(Input::Received { from: peer(from), bytes: message.encode() })
     }
 
-    /// Lets time pass and triggers deadlines; returns the messages with their times. Neighbours for
-    /// which `lively` is true send heartbeats twice a second.
+    /// Advances the clock, fires timers and returns the messages with their send times. Neighbours
+    /// for which `lively` is true send heartbeats twice a second.
     pub fn wait(
         &mut self,
         wait: Duration,

@@ -22,9 +22,11 @@ use std::time::Duration;
 pub enum Latency {
     /// The same on every link.
     Constant(Duration),
-    /// Drawn once per link: the median times e to the power of a normal variable times `sigma`.
+    /// Log-normal, sampled once per link as `median * exp(sigma * z)`, where `z` is normally
+    /// distributed.
     Lognormal { median: Duration, sigma: f64 },
-    /// Peers belong to three regions by number; one-way latencies within and between the regions.
+    /// Peers are assigned to three regions by number. The fields are one-way latencies within and
+    /// between regions.
     Regions { within: Duration, between: [Duration; 3] },
 }
 
@@ -33,7 +35,7 @@ pub struct Node {
     pub links: Links,
     pub alive: bool,
     pub events: Vec<BroadcastEvent>,
-    /// Added to the latency of everything that it sends.
+    /// Extra latency for every message that this node sends.
     pub slow: Duration,
     incarnation: u64,
     woken: Option<Time>,
@@ -59,7 +61,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     pub rng: Xoshiro256PlusPlus,
     pub latency: Latency,
-    /// By ordered pair.
+    /// The latency for each ordered pair of peers.
     delays: BTreeMap<(usize, usize), Duration>,
     queue: BinaryHeap<Reverse<(Time, u64, usize)>>,
     waiting: Vec<What>,
@@ -71,7 +73,7 @@ pub struct World {
     /// Which peers received which broadcast; recorded only on request.
     pub who: Option<BTreeMap<MessageId, BTreeSet<usize>>>,
     pub keep_events: bool,
-    /// Bytes of all messages, plus two each for framing.
+    /// Total message size in bytes, including two framing bytes per message.
     pub bytes: u64,
     pub messages: u64,
     pub payloads: u64,
@@ -207,7 +209,7 @@ impl World {
         self.neighbours(at).into_iter().for_each(|other| self.cut(at, other));
     }
 
-    /// Restarts a peer without links and state.
+    /// Restarts a peer with no links or state.
     pub fn restart(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.incarnation += 1;
@@ -330,7 +332,7 @@ impl World {
         self.run_until(self.now + wait);
     }
 
-    /// The time in which a flood from `at` would reach the last peer.
+    /// The time that a flood from `at` would take to reach every peer.
     pub fn bound(&self, at: usize) -> Duration {
         let mut best = vec![u64::MAX; self.nodes.len()];
         let mut queue = BinaryHeap::from([Reverse((0_u64, at))]);
@@ -364,7 +366,7 @@ impl World {
         all
     }
 
-    /// The links of `at` to these peers.
+    /// The links from `at` to `others`.
     pub fn link_set(&self, at: usize, others: &[usize]) -> LinkSet {
         let mut set = LinkSet::default();
         others.iter().filter_map(|other| self.link_to(at, *other)).for_each(|link| set.insert(link));

@@ -1,4 +1,4 @@
-//! Peers by number.
+//! Numbered test peers.
 
 use skein_gossip::Peer;
 use skein_model::HostId;

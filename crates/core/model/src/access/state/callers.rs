@@ -1,6 +1,6 @@
-//! Deferred authorisation: whether a queued call of an app is still allowed when it runs.
+//! Deferred authorisation: checks that a queued app call is still permitted when it runs.
 //!
-//! A call outlives the expiry or the rotation of its token, but not a revocation.
+//! A queued call survives token expiry and rotation, but not revocation.
 
 use super::AccessState;
 use crate::access::bound::BoundUser;
@@ -29,7 +29,7 @@ pub struct Caller {
     pub version: u64,
     app: String,
     token: Option<TokenId>,
-    /// For the user of an issuer: the issuer's name, and the roles in the token.
+    /// For an externally authenticated user, the issuer name and the roles in the token.
     login: Option<(String, Vec<String>)>,
 }
 
@@ -48,7 +48,8 @@ impl Caller {
 }
 
 impl AccessState {
-    /// Whether a caller has not been revoked since its call, and may still call the app.
+    /// Whether the caller still has permission to call the app and has not been revoked since the
+    /// call was queued.
     pub fn still_allows(&self, caller: &Caller) -> bool {
         let Revocations { users, tokens } = &*self.revocations;
         let user = match &caller.login {

@@ -1,4 +1,4 @@
-//! The encoded form of the users that a cell stores.
+//! The storage format for a cell's users.
 
 use super::{AccessState, TokenRecord, numbers};
 use crate::TableId;

@@ -146,8 +146,8 @@ fn the_server_itself_and_users_of_an_open_cell_may_do_everything() {
 
 // A minimal reference implementation of the rules.
 
-/// A permission as written: its keyword, the table's name and the prefix, which are empty for other
-/// permissions.
+/// A permission in source form: keyword, table name and prefix. The last two are empty unless it is
+/// a row permission.
 type Written = (&'static str, &'static str, Vec<u8>);
 
 fn holds((word, table, prefix): &Written, wanted: &[&str], place: TableRef, key: &[u8]) -> bool {
@@ -159,8 +159,8 @@ fn holds((word, table, prefix): &Written, wanted: &[&str], place: TableRef, key:
         || (wanted.contains(word) && (*table == "*" || same_table) && key.starts_with(prefix))
 }
 
-/// All short keys of a few bytes. With these prefixes, every gap between granted ranges begins with
-/// one of them.
+/// All short keys over a small alphabet. With the test prefixes, every gap between granted ranges
+/// starts at one of these keys.
 fn keys() -> Vec<Vec<u8>> {
     let mut keys = vec![Vec::new()];
     let mut from = 0;

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 fn a_token_has_the_documented_form() {
     let text = AccessToken::draw(std::array::from_fn(|at| at as u8 * 10)).reveal();
     assert_eq!(text.len(), 53);
-    // The checksum was computed with another program.
+    // The expected checksum was computed by an independent program.
     assert_eq!(text, "skein_005187h868y4cm2tchq7h0mcjtgand5ys39dssqg10k5vvz");
     assert!(AccessToken::parse(text.as_bytes()).is_ok());
 }

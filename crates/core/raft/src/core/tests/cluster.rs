@@ -1,7 +1,8 @@
-//! The replicas of a group, with disks and a network in memory. Each step checks Raft's guarantees:
-//! a term has one leader, a leader has all committed entries, and committed entries never change.
+//! A simulated Raft group with in-memory disks and network. Each step checks Raft's safety
+//! properties: there is at most one leader per term, the leader has all committed entries, and
+//! committed entries never change.
 //!
-//! A test delivers the messages itself (`script`), or leaves that to random numbers (`random`).
+//! Message delivery is either scripted (`script`) or randomised (`random`).
 
 use super::super::heartbeats::Rng;
 use super::super::{Core, Effect, Message, NotTaken, Replicate, Rules};
@@ -32,9 +33,9 @@ pub fn replicas(nodes: impl IntoIterator<Item = u64>) -> BTreeMap<u64, ReplicaAd
 #[derive(Clone)]
 pub enum Content {
     Message(Message),
-    /// The rows and the members after an entry.
+    /// A snapshot of the rows and membership as of an entry.
     Snapshot(LogId, StoredMembership),
-    /// The result of a snapshot: its end, or `None` if it was lost.
+    /// The result of a snapshot transfer: the snapshot's end position, or `None` if it was lost.
     Result(Option<u64>),
 }
 
@@ -56,11 +57,12 @@ pub struct Cluster {
     pub logs: BTreeMap<u64, Vec<LogEntry>>,
     pub disks: BTreeMap<u64, Disk>,
     pub mail: Vec<Mail>,
-    /// Cut links: from, to.
+    /// Severed links, as `(from, to)` pairs.
     pub cut: BTreeSet<(u64, u64)>,
     /// Lost messages per thousand.
     pub loss: u64,
-    /// The typical latency of messages: at least a tenth of it, and occasionally much more.
+    /// The typical message latency. Actual latency is at least a tenth of this, and occasionally
+    /// much higher.
     pub latency: Duration,
     /// The percentage of log writes that fail for lack of space.
     pub full: u64,
@@ -104,8 +106,8 @@ impl Cluster {
         cluster
     }
 
-    /// Creates this many replicas with the same first entry. It contains the voters, or the two
-    /// sets of a joint configuration.
+    /// Creates replicas that share the same first entry, which holds the voter set (or both sets of
+    /// a joint configuration).
     pub fn new(replicas_count: u64, voters: &[&[u64]]) -> Cluster {
         let configs = voters.iter().map(|config| config.iter().copied().collect()).collect();
         let membership = Membership::new(configs, replicas(1..=replicas_count)).unwrap();
@@ -220,7 +222,7 @@ impl Cluster {
         }
     }
 
-    /// Sends something over the network. Returns whether it will arrive if the link remains.
+    /// Sends a message. Returns whether it will be delivered, assuming that the link stays up.
     fn push(&mut self, from: u64, to: u64, content: Content) -> bool {
         if self.cut.contains(&(from, to)) || (0 < self.loss && self.rng.below(1000) < self.loss) {
             return false;
@@ -279,7 +281,7 @@ impl Cluster {
         self.update(node, |core, _| core.written(installed.epoch, last.index + 1));
     }
 
-    /// Makes the next write of a replica durable. Returns whether there was one.
+    /// Makes a replica's next pending write durable. Returns `false` if no write was pending.
     pub fn sync_one(&mut self, node: u64) -> bool {
         let Some(write) = self.disks.get_mut(&node).unwrap().sync_one() else { return false };
         self.update(node, |core, now| write.done(core, now));

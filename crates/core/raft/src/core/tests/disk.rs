@@ -1,4 +1,4 @@
-//! A replica's disk in memory, with durable data and pending writes.
+//! An in-memory replica disk that tracks durable data and pending writes.
 
 use super::super::{Core, LogIds, Recovered};
 use crate::membership::StoredMembership;
@@ -19,10 +19,10 @@ pub enum Write {
 #[derive(Default, Clone, Hash)]
 pub struct Disk {
     pub vote: Vote,
-    /// The last entry that the log has removed.
+    /// The last purged entry.
     pub purged: Option<LogId>,
     pub log: Vec<LogEntry>,
-    /// The last entry in the rows, and the members after it.
+    /// The last applied entry, and the membership as of that entry.
     pub applied: (Option<LogId>, StoredMembership),
     /// Writes that are not durable yet, in order.
     pub queue: VecDeque<Write>,
@@ -58,7 +58,7 @@ impl Disk {
         Some(write)
     }
 
-    /// What a replica recovers at startup.
+    /// The state that a replica recovers at startup.
     pub fn recovered(&self) -> Recovered {
         let leader_at = |index: u64| Ok::<_, ()>(self.log[(index - self.start()) as usize].id.leader);
         let committed = self.applied.0.map_or(0, |last| last.index + 1);

@@ -1,5 +1,5 @@
-//! Some links are cut while others work. Whenever a majority of voters is connected, writes
-//! continue within seconds, regardless of the other links.
+//! Partial network partitions. As long as a majority of voters is connected, writes must resume
+//! within seconds, regardless of the other links.
 
 use super::cluster::{Cluster, member, replicas};
 use super::etcd::led;
@@ -10,8 +10,8 @@ use crate::types::LogEntry;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Two lease periods until the old leader steps down, one until its last follower is free, and some
-/// failed elections.
+/// Allows two lease periods for the old leader to step down, one for its last follower's promise to
+/// expire, and a few failed elections.
 const MOST: Duration = Duration::from_secs(8);
 
 impl Cluster {
@@ -54,7 +54,7 @@ impl Cluster {
                 }
             }
         }
-        // Broken connections are re-established. The others continue without noticing anything.
+        // Re-establish broken connections. Other connections are unaffected.
         for (from, to) in before.difference(&self.cut.clone()) {
             if self.rng.below(2) == 0 {
                 self.update(*from, |core, now| core.reconnected(member(*to).replica.host, now));
@@ -87,7 +87,7 @@ impl Cluster {
         None
     }
 
-    /// Lets the leader start a change of voters.
+    /// Makes the leader start a voter change.
     fn begin_change(&mut self) {
         let Some(leader) = self.leader() else { return };
         let nodes = self.nodes();
@@ -103,8 +103,8 @@ impl Cluster {
     }
 }
 
-/// Cuts links repeatedly. Returns the times until a write committed. With `flaps`, the unreliable
-/// links fail all the time.
+/// Repeatedly cuts links, and returns the time taken to commit a write after each cut. If `flaps`
+/// is set, the unreliable links flap continuously.
 fn run(seed: u64, replicas: u64, voters: &[&[u64]], flaps: bool) -> Vec<Duration> {
     let mut cluster = Cluster::new(replicas, voters);
     cluster.latency = Duration::from_millis(3);
@@ -174,7 +174,8 @@ fn a_connected_majority_commits_writes_whatever_other_links_do() {
 
 #[test]
 fn an_old_leader_that_is_heard_now_and_then_stops_no_majority() {
-    // Replica 1 leads, and reaches one of the others at a time. The others reach each other.
+    // Replica 1 is the leader and can reach only one follower at a time. The followers can reach
+    // each other.
     for slot in [150, 300, 450, 900, 1300] {
         let mut cluster = led(5);
         cluster.latency = Duration::from_millis(3);

@@ -1,5 +1,5 @@
-//! Situations from the interaction tests of etcd's Raft (etcd-io/raft, `testdata/`), reproduced
-//! with this core. Each test names its source file.
+//! Scenarios from etcd's Raft interaction tests (etcd-io/raft, `testdata/`), reproduced with this
+//! core. Each test cites its source file.
 
 use super::cluster::{Cluster, Content, member, replicas};
 use crate::core::Message;
@@ -8,7 +8,7 @@ use crate::types::{LeaderId, LogEntry, LogId, Payload, Vote};
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Replicas with equal logs, led by the first.
+/// Creates replicas with identical logs, with the first as the leader.
 pub fn led(voters: u64) -> Cluster {
     let all: Vec<u64> = (1..=voters).collect();
     let mut cluster = Cluster::new(voters, &[&all]);
@@ -206,7 +206,7 @@ fn a_follower_that_missed_a_commit_hears_of_it_with_a_heartbeat() {
 
 #[test]
 fn the_logs_of_figure_7_become_equal() {
-    // probe_and_replicate.txt: figure 7 of the Raft paper, one entry longer at the front.
+    // probe_and_replicate.txt: figure 7 of the Raft paper, with one extra entry at the start.
     let logs: [&[u64]; 7] = [
         &[1, 1, 1, 4, 4, 5, 5, 6, 6, 6],
         &[1, 1, 1, 4, 4, 5, 5, 6, 6],
@@ -316,7 +316,7 @@ fn a_slow_disk_acknowledges_no_entry_that_was_replaced_meanwhile() {
     cluster.propose(2).unwrap();
     cluster.deliver_to(&[1]);
     cluster.lose_mail_to(&[3, 4, 5, 6, 7]);
-    // Replica 3 is elected and replaces the entry by another.
+    // Replica 3 is elected and overwrites the entry.
     cluster.elect(3, &[3, 4, 5, 6]);
     for _ in 0..4 {
         cluster.deliver_to(&[1]);
@@ -329,7 +329,7 @@ fn a_slow_disk_acknowledges_no_entry_that_was_replaced_meanwhile() {
         cluster.deliver_to(&[1]);
         cluster.deliver_to(&[4]);
     }
-    // The slow disk carries out its writes one after the other.
+    // The slow disk completes its writes one at a time.
     assert!(3 <= cluster.disks[&1].queue.len(), "the situation came about");
     while cluster.sync_one(1) {
         let core = cluster.core(1);

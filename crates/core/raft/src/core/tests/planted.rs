@@ -4,13 +4,13 @@ use super::{random, reported, search};
 use skein_model::planted::{self, Bug};
 use std::panic::catch_unwind;
 
-/// More states than any of these bugs needs.
+/// A state limit that is high enough for each of these bugs.
 const STATES: usize = 20_000;
 
 /// How a bug is found.
 struct Found {
     bug: Bug,
-    /// A test of a situation in which the bug does harm.
+    /// A scenario test that exposes the bug.
     by: fn(),
     /// The number of random runs until one fails; `None` if that takes more than a few seconds.
     runs: Option<u64>,
@@ -46,8 +46,8 @@ const FOUND: [Found; 6] = [
     },
     // In random runs, a candidate's disk is rarely slower than two other disks and the network.
     Found { bug: Bug::UnsavedVote, by: reported::a_replica_leads_a_term_once, runs: None, search: false },
-    // This bug only does harm if a disk loses synced data. Random runs and the search have no such
-    // disks.
+    // This bug manifests only if a disk loses synced data, which neither the random runs nor the
+    // search simulate.
     Found {
         bug: Bug::StaleAck,
         by: reported::acknowledgements_from_before_a_restart_do_not_count,

@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     fn propose_everywhere(&mut self) {
-        // Each replica that believes it leads accepts the proposal.
+        // Every replica that believes it is the leader accepts the proposal.
         for node in self.nodes() {
             let _ = self.propose(node);
         }
@@ -76,7 +76,7 @@ impl Cluster {
         }
     }
 
-    /// Causes a random fault, or in most cases none. `founders` may get another bootstrap call.
+    /// Occasionally injects a random fault. May also repeat the bootstrap call for `founders`.
     fn trouble(&mut self, slow: &mut u64, founders: &Membership) {
         let node = 1 + self.rng.below(REPLICAS);
         let other = 1 + self.rng.below(REPLICAS);
@@ -101,7 +101,7 @@ impl Cluster {
         }
     }
 
-    /// Clears all faults. Then a replica must lead, and all members must get the same log.
+    /// Clears all faults, then checks that a leader is elected and that all member logs converge.
     fn heal(&mut self) {
         (self.loss, self.full) = (0, 0);
         self.cut.clear();

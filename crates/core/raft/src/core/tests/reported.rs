@@ -11,8 +11,8 @@ use std::time::Duration;
 
 #[test]
 pub fn an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas() {
-    // Figure 8 (c) of the Raft paper: replica 1 leads term 4 and replicates its entry of term 2 to
-    // a majority.
+    // Figure 8 (c) of the Raft paper: replica 1 is the leader in term 4 and replicates its term-2
+    // entry to a majority.
     let mut cluster = Cluster::new(5, &[&[1, 2, 3, 4, 5]]);
     let entry = |term: u64, node: u64| {
         let id = LogId { leader: LeaderId { term, node }, index: 1 };
@@ -45,8 +45,8 @@ pub fn an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas() {
         cluster.deliver_to(&[1]);
     }
     assert!(have(&cluster, 3) < 3, "the entry of term 4 is not on a majority yet");
-    // Figure 8 (d): replica 1 crashes. Replica 5 is elected, with an entry of term 3 in place of
-    // the one of term 2.
+    // Figure 8 (d): replica 1 crashes. Replica 5, which has a term-3 entry in place of the term-2
+    // entry, is elected.
     cluster.kill(1);
     cluster.mail.clear();
     cluster.now += Duration::from_secs(2);
@@ -103,7 +103,7 @@ pub fn an_entry_is_acknowledged_when_it_is_on_disk() {
     let mut cluster = led(3);
     let index = cluster.propose(1).unwrap();
     cluster.sync(1);
-    // Only the leader's disk writes, and the followers respond to heartbeats.
+    // Only the leader's disk makes progress. The followers still respond to heartbeats.
     cluster.run_with(1_000, &[2, 3]);
     assert!(cluster.core(1).committed() <= index, "{}", cluster.status());
     cluster.run(500);
@@ -195,8 +195,8 @@ fn a_leader_whose_disk_hangs_can_hand_over() {
     assert!(cluster.commits_with(3_000, &[1]), "{}", cluster.status());
 }
 
-/// Three replicas: 1 leads, and 3 has lost an entry that it had acknowledged. Replica 2 never
-/// received the entry.
+/// Creates three replicas, with replica 1 as the leader. Replica 3 has lost an acknowledged entry
+/// that replica 2 never received.
 fn with_a_lost_entry() -> (Cluster, u64) {
     let mut cluster = led(3);
     let before = cluster.disks[&3].clone();
@@ -244,12 +244,12 @@ fn a_replica_that_lost_what_it_acknowledged_stops() {
 pub fn a_replica_leads_a_term_once() {
     let mut cluster = Cluster::empty(3, 1);
     let founders = Membership::of(replicas(1..=3));
-    // The disk of replica 1 hangs while it requests votes, and it crashes after it has received
+    // Replica 1's disk hangs while the replica requests votes. The replica crashes after receiving
     // them.
     for _ in 0..2 {
         cluster.update(1, |core, now| core.bootstrap(founders.clone(), now));
         cluster.settle_with(&[1, 2, 3], &[1]);
-        // If replica 1 leads by now, replica 2 receives an entry that replica 1 will lose.
+        // If replica 1 has become the leader, replica 2 receives an entry that replica 1 will lose.
         if cluster.propose(1).is_ok() {
             cluster.deliver_to(&[2]);
             cluster.sync(2);
@@ -270,7 +270,7 @@ pub fn a_vote_counts_for_no_shorter_log_after_a_restart() {
     let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
     cluster.elect(1, &[1, 2, 3]);
     let index = cluster.propose(1).unwrap();
-    // The disk of replica 3 hangs.
+    // Replica 3's disk hangs.
     cluster.settle_with(&[1, 2, 3], &[3]);
     assert!(index < cluster.core(1).committed(), "{}", cluster.status());
     let ask_for_vote = |cluster: &mut Cluster| {

@@ -24,17 +24,17 @@ impl Cluster {
         self.mail.iter().filter(move |mail| mail.to == node)
     }
 
-    /// Completes all writes of a replica's disk.
+    /// Completes all pending writes on a replica's disk.
     pub fn sync(&mut self, node: u64) {
         while self.sync_one(node) {}
     }
 
-    /// Lets these replicas exchange messages and their disks write until nothing is left to do.
+    /// Delivers messages and completes disk writes among `nodes` until they are quiescent.
     pub fn settle_among(&mut self, nodes: &[u64]) {
         self.settle_with(nodes, &[]);
     }
 
-    /// Like `settle_among`, with disks that hang.
+    /// Like `settle_among`, but the disks in `hung` make no progress.
     pub fn settle_with(&mut self, nodes: &[u64], hung: &[u64]) {
         let all: BTreeSet<u64> = nodes.iter().copied().collect();
         for _ in 0..100_000 {
@@ -68,7 +68,7 @@ impl Cluster {
         self.run_with(millis, &[]);
     }
 
-    /// Like `run`, with disks that hang.
+    /// Like `run`, but the disks in `hung` make no progress.
     pub fn run_with(&mut self, millis: u64, hung: &[u64]) {
         let nodes = self.nodes();
         for _ in 0..millis / 10 {
@@ -78,7 +78,7 @@ impl Cluster {
         }
     }
 
-    /// Lets a replica request votes. No vote is promised to a leader, because none has sent
+    /// Makes a replica request votes. No voter is bound by a lease, because no leader has sent
     /// messages recently.
     pub fn elect(&mut self, node: u64, voters: &[u64]) {
         self.now += Duration::from_secs(2);
@@ -96,7 +96,7 @@ impl Cluster {
         self.commits_with(millis, &[])
     }
 
-    /// Like `commits_within`, with disks that hang.
+    /// Like `commits_within`, but the disks in `hung` make no progress.
     pub fn commits_with(&mut self, millis: u64, hung: &[u64]) -> bool {
         let end: Instant = self.now + Duration::from_millis(millis);
         while self.now < end {

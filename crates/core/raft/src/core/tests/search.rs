@@ -1,6 +1,6 @@
-//! Searches all orders of events within bounds: reordered and lost messages, elections, writes,
-//! crashes and slow disks. After each step, it checks Raft's guarantees, and that no replica has
-//! sent a message that a crash would invalidate.
+//! Bounded model checking: explores all interleavings of message reordering and loss, elections,
+//! writes, crashes and slow disks. After each step, it checks Raft's safety properties and that no
+//! replica has sent a message that a crash would invalidate.
 //!
 //! The model has no time, so it does not check leases. Any replica may start an election at any
 //! moment, and no vote is promised to a leader.
@@ -26,14 +26,14 @@ fn digest(of: &impl Hash) -> u128 {
     hasher.digest128()
 }
 
-/// Logs begin after the entry with the voters.
+/// Logs start after the initial membership entry.
 const START: u64 = 1;
 
 /// A running replica. Replicas are numbered from 0 here.
 #[derive(Clone)]
 struct Node {
     core: Core,
-    /// The entries that the disk has or will have.
+    /// The log entries, including pending writes.
     log: Vec<LogEntry>,
     disk: Disk,
     digest: u128,
@@ -70,7 +70,7 @@ struct State {
 /// The bounds of a search.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    /// The number of replicas, the first of which vote.
+    /// The number of replicas. The lowest-numbered replicas are the voters.
     replicas: u64,
     voters: u64,
     most: Counts,
@@ -101,7 +101,7 @@ enum Step {
     Change(usize, &'static [u64]),
 }
 
-/// Two instants. The second is so late that no vote is promised to a leader any more.
+/// Two instants, far enough apart that all lease promises have expired by the second.
 #[derive(Clone, Copy)]
 struct Clock(Instant, Instant);
 
@@ -121,14 +121,14 @@ impl Node {
         (core.stamp, core.rng, core.election_timeout, core.news) = (0, Rng::new(1), Duration::ZERO, false);
         (core.campaigned, core.heard_leader, core.heard_candidate, core.bound_until) =
             (None, None, None, None);
-        // For truncations, it only matters which writes came after the last one.
+        // All that matters about truncations is which writes followed the most recent one.
         for write in &mut self.disk.queue {
             if let Write::Truncate(_, epoch) | Write::Append(_, epoch) = write {
                 *epoch = u64::from(*epoch == core.epoch);
             }
         }
         core.epoch = 1;
-        // The members follow from the log.
+        // The membership can be derived from the log.
         let members = std::mem::take(&mut core.members);
         let named_by: Vec<_> = members.iter().map(|stored| stored.at.map(|at| at.index)).collect();
         let Disk { vote, log, queue, .. } = &self.disk;
@@ -137,7 +137,7 @@ impl Node {
     }
 }
 
-/// The message without its time.
+/// Strips timing information from a message.
 fn timeless(mut message: Message) -> Message {
     if let Message::Append { stamp, .. }
     | Message::Heartbeat { stamp, .. }
@@ -293,7 +293,7 @@ impl State {
             if !disk.queue.is_empty() {
                 steps.push(Step::Sync(at));
             }
-            // All voters are equal before the first election, so one of them represents all.
+            // Voters are symmetric before the first election, so only one needs to be explored.
             let may_campaign = core.may_campaign() && (at == 0 || (!first_only && 0 < now.campaigns));
             if !leads && now.campaigns < most.campaigns && may_campaign {
                 steps.push(Step::Campaign(at));
@@ -368,7 +368,7 @@ impl State {
     }
 }
 
-/// A replica's message to another must remain true after a crash.
+/// Checks that a message's claims would still hold if its sender crashed.
 fn check_promise(core: &Core, disk: &Disk, to: u64, message: &Message) -> Result<(), String> {
     let me = core.me.replica_id;
     match message {
@@ -391,7 +391,7 @@ fn check_promise(core: &Core, disk: &Disk, to: u64, message: &Message) -> Result
 /// The result of a search.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The numbers of states, of terms with a leader and of committed entries.
+    /// Counts of states, terms with a leader, and committed entries.
     pub states: usize,
     pub terms: usize,
     pub committed: usize,

@@ -1,5 +1,5 @@
-//! TLC, the model checker of TLA+, checks that runs of the core follow the specification in
-//! `docs/raft`. `docs/TESTING.md` describes how to run it.
+//! Trace validation: the TLA+ model checker, TLC, checks that runs of the core conform to the
+//! specification in `docs/raft`. See `docs/TESTING.md` for instructions.
 
 use super::super::Core;
 use super::super::heartbeats::Rng;
@@ -78,7 +78,7 @@ impl Display for Step {
 fn run(seed: u64) -> Vec<Step> {
     let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
     (cluster.rng, cluster.latency) = (Rng::new(seed), Duration::from_millis(3));
-    // The replicas restart, so that the seed decides the times of their elections.
+    // Restart the replicas so that the seed determines their election timeouts.
     (1..=3).for_each(|node| cluster.start(node));
     cluster.steps = Some(Vec::new());
     for _ in 0..10_000 {
@@ -111,7 +111,7 @@ fn run(seed: u64) -> Vec<Step> {
     steps.filter(|step| last.insert(step.by, step.clone()).as_ref() != Some(step)).collect()
 }
 
-/// Each step of a replica together with its previous one.
+/// Pairs each step with the same replica's previous step.
 fn pairs(steps: &[Step]) -> impl Iterator<Item = (usize, &Step, &Step)> {
     (0..steps.len()).filter_map(|at| {
         let before = steps[..at].iter().rfind(|step| step.by == steps[at].by)?;
@@ -132,7 +132,7 @@ fn is_eventful(steps: &[Step]) -> bool {
 /// Receives the replica's previous step, and returns whether the change applies to this step.
 type Change = fn(&Step, &mut Step) -> bool;
 
-/// A run up to a step that is changed to something that Raft forbids.
+/// Returns a prefix of the run whose last step is mutated to violate Raft.
 fn spoil(steps: &[Step], change: Change) -> Vec<Step> {
     let changed = pairs(steps).find_map(|(at, before, step)| {
         let mut step = step.clone();
@@ -190,7 +190,7 @@ fn tlc(module: &str, configuration: &str, mistake: &str, runs: &[&[Step]]) -> Op
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns how many steps of each run TLC can follow, or `None` if TLC is not installed.
+/// Returns the number of steps that TLC accepts in each run, or `None` if TLC is not installed.
 fn follow(runs: &[&[Step]]) -> Option<Vec<usize>> {
     let output = tlc("Trace", "Trace", "none", runs)?;
     assert!(output.contains("No error has been found"), "{output}");
@@ -233,7 +233,7 @@ fn replicas_that_break_a_rule_do_not_follow_the_specification() {
 #[test]
 fn replicas_with_planted_bugs_do_not_follow_the_specification() {
     for bug in [Bug::UnsavedVote, Bug::AckUnsynced, Bug::ShorterLog, Bug::CountedReplicas] {
-        // Other checks find the bug in some runs before TLC gets them.
+        // In some runs, other checks catch the bug before the trace reaches TLC.
         let runs = (0..15).filter_map(|seed| planted::with(bug, || catch_unwind(|| run(seed)).ok()));
         let runs: Vec<_> = runs.collect();
         let Some(followed) = follow(&runs.iter().map(Vec::as_slice).collect::<Vec<_>>()) else { return };
@@ -243,7 +243,7 @@ fn replicas_with_planted_bugs_do_not_follow_the_specification() {
     }
 }
 
-/// TLC finds no error in the specification, but finds one once a mistake is planted.
+/// Checks that TLC accepts the specification, and rejects it once a bug is planted.
 fn search(configuration: &str, mistake: &str) {
     for (mistake, outcome) in
         [("none", "No error has been found"), (mistake, "Invariant Completeness is violated")]
@@ -258,7 +258,7 @@ fn the_specification_is_safe_with_a_slow_disk() {
     search("Search", "asks too early");
 }
 
-/// The planted mistake is the one of figure 8 in the Raft paper.
+/// The planted bug is the one shown in figure 8 of the Raft paper.
 #[test]
 #[ignore = "takes several minutes"]
 fn the_specification_is_safe_in_four_terms() {

@@ -2,8 +2,8 @@ use super::*;
 
 const CHUNK: usize = 1 << 20;
 
-/// Copies at the allowed speed for `span`, while entries take the time that `entry` returns for the
-/// rate. Returns the number of bytes copied.
+/// Copies at the permitted rate for `span`. `entry` returns the entry latency at a given rate.
+/// Returns the number of bytes copied.
 async fn copy(pace: &CopyThrottle, span: Duration, mut entry: impl FnMut(f64) -> Option<Duration>) -> usize {
     let end = Instant::now() + span;
     let mut sent = 0;

@@ -26,8 +26,8 @@ fn payloads() -> impl Strategy<Value = Payload> {
     ]
 }
 
-/// Checks that a message decodes to itself. When truncated at a position where `is_cut` returns
-/// true, or followed by more bytes, it must be rejected.
+/// Checks that a message round-trips, and that it is rejected if it has trailing bytes or is
+/// truncated at a position where `is_cut` returns true.
 fn same<T: Debug + PartialEq>(
     message: &T,
     encode: impl Fn(&T, Endpoints) -> Bytes,
@@ -59,7 +59,7 @@ proptest! {
         let leader = LeaderId { term: 3, node: 4 };
         let entries: Vec<LogEntry> =
             (first..).zip(payloads).map(|(index, payload)| LogEntry::new(LogId { leader, index }, payload)).collect();
-        // When truncated between two entries, it is a valid message with fewer entries.
+        // Truncating at an entry boundary yields a valid message with fewer entries.
         let mut whole = vec![18 + 24 + if previous.is_some() { 25 } else { 1 }];
         for entry in &entries {
             whole.push(whole[whole.len() - 1] + 4 + entry.bytes().len());

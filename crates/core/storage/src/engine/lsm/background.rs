@@ -1,4 +1,4 @@
-//! The background jobs of the pool's threads: checkpoints (memtable flushes) and compactions.
+//! Background jobs run by the thread pool: checkpoints (memtable flushes) and compactions.
 
 use super::pool::Core;
 use super::{L0_RUNS_MAX, LsmShared, checkpoint, lock};
@@ -23,9 +23,9 @@ const TABLE_BYTES_MIN: u64 = 4 << 20;
 const L0_RUNS: u8 = 4;
 const PAST_RUNS: u8 = 48;
 
-/// Target size of table files. While a compaction writes a table, the index holds a key of each
-/// block, and each key keeps the block that it was read from in memory. These can be as large as
-/// the whole table, so a table must be small compared with the memory budget.
+/// The target table file size. While a compaction writes a table, the index holds one key per
+/// block, and each key pins its source block in memory. The pinned blocks can be as large as the
+/// whole table, so tables must be small relative to the memory budget.
 pub(super) fn table_bytes(write_buffer_bytes: u64) -> u64 {
     (write_buffer_bytes / 4).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX)
 }
@@ -35,7 +35,7 @@ pub(super) fn table_bytes(write_buffer_bytes: u64) -> u64 {
 const RETRY_MAX: Duration = Duration::from_secs(10);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 
-/// The backoff after a failure that follows `failures` consecutive failures.
+/// The retry delay, given the number of earlier consecutive failures.
 fn pause_after(failures: u32) -> Duration {
     Backoff::new(RETRY_FIRST, RETRY_MAX).after(failures.min(8) + 1)
 }
@@ -94,8 +94,8 @@ fn compact(core: &Core, of_these: impl Fn(Keyspace) -> bool) {
     }
 }
 
-/// Counts a running compaction of a whole keyspace. The tree allows no other compaction meanwhile,
-/// so the pool's threads skip this keyspace instead of waiting for it.
+/// A guard that marks a full compaction as in progress. The tree does not allow concurrent
+/// compactions during that time, so pool threads skip the keyspace instead of waiting.
 pub(super) struct Rewriting<'a>(&'a AtomicUsize);
 
 impl<'a> Rewriting<'a> {
@@ -126,8 +126,7 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
     };
     let tree = shared.tree(keyspace);
     for _ in 0..ROUNDS_MAX {
-        // This thread would only wait for the compaction of the whole keyspace, which requests this
-        // one again when it ends.
+        // Do not wait for a full compaction, which reschedules this compaction when it finishes.
         if shared.is_closing() || shared.rewritten[keyspace.slot()].load(Ordering::Acquire) != 0 {
             return Ok(());
         }
@@ -153,8 +152,8 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
 }
 
 impl LsmShared {
-    /// Stores how many runs a read has to search; writers are slowed down accordingly. History may
-    /// have more, because writes do not read it.
+    /// Records the number of runs that a read must search, which is used to throttle writers.
+    /// History is allowed more runs, because writes do not read it.
     pub(super) fn note_runs(&self) {
         let runs = Keyspace::ALL.map(|keyspace| match (keyspace, self.tree(keyspace).l0_run_count()) {
             (Keyspace::Past, runs) => runs / 6,
@@ -165,9 +164,9 @@ impl LsmShared {
         self.l0_runs.store(most.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Weighs the runs of level 0 by memory. A merge or a range read holds one block of each run,
-    /// and a block is as large as its values. Blocks that add up to the size of the write buffer
-    /// count as [`L0_RUNS_MAX`] runs.
+    /// Weights level-0 runs by memory usage. A merge or range read holds one block per run, and
+    /// block size grows with value size. Blocks that add up to the write buffer size count as
+    /// [`L0_RUNS_MAX`] runs.
     fn runs_by_memory(&self, keyspace: Keyspace) -> u64 {
         let version = self.tree(keyspace).current_version();
         if version.l0().run_count() < 2 {

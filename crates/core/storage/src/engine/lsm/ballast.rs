@@ -1,7 +1,7 @@
 //! Resizes the trees' block cache while it is in use, by inserting dummy entries as ballast.
 //!
-//! That cache has a fixed capacity, and trusts the size that each block reports, so empty blocks
-//! that claim to be large take the place of real ones: the cache counts as full while it uses less
+//! The cache has a fixed capacity and trusts the size reported by each block. Empty blocks that
+//! report a large size therefore displace real blocks, so the cache appears full while using less
 //! memory.
 
 use super::lock;
@@ -19,7 +19,7 @@ fn piece_bytes(cache: &Cache) -> u64 {
     (cache.capacity() / PIECES).clamp(1, u64::from(u32::MAX))
 }
 
-/// The empty blocks in a cache.
+/// The dummy blocks in a cache.
 #[derive(Default)]
 pub(super) struct Ballast {
     pieces: Mutex<u64>,
@@ -36,7 +36,7 @@ impl Ballast {
             if *pieces <= piece || cache.get_block(table(), BlockOffset(piece)).is_none() {
                 cache.insert_block(table(), BlockOffset(piece), block(piece_bytes as u32));
             }
-            // Blocks that were read several times stay longer.
+            // Blocks that are read repeatedly are evicted later.
             for _ in 0..2 {
                 let _ = cache.get_block(table(), BlockOffset(piece));
             }
@@ -48,13 +48,13 @@ impl Ballast {
         *pieces = wanted;
     }
 
-    /// Bytes of the cache that empty blocks take.
+    /// The cache capacity occupied by dummy blocks, in bytes.
     pub(super) fn bytes(&self, cache: &Cache) -> u64 {
         *lock(&self.pieces) * piece_bytes(cache)
     }
 }
 
-/// A table ID that no tree uses: trees count from 0.
+/// A table ID that no tree uses, because tree IDs are assigned from 0.
 fn table() -> GlobalTableId {
     GlobalTableId::from((u64::MAX, u64::MAX))
 }
@@ -83,8 +83,7 @@ mod tests {
         cache.get_block(table(), BlockOffset(offset)).is_some()
     }
 
-    /// Reads 80 MiB of blocks through the cache three times over, and returns how many of them it
-    /// has afterwards.
+    /// Reads 80 MiB of blocks through the cache three times, and returns how many remain cached.
     fn kept(cache: &Cache, mut now_and_then: impl FnMut()) -> usize {
         for read in 0..3 * BLOCKS {
             if read % 2_000 == 0 {

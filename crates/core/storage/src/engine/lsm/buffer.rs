@@ -1,11 +1,10 @@
 //! The memtable: entries written to a keyspace that are not yet flushed to an SSTable.
 //!
-//! Designed for a single writer that should do little work. The writer appends entries in the order
-//! of writing. A hash table of whole keys points to the newest entry of each key, and each entry
-//! points to the key's previous one. Nothing is sorted until a range is read or the buffer is
-//! flushed. Sorting many entries at once, by the part in which their keys differ, takes a fraction
-//! of the time needed to insert each at its place: a skip list or a tree misses the CPU's cache at
-//! every step.
+//! Optimised for cheap inserts by a single writer. Entries are appended in write order. A hash
+//! table maps each key to its newest entry, and each entry links to the previous entry for that
+//! key. Sorting is deferred until a range read or flush. Sorting in bulk on the distinguishing key
+//! bytes is much faster than ordered insertion, because a skip list or tree incurs a CPU cache miss
+//! at every step.
 //!
 //! ```text
 //! chunks: | 512 entries | 512 entries | ...    full, and never changed again
@@ -13,11 +12,11 @@
 //! runs:   positions of entries in the order of their keys, over chunks that a range read met
 //! ```
 //!
-//! A range read sorts the chunks that no run covers. It then merges runs as long as one is less
-//! than twice as long as the next. So there are few runs, and an entry takes part in few sorts. The
-//! tail is short enough for a linear search. In an indexed buffer, runs hold only the newest entry
-//! of each key, because that entry links to the older ones: a row that was written a million times
-//! costs a range one step.
+//! A range read sorts any chunks that are not yet in a run, then merges runs until each is at least
+//! twice as long as the next. This keeps both the number of runs and the number of sorts per entry
+//! small. The tail is short enough for a linear search. In an indexed buffer, runs hold only the
+//! newest entry for each key, which links to the older entries, so a range read passes a row in one
+//! step even if it was written a million times.
 
 use super::lock;
 use bytes::Bytes;
@@ -36,8 +35,8 @@ const CHUNK: usize = 512;
 /// Sorting this many entries takes a fraction of a millisecond.
 const QUICKLY_SORTED: usize = 4096;
 
-/// Bytes per entry beyond those of key and value: the entry itself, its place in the hash table and
-/// in runs, and the rounding of allocations.
+/// The per-entry overhead in bytes: the entry struct, its slots in the hash table and runs, and
+/// allocator rounding.
 const ENTRY_BYTES: u64 = 128;
 
 /// The number of key bytes compared at a time.
@@ -47,13 +46,13 @@ const MARKED_BYTES: usize = 7;
 /// it.
 const NONE: u32 = u32::MAX;
 
-/// One write of a key.
+/// A single write to a key.
 #[derive(Debug, Clone)]
 pub(super) struct BufferEntry {
     pub(super) key: Bytes,
     /// The value; `None` for a deletion.
     pub(super) value: Option<Bytes>,
-    /// The sequence number of its batch.
+    /// The sequence number of the entry's batch.
     pub(super) seqno: SeqNo,
     /// Position of the key's previous entry; only set in an indexed buffer.
     previous: u32,
@@ -68,11 +67,11 @@ impl BufferEntry {
 
 type Chunks = Vec<Arc<Vec<BufferEntry>>>;
 
-/// Positions of entries in ascending key order. Entries of the same key are ordered newest first;
-/// in an indexed buffer only the newest is there.
+/// Entry positions in ascending key order. Entries for the same key are ordered newest first; an
+/// indexed buffer includes only the newest.
 type Run = Arc<Vec<u32>>;
 
-/// The entries of one keyspace that are in memory. Has a single writer and any number of readers.
+/// The in-memory entries for one keyspace. Supports a single writer and any number of readers.
 pub(super) struct Buffer {
     is_indexed: bool,
     state: RwLock<BufferState>,
@@ -83,7 +82,7 @@ pub(super) struct Buffer {
 struct BufferState {
     chunks: Arc<Chunks>,
     tail: Vec<BufferEntry>,
-    /// The newest entry of each key.
+    /// The newest entry for each key.
     newest: HashTable<NewestOf>,
 }
 
@@ -102,8 +101,8 @@ struct Runs {
 }
 
 impl Buffer {
-    /// An empty buffer. With an index, the newest entry of a key is found by a hash lookup;
-    /// without, by a range read.
+    /// Creates an empty buffer. Point lookups use a hash index if `is_indexed` is set, and a range
+    /// read otherwise.
     pub(super) fn new(is_indexed: bool) -> Buffer {
         Buffer { is_indexed, state: RwLock::default(), runs: Mutex::default() }
     }
@@ -129,8 +128,8 @@ impl Buffer {
         state.tail.last().or_else(|| state.chunks.last()?.last()).is_some_and(|last| seqno <= last.seqno)
     }
 
-    /// Selects the latest entries that take at most `bytes` of memory, roughly. Returns the
-    /// sequence number with which they begin, and how many of the bytes remain.
+    /// Selects the most recent entries that fit in approximately `bytes` of memory. Returns their
+    /// starting sequence number and the number of bytes left over.
     pub(super) fn latest(&self, bytes: u64) -> (SeqNo, u64) {
         let state = read_locked(&self.state);
         let mut left = bytes;
@@ -145,9 +144,9 @@ impl Buffer {
         (0, left)
     }
 
-    /// Adds the entries of a batch. `seqno` is higher than in all earlier calls. A later entry of a
-    /// key replaces an earlier one, also within the batch. Returns the approximate number of bytes
-    /// of memory used.
+    /// Appends a batch of entries. `seqno` must be higher than in all earlier calls. A later entry
+    /// for a key supersedes an earlier one, even within a batch. Returns the approximate memory
+    /// used, in bytes.
     pub(super) fn append(&self, entries: Vec<(Bytes, Option<Bytes>)>, seqno: SeqNo) -> u64 {
         let mut bytes = 0;
         let mut state = write_locked(&self.state);
@@ -184,13 +183,15 @@ impl Buffer {
         None
     }
 
-    /// The newest entry of each key between two bounds with a sequence number lower than `below`,
-    /// deletions included, in ascending key order. Later writes do not appear.
+    /// Iterates over the keys between two bounds in ascending order, yielding each key's newest
+    /// entry with a sequence number lower than `below`. Deletions are included, and later writes
+    /// are not visible.
     pub(super) fn range(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, below: SeqNo) -> Entries {
         self.range_in(Order::Ascending, from, to, 0..below)
     }
 
-    /// Like [`Buffer::range`], in either order. It may lack entries before the start of `seqnos`.
+    /// Like [`Buffer::range`], but in the given order. Entries older than the start of `seqnos` may
+    /// be omitted.
     pub(super) fn range_in(
         &self,
         order: Order,
@@ -269,7 +270,8 @@ impl Buffer {
         }
     }
 
-    /// Runs over at least these chunks, and the chunks that the runs point into.
+    /// Returns sorted runs that cover at least `chunks`, together with the chunks that they point
+    /// into.
     fn runs_over(&self, chunks: Arc<Chunks>) -> (Arc<Chunks>, Vec<Run>) {
         let mut runs = lock(&self.runs);
         let covered = runs.chunks.len();
@@ -304,8 +306,8 @@ impl BufferState {
         entry_of(&self.chunks, &self.tail, at)
     }
 
-    /// Makes the entry about to be appended the newest of its key. Returns the position of the
-    /// previous one.
+    /// Indexes the entry about to be appended as the newest for `key`. Returns the position of the
+    /// previous entry.
     fn index(&mut self, key: &[u8]) -> u32 {
         let BufferState { chunks, tail, newest } = self;
         let at = u32::try_from(chunks.len() * CHUNK + tail.len()).unwrap_or(NONE);
@@ -337,14 +339,14 @@ fn positions(from_chunk: usize, to_chunk: usize) -> Vec<u32> {
     (from_chunk * CHUNK..to_chunk * CHUNK).map(|at| at as u32).collect()
 }
 
-/// Sorts positions by the keys there; entries of the same key newest first.
+/// Sorts entry positions by key, newest first for equal keys.
 ///
-/// The bytes that all keys have in common are skipped, and the next ones are compared as a number.
-/// Keys that agree in these, as those of one table do, are then sorted in the same way. So each key
-/// is fetched from memory a few times, and not for each comparison.
+/// The common key prefix is skipped, and the following bytes are compared as an integer. Keys that
+/// still tie, such as keys in the same table, are then sorted in the same way. Each key is
+/// therefore fetched from memory only a few times, rather than once per comparison.
 fn sorted(positions: Vec<u32>, chunks: &Chunks) -> Vec<u32> {
     let mut marked: Vec<(u64, Reverse<u32>)> = positions.into_iter().map(|at| (0, Reverse(at))).collect();
-    // Parts that are not sorted yet, each with the number of bytes in which its keys agree.
+    // The unsorted partitions, each with the length of its common key prefix.
     let mut parts = vec![(&mut marked[..], 0)];
     while let Some((part, known)) = parts.pop() {
         let rest = |Reverse(at): Reverse<u32>| &entry(chunks, at).key[known..];
@@ -362,8 +364,8 @@ fn sorted(positions: Vec<u32>, chunks: &Chunks) -> Vec<u32> {
     marked.into_iter().map(|(_, Reverse(at))| at).collect()
 }
 
-/// The first [`MARKED_BYTES`] as a number that sorts like the bytes. Its last byte is their count,
-/// or one more if others follow.
+/// Packs the first [`MARKED_BYTES`] into an order-preserving integer. The last byte holds the byte
+/// count, plus one if more bytes follow.
 fn mark(bytes: &[u8]) -> u64 {
     let marked = bytes.iter().zip((1..=MARKED_BYTES).rev());
     let count = bytes.len().min(MARKED_BYTES + 1) as u64;
@@ -375,7 +377,7 @@ fn short_hash(key: &[u8]) -> u32 {
     (xxh3_64(key) >> 32) as u32
 }
 
-/// A hash for the table, which uses the highest and the lowest bits.
+/// Expands a short hash for the hash table, which uses both the highest and the lowest bits.
 fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
@@ -398,7 +400,7 @@ fn is_before(key: &[u8], to: Bound<&[u8]>) -> bool {
 
 /// The iterator that [`Buffer::range`] returns. Holds no lock.
 pub(super) struct Entries {
-    /// Cursors that have entries left. The last one has the next entry.
+    /// The cursors that are not yet exhausted. The last cursor points to the next entry.
     cursors: Vec<Cursor>,
     tail: std::iter::Peekable<std::vec::IntoIter<BufferEntry>>,
     chunks: Arc<Chunks>,
@@ -411,21 +413,22 @@ pub(super) struct Entries {
 
 struct Cursor {
     run: Run,
-    /// The part of the run that comes next, from its start to its end.
+    /// The next section of the run to read, in forward order.
     next: Range<usize>,
-    /// In descending order: the part with lower keys, which follows key by key.
+    /// For descending scans, the remaining section with lower keys, which is consumed one key at a
+    /// time.
     lower: Range<usize>,
 }
 
 impl Entries {
-    /// Inserts a cursor in order, unless it has reached the end of its run or of the range. It
-    /// mostly goes to the end of the list, because the longest run has most of the entries.
+    /// Reinserts a cursor in sorted order, unless it has reached the end of its run or the range.
+    /// The cursor usually goes last, because the longest run holds most of the entries.
     fn put_back(&mut self, mut cursor: Cursor) {
         let key = |at: &u32| &entry(&self.chunks, *at).key;
         if cursor.next.is_empty() {
             let lower = cursor.run.get(cursor.lower.clone()).unwrap_or_default();
             let Some(last) = lower.last() else { return };
-            // The entries of one key come newest first in either order.
+            // Entries for the same key are returned newest first in both scan directions.
             let same = lower.iter().rev().take_while(|at| key(at) == key(last)).count();
             cursor.next = cursor.lower.end - same..cursor.lower.end;
             cursor.lower.end -= same;
@@ -434,7 +437,7 @@ impl Entries {
         let comes_first = |other: &Cursor| {
             let other = other.run[other.next.start];
             let keys = self.order.compare(key(&other), key(at));
-            // Entries of the same key: the newer one has the higher position.
+            // For equal keys, the newer entry has the higher position.
             keys.then_with(|| at.cmp(&other)) == Ordering::Less
         };
         let behind = self.cursors.iter().rev().take_while(|other| comes_first(other)).count();
@@ -453,12 +456,12 @@ impl Entries {
         Some(found)
     }
 
-    /// The next visible entry, which may be an older one of the same key.
+    /// Returns the next visible entry, which may be an older entry for the same key.
     fn advance(&mut self) -> Option<BufferEntry> {
         loop {
             let Some(cursor) = self.cursors.last() else { return self.tail.next() };
             let at = cursor.run[cursor.next.start];
-            // Entries of the tail are newer than those of all chunks.
+            // Tail entries are newer than all entries in chunks.
             if let Some(newer) =
                 self.tail.next_if(|tail| self.order.compare(&tail.key, &entry(&self.chunks, at).key).is_le())
             {

@@ -1,5 +1,5 @@
-//! Integrity checks of a store: verifies the checksums that the trees write but never verify, and
-//! the marker file of a complete store: `STORE`, a [small file](skein_files) without a body.
+//! Store integrity checks. Verifies the checksums that the trees write but never check, and the
+//! `STORE` marker, a [small file](skein_files) with no body that marks the store as complete.
 
 use super::version_file;
 use crate::disk::shown;
@@ -42,7 +42,7 @@ pub(super) fn before_open(dir: &Path) -> Result<bool, EngineError> {
     Ok(complete)
 }
 
-/// Writes the marker of a complete store, durably.
+/// Durably writes the marker that identifies the store as complete.
 pub(super) fn mark_complete(dir: &Path) -> Result<(), EngineError> {
     let path = dir.join(MARKER);
     if path.try_exists().map_err(|e| io_error("look for", &path, e))? {
@@ -51,14 +51,14 @@ pub(super) fn mark_complete(dir: &Path) -> Result<(), EngineError> {
     skein_files::replace(&path, MARKER_KIND, b"").map_err(|e| file_error(&path, e))
 }
 
-/// Whether there is a marker, that is, a complete store.
+/// Returns whether the marker exists, which means that the store is complete.
 fn read_marker(dir: &Path) -> Result<bool, EngineError> {
     let path = dir.join(MARKER);
     let found = skein_files::read(&path, MARKER_KIND).map_err(|e| file_error(&path, e))?;
     Ok(found.is_some())
 }
 
-/// Names the file by its current location, because `path` may lead through an open directory.
+/// Reports the file's current location, because `path` may go through an open directory handle.
 fn file_error(path: &Path, error: FileError) -> EngineError {
     match error {
         FileError::Io { verb, source, .. } => io_error(verb, path, source),
@@ -85,10 +85,10 @@ pub(super) fn verify_marker(dir: &Path, report: &mut VerifyReport) -> Result<(),
     }
 }
 
-/// Reads every table of a tree and the list of tables, and adds corrupt files to the report.
+/// Reads a tree's manifest and all its tables, and adds any corrupt files to the report.
 pub(super) fn verify_tree(path: &Path, tree: &Tree, report: &mut VerifyReport) -> Result<(), EngineError> {
-    // The version keeps its tables from being deleted, and the lock keeps the list from being
-    // replaced.
+    // Holding the version prevents its tables from being deleted, and the lock prevents the
+    // manifest from being replaced.
     let version = tree.current_version();
     {
         let _steady = tree.get_version_history_lock();
@@ -148,8 +148,8 @@ fn checksum(path: &Path, buffer: &mut [u8]) -> io::Result<(u128, u64)> {
     }
 }
 
-/// Converts an error of a tree. Files that the tree lists must exist and have the expected length,
-/// so a missing or short file indicates corruption.
+/// Converts an `lsm-tree` error. Files in the manifest must exist and have the expected length, so
+/// a missing or truncated file indicates corruption.
 pub(super) fn tree_error(path: &Path, error: lsm_tree::Error) -> EngineError {
     use lsm_tree::Error;
     let detail = match error {

@@ -14,11 +14,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// With this many sorted runs in level 0, checkpoints fail instead of adding another.
+/// Once level 0 has this many sorted runs, checkpoints fail instead of adding another run.
 const RUNS_MAX: usize = 200;
 
 impl LsmShared {
-    /// Makes everything written so far durable. Records a failure, and clears it after a success.
+    /// Makes all previous writes durable. A failure is recorded until the next successful
+    /// checkpoint.
     pub(super) fn run_checkpoint(&self) -> Result<u64, EngineError> {
         let started = Instant::now();
         let result = self.flush_all();
@@ -42,7 +43,7 @@ impl LsmShared {
         let _one_at_a_time = lock(&self.checkpoint);
         let (position, sealed_bytes) = {
             let writer = lock(&self.writer);
-            // Prevents a view from being taken between two keyspaces.
+            // Prevents a view from being created while only some keyspaces are frozen.
             let _views = lock(&self.views);
             self.images.iter().for_each(|image| image.freeze());
             (writer.position, self.active.swap(0, Ordering::AcqRel))
@@ -51,7 +52,7 @@ impl LsmShared {
         let mut sealed = SealedBytes { shared: self, bytes: sealed_bytes, flushed: false };
         for keyspace in Keyspace::ALL {
             let tree = self.tree(keyspace);
-            // The tree's list of tables stores the number of runs of a level in one byte.
+            // The manifest stores each level's run count in a single byte.
             if RUNS_MAX <= tree.l0_run_count() {
                 return Err(EngineError::Io {
                     what: format!("flush {}", shown(&self.path(keyspace))),
@@ -70,8 +71,8 @@ impl LsmShared {
 
     /// Writes the frozen buffers of a keyspace to tables.
     ///
-    /// Only the newest entry of each key is written: a view that needs an older one holds the
-    /// buffers.
+    /// Only the newest entry for each key is written. Views that need older entries keep the
+    /// buffers alive.
     fn flush(&self, keyspace: Keyspace) -> lsm_tree::Result<()> {
         let (tree, image) = (self.tree(keyspace), &self.images[keyspace.slot()]);
         let frozen = image.frozen();
@@ -88,9 +89,9 @@ impl LsmShared {
         Ok(())
     }
 
-    /// The newest entry of each key in some buffers, in ascending key order. Entries of `Head` are
-    /// also put into the cache of newest values, which needs them as soon as they leave the
-    /// buffers. If there are more than it can hold, it gets the latest ones.
+    /// Returns the newest entry for each key in the given buffers, in ascending key order. `Head`
+    /// entries are also inserted into the row cache, which needs them as soon as they leave the
+    /// buffers. If they do not all fit, the most recent entries are cached.
     fn newest_of(
         &self,
         keyspace: Keyspace,
@@ -128,8 +129,8 @@ impl LsmShared {
     /// tables until the next write.
     pub(super) fn release_tables(&self) {
         {
-            // No batch is half written while this lock is held, so all numbers given so far may
-            // become visible.
+            // No batch is partially written while this lock is held, so all sequence numbers
+            // assigned so far can be made visible.
             let _writer = lock(&self.writer);
             self.visible.fetch_max(self.sequence.get(), Ordering::AcqRel);
         }
@@ -144,8 +145,9 @@ impl LsmShared {
     }
 }
 
-/// The bytes of the buffers that a checkpoint has frozen. When dropped, it subtracts them if they
-/// were flushed. Otherwise they count as active again, so that the next checkpoint includes them.
+/// A guard that accounts for the buffer bytes frozen by a checkpoint. On drop, the bytes are
+/// released if they were flushed. Otherwise they count as active again, so that the next checkpoint
+/// includes them.
 struct SealedBytes<'a> {
     shared: &'a LsmShared,
     bytes: u64,
@@ -164,7 +166,7 @@ impl Drop for SealedBytes<'_> {
     }
 }
 
-/// An error with its causes in one line.
+/// Formats an error and its causes on a single line.
 pub(super) fn describe(error: &EngineError) -> String {
     match std::error::Error::source(error) {
         Some(source) => format!("{error}: {source}"),

@@ -1,27 +1,27 @@
-//! Compaction throttling: compactions pause at intervals while there are writes.
+//! Compaction throttling: compactions pause periodically under write load.
 //!
-//! Writers wait for one another and leave the CPUs partly idle. Yet a compaction that fills the
-//! gaps, at whatever priority, costs them up to two fifths of their throughput. All compactions
-//! together need less than a tenth of the time. They therefore use about that share continuously,
-//! rather than half of the time in bursts, and use more the further they fall behind.
+//! Writers wait for one another and leave the CPUs partly idle. Even so, a compaction that uses the
+//! idle time reduces write throughput by up to 40%, regardless of its priority. In total,
+//! compactions need to run less than 10% of the time. They are therefore paced at about that duty
+//! cycle, instead of running at 50% in bursts, and speed up as they fall behind.
 
 use super::LsmShared;
 use crate::engine::Keyspace;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Length of a pause relative to the work before it, while no runs wait to be merged. It falls in
-/// proportion to the number of waiting runs.
+/// The ratio of pause time to work time when there is no compaction backlog. The ratio decreases in
+/// proportion to the number of runs waiting to be merged.
 const REST: f64 = 16.0;
 
 /// The longest pause.
 const REST_MAX: Duration = Duration::from_millis(50);
 
-/// If any store has this many runs, as counted by [`LsmShared::note_runs`], no compaction pauses:
-/// one thread serves all stores.
+/// Throttling is disabled if any store has this many runs, as counted by [`LsmShared::note_runs`],
+/// because all stores share one thread.
 const RUNS_BEHIND: u64 = 19;
 
-/// The pauses of one compaction.
+/// The throttling state for one compaction.
 #[derive(Default)]
 pub(super) struct CompactionPause {
     /// When the last pause ended, and the sequence number that writes had reached by then.
@@ -29,9 +29,9 @@ pub(super) struct CompactionPause {
 }
 
 impl CompactionPause {
-    /// Called after each millisecond or so of merging. Pauses if there were writes meanwhile and no
-    /// merge is urgent. A compaction of a whole keyspace never pauses, because its duration decides
-    /// when the next one may begin.
+    /// Called about once per millisecond of merging. Pauses if there have been writes since the
+    /// last call and no merge is urgent. A full keyspace compaction never pauses, because its
+    /// duration determines when the next one may start.
     pub(super) fn look(&mut self, shared: &LsmShared, keyspace: Keyspace) {
         let written = shared.visible.load(Ordering::Relaxed);
         let (runs, max) = (shared.images[keyspace.slot()].sizes().l0_runs, runs_max(keyspace));

@@ -1,5 +1,5 @@
-//! Deletes table files that hold only dead entries. This frees space on a full drive, where a
-//! compaction has no space for its copies.
+//! Deletes table files that contain only dead entries. This frees space on a full drive, where a
+//! compaction would have no room for its output.
 
 use super::value_compression::decode;
 use super::{LsmShared, lock};
@@ -39,7 +39,7 @@ impl LsmShared {
     /// Deletes as many of these files as possible. The tree deletes by key range, so a file is kept
     /// if its range contains a file that must be kept.
     fn delete_files(&self, keyspace: Keyspace, ids: &HashSet<u64>) -> lsm_tree::Result<()> {
-        // No new file may appear within a range between its check and its deletion.
+        // No new file may appear in a range between checking the range and deleting it.
         let _no_compaction = write_locked(&self.compacting);
         let _no_checkpoint = lock(&self.checkpoint);
         let tree = self.tree(keyspace);
@@ -57,7 +57,7 @@ impl LsmShared {
 }
 
 fn is_dead(file: &Table, dead: &DropFilter) -> lsm_tree::Result<bool> {
-    // A deletion marker may hide a value that is not dead.
+    // A tombstone may shadow a value that is not dead.
     if file.tombstone_count() != 0 {
         return Ok(false);
     }

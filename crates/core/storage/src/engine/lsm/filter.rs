@@ -1,4 +1,4 @@
-//! The compaction filter of the trees, which garbage-collects entries by the drop rule.
+//! The compaction filter, which garbage-collects entries according to the drop rule.
 
 use super::LsmShared;
 use super::compaction_pause::CompactionPause;
@@ -25,9 +25,9 @@ impl RuleSlot {
         *write_locked(&self.rule) = Some(rule);
     }
 
-    /// Sets the engine, which knows the durable position.
+    /// Attaches the engine, which provides the durable position.
     pub(super) fn follow(&self, shared: &Arc<LsmShared>) {
-        // Cannot fail: only opening the engine calls this, once.
+        // Cannot fail: this is called only once, when the engine is opened.
         let _ = self.shared.set(Arc::downgrade(shared));
     }
 
@@ -40,10 +40,10 @@ impl RuleSlot {
     }
 }
 
-/// The filter factory of one tree.
+/// Returns the filter factory for one tree.
 pub(super) fn factory(keyspace: Keyspace, slot: Arc<RuleSlot>) -> Option<Arc<dyn Factory>> {
     match keyspace {
-        // Its entries are few and overwritten in place.
+        // `Meta` has few entries, and they are overwritten in place.
         Keyspace::Meta => None,
         Keyspace::Head | Keyspace::Past | Keyspace::Tx => {
             Some(Arc::new(FilterFactory { keyspace, slot: AssertUnwindSafe(slot) }))
@@ -98,8 +98,8 @@ impl CompactionFilter for Filter {
         {
             self.for_writers.look(shared, self.keyspace);
         }
-        // Ends a long compaction when the engine is closing. An error is the only way to do it, and
-        // loses nothing.
+        // Abort a long compaction if the engine is closing. Returning an error is the only way to
+        // abort, and no data is lost.
         if self.seen.is_multiple_of(4096) && self.shared.as_ref().is_none_or(|shared| shared.is_closing()) {
             return Err(lsm_tree::Error::Io(std::io::Error::new(
                 std::io::ErrorKind::Interrupted,
@@ -112,8 +112,8 @@ impl CompactionFilter for Filter {
         }
         if drop(item.key(), &decode(item.value()?)?) {
             self.dropped += 1;
-            // `Destroy` would uncover an older entry of the same key in a lower level. `Remove`
-            // leaves a deletion marker, which vanishes in the last level.
+            // `Destroy` would resurrect an older entry for the same key in a lower level. `Remove`
+            // leaves a tombstone, which is dropped in the last level.
             return Ok(Verdict::Remove);
         }
         Ok(Verdict::Keep)

@@ -1,10 +1,11 @@
 //! The copy-on-write set of memtables (buffers) and SSTables that readers of a keyspace search,
 //! like RocksDB's `SuperVersion`.
 //!
-//! An image has its own references to the tables, because a tree holds its lock while it syncs a
-//! new list of tables. With the dirty pages of a compaction in the drive's queue, that often takes
-//! a second, and all readers would wait for it. Only our flushes and compactions change a tree, and
-//! each then updates the image. A reader that still has the old image only keeps its files alive.
+//! An image holds its own references to the tables, because a tree holds its lock while syncing a
+//! new manifest. When the drive is busy writing back compaction output, that sync often takes a
+//! second, and would block all readers. Only our flushes and compactions modify a tree, and each
+//! updates the image afterwards. A reader that still holds the old image merely keeps its files
+//! alive.
 
 use super::buffer::{Buffer, BufferEntry};
 use super::lock;
@@ -18,10 +19,10 @@ use skein_model::{Order, read_locked, write_locked};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, RwLock};
 
-/// The newest entry of a key in the tables, deletion markers included.
+/// Looks up the newest entry for a key in the tables, including tombstones.
 type LookUp = Box<dyn Fn(&[u8]) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync>;
 
-/// The newest entries between two bounds, without deleted keys.
+/// Iterates over the newest entries between two bounds, skipping deleted keys.
 type Walk = Box<dyn Fn(Order, Bound<&[u8]>, Bound<&[u8]>) -> Source<'static> + Send + Sync>;
 
 struct Parts {
@@ -31,28 +32,28 @@ struct Parts {
     tables: Arc<Tables>,
 }
 
-/// The size of the tables of one keyspace.
+/// Table size statistics for one keyspace.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizes {
     pub(super) disk_bytes: u64,
-    /// Includes replaced values and deletion markers.
+    /// Includes overwritten values and tombstones.
     pub(super) entries: u64,
     pub(super) tables: usize,
     /// Sorted runs in level 0.
     pub(super) l0_runs: usize,
 }
 
-/// The tables of one keyspace after a certain change.
+/// An immutable snapshot of one keyspace's tables.
 pub(super) struct Tables {
-    /// Number of the tree's version, which increases with every change.
+    /// The tree's version number, which increases with every change.
     version: u64,
     sizes: Sizes,
     files: Vec<FileSpan>,
-    /// Deletion markers, which a range read has to skip.
+    /// The number of tombstones, which range reads must skip.
     markers: u64,
     look_up: LookUp,
     walk: Walk,
-    /// The sorted runs, from new to old.
+    /// The sorted runs, newest first.
     pub(super) runs: Vec<Vec<Table>>,
 }
 
@@ -64,7 +65,8 @@ impl Tables {
         Ok(value.transpose()?.map(crate::engine::detached))
     }
 
-    /// Like [`Tables::range`], with deletions, in the tables that have an entry from `first` on.
+    /// Like [`Tables::range`], but includes deletions, and reads only tables that contain a
+    /// sequence number of `first` or higher.
     pub(super) fn recent(&self, first: SeqNo, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Source<'static> {
         let of_run = |run: &Vec<Table>| -> Source<'static> {
             let is_wanted = |table: &&Table| {
@@ -77,7 +79,7 @@ impl Tables {
                 .into_iter()
                 .flat_map(move |table| table.range(bounds.clone()))
                 .map(|entry| entry.and_then(of_table));
-            // A table may have several entries of a key, the newest first.
+            // A table may contain several entries for a key, newest first.
             let mut last = None;
             Box::new(entries.filter(move |entry| {
                 entry.as_ref().map_or(true, |it| last.replace(it.key.clone()).as_ref() != Some(&it.key))
@@ -92,10 +94,10 @@ impl Tables {
     }
 }
 
-/// Skipping this many deletion markers takes a few milliseconds, even if all lie side by side.
+/// Skipping this many tombstones takes a few milliseconds, even if they are all adjacent.
 const MARKERS_QUICK_MAX: u64 = 64 << 10;
 
-/// The buffers and tables of one keyspace after the last change.
+/// The current buffers and tables of one keyspace.
 pub(super) struct Image {
     parts: RwLock<Arc<Parts>>,
     /// Held while `parts` is replaced.
@@ -127,8 +129,8 @@ impl Image {
         (buffers.collect(), parts.tables.clone())
     }
 
-    /// The newest value of a key. `newest` is called after the buffers were searched and before the
-    /// tables are: its result is at least as new as the tables seen here.
+    /// Returns the newest value for a key. `newest` is called after searching the buffers and
+    /// before searching the tables, so its result is at least as recent as the tables seen here.
     pub(super) fn get(
         &self,
         key: &[u8],
@@ -154,7 +156,7 @@ impl Image {
         self.parts().tables.files.clone()
     }
 
-    /// Whether a range read has little to sort or skip before its first entry.
+    /// Whether a range read can return its first entry without much sorting or skipping.
     pub(super) fn ranges_are_quick(&self) -> bool {
         let parts = self.parts();
         let mut buffers = std::iter::once(&parts.active).chain(&parts.frozen);
@@ -183,7 +185,7 @@ impl Image {
         let fresh = Arc::new(tables(tree));
         let one_at_a_time = lock(&self.change);
         let old = self.parts();
-        // If a later change finished first, its tables include those of this one.
+        // If a later update finished first, its tables already include this change.
         let tables = if old.tables.version < fresh.version { fresh } else { old.tables.clone() };
         let is_left = |buffer: &&Arc<Buffer>| !flushed.iter().any(|flushed| Arc::ptr_eq(flushed, buffer));
         let frozen = old.frozen.iter().filter(is_left).cloned().collect();
@@ -208,8 +210,8 @@ fn of_table(entry: InternalValue) -> lsm_tree::Result<BufferEntry> {
 }
 
 fn tables(tree: &Tree) -> Tables {
-    // If the tree changes between these two calls, they differ. That change then updates the image
-    // again.
+    // The two results are inconsistent if the tree changes between the calls, but that change will
+    // update the image again.
     let (version, whole) = (tree.current_version(), tree.get_version_history_lock().latest_version());
     let number = version.id();
     let markers = version.iter_tables().map(Table::tombstone_count).sum();
@@ -228,7 +230,7 @@ fn tables(tree: &Tree) -> Tables {
     };
     let look_up = move |key: &[u8]| {
         let hash = standard_bloom::Builder::get_hash(key);
-        // Levels and their runs are ordered from new to old, and a run has at most one table for a
+        // Levels and runs are ordered newest first, and at most one table per run can contain the
         // key.
         for table in
             version.iter_levels().flat_map(|level| level.iter()).filter_map(|run| run.get_for_key(key))

@@ -1,9 +1,9 @@
 //! Bulk loading: sorted entries are written directly to SSTables, bypassing the memtables
 //! (buffers).
 //!
-//! The trees' own loader borrows its tree. So it lives on the stack of its own thread, which ends
-//! with the load. The tables of an abandoned load are in no list, and are removed like those of a
-//! failed flush.
+//! The `lsm-tree` loader borrows its tree, so it lives on the stack of a dedicated thread that
+//! exits when the load ends. Tables from an abandoned load are not in any manifest, and are cleaned
+//! up in the same way as after a failed flush.
 
 use super::value_compression::encode;
 use super::{LsmShared, check, lock};
@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 
 type LoadEntries = Vec<(Bytes, Bytes)>;
 
-/// Calls of [`Load::add`] that may queue up for the thread.
+/// The maximum number of [`Load::add`] calls queued for the thread.
 const QUEUED_MAX: usize = 2;
 
 enum Order {
@@ -74,7 +74,8 @@ impl Load for LsmLoad {
 
     fn finish(mut self: Box<Self>) -> Result<(), EngineError> {
         if let Some(orders) = &self.orders {
-            // This fails only if the thread has ended, and then its result gives the reason.
+            // Sending fails only if the thread has exited, in which case its result holds the
+            // error.
             let _ = orders.send(Order::Finish);
         }
         self.outcome()
@@ -120,8 +121,8 @@ fn load(shared: &LsmShared, orders: &Receiver<Order>) -> Result<bool, EngineErro
         }
         if let Some((_, ingestion)) = &mut open {
             for (key, value) in entries {
-                // Copies the key. The table's index keeps some keys, and each would keep the memory
-                // of the whole call allocated.
+                // Copy the key. The table index retains some keys, and each would otherwise pin the
+                // memory of the entire batch.
                 ingestion.write(Slice::from(&key[..]), encode(value)).map_err(error)?;
             }
         }
@@ -133,7 +134,7 @@ fn finish(shared: &LsmShared, open: Option<(Keyspace, AnyIngestion<'_>)>) -> Res
     let Some((keyspace, ingestion)) = open else { return Ok(()) };
     let error = |e| check::tree_error(&shared.path(keyspace), e);
     {
-        // Excludes writes while the tables are added.
+        // Blocks writes while the tables are added.
         let _writer = lock(&shared.writer);
         match ingestion {
             AnyIngestion::Standard(ingestion) => ingestion.finish().map_err(error)?,

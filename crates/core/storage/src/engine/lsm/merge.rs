@@ -7,11 +7,11 @@ use std::cmp::Ordering;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Entries in the order of keys, each key once, or the error of a read.
+/// Yields entries in key order, without duplicate keys, or a read error.
 pub(super) type Source<'a> = Box<dyn Iterator<Item = lsm_tree::Result<BufferEntry>> + Send + 'a>;
 
-/// Merges sources that are ordered from new to old. If several have the same key, only the entry of
-/// the first one is returned.
+/// Merges sources that are ordered newest first. If several sources contain a key, only the entry
+/// from the first source is returned.
 pub(super) struct Merge<'a> {
     order: Order,
     sources: Vec<Head<'a>>,
@@ -29,7 +29,7 @@ impl<'a> Merge<'a> {
     }
 }
 
-/// The entries of buffers between two bounds, as sources.
+/// Creates sources that yield the buffers' entries between two bounds.
 pub(super) fn of_buffers<'a>(
     buffers: &[Arc<Buffer>],
     order: Order,
@@ -65,7 +65,7 @@ impl Iterator for Merge<'_> {
             let (Some(a), Some(b)) = (&*first, &*next) else { continue };
             match self.order.compare(&b.key, &a.key) {
                 Ordering::Less => first = next,
-                // `next` has an older entry of the same key.
+                // `next` holds an older entry for the same key.
                 Ordering::Equal => *next = None,
                 Ordering::Greater => {}
             }

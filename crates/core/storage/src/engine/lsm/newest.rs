@@ -27,11 +27,10 @@ const VALUE_BYTES_MAX: usize = 16 << 10;
 /// Shards, each with its own lock.
 const SHARDS: u64 = 16;
 
-/// Bytes per entry beyond key and value: two allocations with their counters, and its place in the
-/// table.
+/// Per-entry overhead in bytes: two reference-counted allocations and a hash table slot.
 const ENTRY_BYTES: u64 = 168;
 
-/// A key of one of the engines that share the map.
+/// A cache key, qualified by the engine that it belongs to.
 #[derive(PartialEq, Eq, Hash)]
 struct CachedPlace {
     engine: u64,
@@ -67,14 +66,14 @@ type Shard = Cache<CachedPlace, Bytes, Weight, Xxh3DefaultBuilder>;
 /// evicted.
 pub(super) struct Newest {
     shards: Vec<RwLock<Shard>>,
-    /// Its original capacity in bytes.
+    /// The initial capacity in bytes.
     full: u64,
-    /// Its current capacity in bytes. The cache itself rounds it up.
+    /// The current capacity in bytes, before the cache rounds it up.
     now: AtomicU64,
 }
 
 impl Newest {
-    /// A map with this capacity in bytes.
+    /// Creates a cache with the given capacity in bytes.
     pub(super) fn with_bytes(bytes: u64) -> Newest {
         let typical = ENTRY_BYTES + 140;
         let shard = || {
@@ -101,8 +100,8 @@ impl Newest {
         self.shard(key).try_read().ok()?.get(&Probe { engine, key }).cloned()
     }
 
-    /// Updates the entry of a key that a flush removes from the buffers; `None` for a deletion.
-    /// Copies key and value, which would otherwise keep the memory around them allocated.
+    /// Updates the entry for a key that is being flushed; `value` is `None` for a deletion. The key
+    /// and value are copied to avoid pinning the larger allocations that contain them.
     pub(super) fn flushed(&self, engine: u64, key: &[u8], value: Option<&Bytes>) {
         match value {
             Some(value) if value.len() <= VALUE_BYTES_MAX => {
@@ -116,9 +115,9 @@ impl Newest {
         }
     }
 
-    /// Sets the capacity in bytes, at most the original one. Shrinking evicts entries at once.
-    /// Growth happens in large steps only, because with each the cache loses part of its record of
-    /// evicted keys.
+    /// Sets the capacity in bytes, up to the initial capacity. Shrinking evicts entries
+    /// immediately. The cache grows only in large steps, because each step discards part of its
+    /// eviction history.
     pub(super) fn set_bytes_max(&self, bytes: u64) {
         let (now, full) = (self.bytes_max(), self.full);
         let bytes = bytes.min(full);

@@ -1,10 +1,10 @@
-//! Resources shared by all engines of a process: caches, open table files, the write buffer, and a
+//! Resources shared by all engines in a process: caches, open table files, the write buffer, and a
 //! few threads.
 //!
-//! The write buffer is one limit for the memory of all engines together. When active buffers use
-//! half of it, the engine with the most buffered data is checkpointed, then the next. Writers wait
-//! only when all of it is in use. Threads sleep until there is work, so an idle engine costs one
-//! entry in a map.
+//! The write buffer is a memory budget shared by all engines. When active buffers use half of it,
+//! engines are checkpointed in descending order of buffered data. Writers stall only when the
+//! budget is exhausted. Threads sleep until there is work, so an idle engine costs only a map
+//! entry.
 
 use super::background;
 use super::ballast::Ballast;
@@ -24,8 +24,8 @@ use tokio::sync::futures::Notified;
 /// With a smaller write buffer, the engines would be checkpointed all the time.
 const WRITE_BUFFER_MIN: u64 = 1 << 16;
 
-/// Threads that run checkpoints. A checkpoint of small buffers consists mostly of syncs, and the
-/// syncs of several stores take little longer than those of one.
+/// The number of checkpoint threads. Checkpointing small buffers is dominated by syncs, and syncing
+/// several stores takes little longer than syncing one.
 const CHECKPOINTERS: usize = 4;
 
 /// Memory and threads for any number of engines. Clones share them. The threads end when the last
@@ -35,7 +35,8 @@ pub struct EnginePool {
     threads: Arc<Threads>,
 }
 
-/// Stops the threads when dropped. So the threads hold [`Core`], never this.
+/// Stops the threads when dropped. The threads must therefore hold only [`Core`], never this
+/// struct.
 struct Threads {
     core: Arc<Core>,
     handles: Mutex<Vec<JoinHandle<()>>>,
@@ -46,10 +47,10 @@ pub(super) struct Core {
     pub(super) cache: Arc<Cache>,
     ballast: Ballast,
     pub(super) files: Arc<DescriptorTable>,
-    /// Newest values in [`Keyspace::Head`] of all engines.
+    /// The row cache for [`Keyspace::Head`], shared by all engines.
     pub(super) newest: Newest,
     write_buffer: AtomicU64,
-    /// The size of the write buffer while memory is not short.
+    /// The write buffer size in bytes when there is no memory pressure.
     write_buffer_full: u64,
     /// Bytes in active buffers.
     active: AtomicU64,
@@ -61,7 +62,7 @@ pub(super) struct Core {
     work: Condvar,
     /// Wakes writers that wait for space, and closing engines that wait for the threads.
     progress: Condvar,
-    /// As `progress`, for async tasks.
+    /// Like `progress`, but for async tasks.
     progress_of_tasks: Notify,
     stopped: AtomicBool,
 }
@@ -69,15 +70,15 @@ pub(super) struct Core {
 /// The main function of a thread; it returns when the pool stops.
 type TaskBody = fn(&Core);
 
-/// A compaction to do: the number of the engine, and the keyspace.
+/// A pending compaction: the engine ID and the keyspace.
 type Task = (u64, Keyspace);
 
 #[derive(Default)]
 struct Wanted {
     engines: BTreeMap<u64, Arc<LsmShared>>,
-    /// Threads at work on each engine.
+    /// The number of threads working on each engine.
     busy: BTreeMap<u64, usize>,
-    /// A writer waits for space.
+    /// Whether a writer is waiting for space.
     flush: bool,
     /// Engines with a running checkpoint.
     flushing: BTreeSet<u64>,
@@ -135,8 +136,8 @@ impl Wanted {
             others.map(|(_, shared)| active_of(shared)).sum()
         };
         let over = budget / 2 <= active && budget / 2 <= left_alone();
-        // The space that a writer asked for may exist by now, or a checkpoint may be about to make
-        // it.
+        // The space that a writer requested may already be available, or a checkpoint may be about
+        // to free it.
         if std::mem::take(&mut self.flush) && full && self.flushing.is_empty() || over {
             let waiting = self
                 .engines
@@ -233,11 +234,10 @@ impl EnginePool {
         Ok(LsmEngine { shared, pool: self.clone() })
     }
 
-    /// Sets the memory to use from now on; see
-    /// [`Drives::set_memory`](crate::drives::Drives::set_memory).
+    /// Changes the memory limits; see [`Drives::set_memory`](crate::drives::Drives::set_memory).
     pub fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64) {
         let core = self.core();
-        // The cache of newest values shrinks last: without it, writes have to search the tables.
+        // The row cache shrinks last, because without it writes must search the tables.
         let newest = core.newest.full().min(cache_bytes / 8 * 7);
         core.ballast.leave(&core.cache, cache_bytes - newest);
         core.newest.set_bytes_max(newest);
@@ -245,7 +245,7 @@ impl EnginePool {
         core.wake();
     }
 
-    /// The sum of the statistics of all open engines. Also updates the metrics.
+    /// Returns statistics summed across all open engines, and updates the metrics.
     pub fn stats(&self) -> EngineStats {
         let core = self.core();
         let engines: Vec<Arc<LsmShared>> = lock(&core.wanted).engines.values().cloned().collect();
@@ -282,8 +282,8 @@ impl StoreRef {
         StoreRef(Arc::downgrade(shared))
     }
 
-    /// Another handle of the engine, if it is still in use, even if only by a view. Everything in
-    /// it is then durable.
+    /// Returns a new handle to the engine if it is still in use, even if only by a view. All its
+    /// data is durable on return.
     pub(crate) fn handle(&self, pool: &EnginePool) -> Result<Option<LsmEngine>, EngineError> {
         let Some(shared) = self.0.upgrade() else { return Ok(None) };
         let was_closed = pool.core().enlist(&shared);
@@ -309,13 +309,13 @@ impl StoreRef {
 }
 
 impl Core {
-    /// A number that identifies an engine of this pool; never reused.
+    /// Allocates an engine ID that is unique within this pool and never reused.
     pub(super) fn number_engine(&self) -> u64 {
         self.next_engine.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Adds a handle of an engine. With the first one, the threads begin to serve the engine.
-    /// Returns whether it was the first.
+    /// Registers a handle to an engine, and returns whether it is the first. The first handle
+    /// enables background work for the engine.
     fn enlist(&self, shared: &Arc<LsmShared>) -> bool {
         let first = {
             let mut wanted = lock(&self.wanted);
@@ -334,7 +334,8 @@ impl Core {
         first
     }
 
-    /// Removes a handle. After the last one, waits until no thread works on the engine.
+    /// Unregisters a handle. If it was the last handle, waits for background work on the engine to
+    /// finish.
     pub(super) fn retire(&self, shared: &LsmShared) {
         let mut wanted = lock(&self.wanted);
         if shared.handles.fetch_sub(1, Ordering::AcqRel) != 1 {
@@ -397,14 +398,13 @@ impl Core {
         self.unflushed.fetch_sub(unflushed, Ordering::AcqRel);
     }
 
-    /// Wakes the threads. Takes the lock, so that a thread cannot miss this between its check and
-    /// its sleep.
+    /// Wakes the threads. Takes the lock to avoid a lost wakeup.
     fn wake(&self) {
         let _wanted = lock(&self.wanted);
         self.work.notify_all();
     }
 
-    /// Asks for a checkpoint on behalf of a writer that waits for space.
+    /// Requests a checkpoint on behalf of a writer that is waiting for space.
     pub(super) fn request_flush(&self) {
         lock(&self.wanted).flush = true;
         self.work.notify_all();
@@ -447,7 +447,7 @@ impl Core {
         wanted.engines.values().map(|shared| shared.l0_runs.load(Ordering::Relaxed)).max().unwrap_or(0)
     }
 
-    /// Whether the last checkpoint of some engine failed.
+    /// Whether any engine's most recent checkpoint failed.
     pub(super) fn is_troubled(&self) -> bool {
         lock(&self.wanted).engines.values().any(|shared| lock(&shared.trouble).is_some())
     }
@@ -541,7 +541,7 @@ impl Core {
         });
     }
 
-    /// Statistics of the shared resources.
+    /// Statistics for the shared resources.
     pub(super) fn stats(&self) -> EngineStats {
         EngineStats {
             cache_bytes: self.cache.size().saturating_sub(self.ballast.bytes(&self.cache))

@@ -8,7 +8,7 @@ use lsm_tree::{SeqNo, Table};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Bytes by the first eight bytes of keys, as a big-endian number.
+/// Maps each eight-byte key prefix, as a big-endian integer, to a size in bytes.
 pub(super) type PrefixSizes = BTreeMap<u64, u64>;
 
 fn prefix(key: &[u8]) -> u64 {
@@ -24,7 +24,7 @@ impl LsmShared {
             let bytes = entry.key.len() + entry.value.map_or(0, |value| value.len());
             *sizes.entry(prefix(&entry.key)).or_default() += bytes as u64;
         }
-        // Files never change, so their sizes are remembered for as long as they exist.
+        // Files are immutable, so their sizes are cached until they are deleted.
         let known = &mut lock(&self.prefix_sizes)[keyspace.slot()];
         let mut before = std::mem::take(known);
         for file in tables.runs.iter().flatten() {

@@ -11,15 +11,16 @@ use lsm_tree::{AbstractTree, Table};
 use std::collections::HashSet;
 use std::sync::Mutex;
 
-/// IDs of all tables that were ever listed since the engine was opened, by [`Keyspace::slot`].
+/// The IDs of all tables that have appeared in a manifest since the engine was opened, indexed by
+/// [`Keyspace::slot`].
 ///
-/// Views and running reads may need such a table after it is no longer listed. The tree deletes it
-/// when they are done.
+/// Views and in-progress reads may still need a table after it leaves the manifest. The tree
+/// deletes the table when they finish.
 #[derive(Default)]
 pub(super) struct SeenTables([Mutex<HashSet<u64>>; 4]);
 
 impl LsmShared {
-    /// Remembers the tables of a tree. Call whenever they may have changed.
+    /// Records a tree's current tables. Call this whenever they may have changed.
     pub(super) fn see_tables(&self, keyspace: Keyspace) {
         let version = self.tree(keyspace).current_version();
         lock(&self.seen.0[keyspace.slot()]).extend(version.iter_tables().map(Table::id));
@@ -43,8 +44,8 @@ impl LsmShared {
     fn sweep_one(&self, keyspace: Keyspace) -> Result<(), EngineError> {
         self.see_tables(keyspace);
         let mut seen = lock(&self.seen.0[keyspace.slot()]).clone();
-        // If a change of the list failed at its very end, the list on disk may be newer than the
-        // tree's.
+        // If a manifest update failed in its final step, the manifest on disk may be newer than the
+        // one in memory.
         seen.extend(version_file::read_current(&self.path(keyspace))?.ids);
         for file in version_file::table_files(&self.path(keyspace))? {
             let id =

@@ -28,7 +28,7 @@ fn batch(round: u64) -> WriteBatch {
     batch
 }
 
-/// All entries of a keyspace, without the engine's own.
+/// All entries in a keyspace, excluding the engine's internal entries.
 fn entries(view: &dyn View, keyspace: Keyspace) -> Result<Entries, EngineError> {
     let all = view.range(keyspace, Bound::Included(&[1]), Bound::Unbounded);
     all.collect()
@@ -153,7 +153,7 @@ fn what_was_checkpointed_is_found_again_and_the_rest_is_not() {
     let engine = open(dir.path());
     assert_eq!(engine.durable_position(), 10);
     assert_eq!(everything(&engine).unwrap(), durable);
-    // After a restart too, new entries are newer than old ones.
+    // New entries still supersede old entries after a restart.
     engine.write(batch(2), 20).unwrap();
     let (now, mut expected) = (everything(&engine).unwrap(), durable);
     for keyspace in Keyspace::ALL {
@@ -202,7 +202,7 @@ fn a_dropped_key_does_not_uncover_its_older_values() {
     engine.set_drop_rule(Arc::new(|_, _| Arc::new(|_, value| value == b"dead")));
     put(b"old", 1);
     engine.compact(Keyspace::Head).unwrap();
-    // While there is a view, the older value stays below the newer one.
+    // While a view exists, the older value is retained beneath the newer value.
     let _view = engine.view().unwrap();
     put(b"dead", 2);
     engine.compact(Keyspace::Head).unwrap();
@@ -283,7 +283,8 @@ fn a_checkpoint_that_fails_loses_nothing_and_can_be_repeated() {
     engine.write(batch(2), 2).unwrap();
     let written = everything(&engine).unwrap();
     let unflushed = engine.stats().memtable_bytes;
-    // A directory blocks the next table of `head`: the flush fails after that of `past`.
+    // A directory occupies the path of the next `head` table, so the flush fails after `past` has
+    // been flushed.
     let tree = engine.shared.tree(Keyspace::Head);
     let blocker = dir.path().join("head/tables").join((tree.get_next_table_id() + 1).to_string());
     std::fs::create_dir(&blocker).unwrap();
@@ -382,7 +383,7 @@ fn a_task_that_waits_for_room_keeps_no_thread() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(async {
         let mut room = engine.room().unwrap();
-        // Other tasks continue on the only thread.
+        // Other tasks keep running on the single-threaded runtime.
         let waits = tokio::time::timeout(Duration::from_millis(50), &mut room).await.is_err();
         assert!(waits && engine.stats().stalled);
         drop(flushes_hang);

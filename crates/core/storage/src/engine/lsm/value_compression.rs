@@ -1,19 +1,20 @@
-//! Compression of large values on their way into table files.
+//! Compresses large values before they are written to table files.
 //!
-//! While `lsm-tree` compacts, each key in the index of the new table keeps a decompressed block in
-//! memory, but the table's size limit counts compressed bytes. Highly compressible values would
-//! therefore take hundreds of times that limit. Values that are compressed already cannot.
+//! During an `lsm-tree` compaction, each key in the new table's index pins a decompressed block in
+//! memory, but the table size limit counts compressed bytes. Highly compressible values could
+//! therefore use hundreds of times that limit in memory. Compressing the values beforehand prevents
+//! this.
 
 use bytes::Bytes;
 use lsm_tree::{CompressionType, Slice};
 
-/// For smaller values, the partitions of the index bound the memory.
+/// For smaller values, index partitioning bounds memory usage.
 const COMPRESSED_FROM: usize = 16 << 10;
 /// The suffix of a compressed value. A value that happens to end with these bytes is always
 /// compressed.
 const SUFFIX: &[u8; 16] = b"\xF5\x9E\xC1\x07skein-lz4\xB3\xFA\xC0";
 
-/// The form in which a table stores a value.
+/// Encodes a value for storage in a table.
 pub(super) fn encode(value: Bytes) -> Slice {
     let is_ambiguous = value.ends_with(SUFFIX);
     if is_ambiguous || COMPRESSED_FROM <= value.len() {

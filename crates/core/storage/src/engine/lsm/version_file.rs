@@ -24,7 +24,7 @@ const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
 /// The tables of a tree.
 pub(super) struct TableList {
-    /// Their IDs, which are the names of their files.
+    /// The table IDs, which are also the file names.
     pub(super) ids: Vec<u64>,
     /// Total size of `current` and the version file.
     pub(super) bytes: u64,
@@ -82,7 +82,7 @@ fn listed_tables(file: &[u8]) -> Option<Vec<u64>> {
         for _ in 0..section.u8()? {
             for _ in 0..section.u32()? {
                 ids.push(section.u64()?);
-                // Skips the kind of checksum, the checksum, and the base of sequence numbers.
+                // Skip the checksum type, the checksum and the base sequence number.
                 section.take(1 + 16 + 8)?;
             }
         }
@@ -137,7 +137,7 @@ fn parse_trailer(trailer: &[u8], trailer_at: u64) -> Result<(u64, u128), &'stati
     Ok((at, sum))
 }
 
-/// All files in a tree's directory of tables, listed or not.
+/// All files in a tree's table directory, whether or not they are in the manifest.
 pub(super) fn table_files(tree: &Path) -> Result<Vec<PathBuf>, EngineError> {
     let folder = tree.join("tables");
     let entries = match std::fs::read_dir(&folder) {
@@ -148,7 +148,7 @@ pub(super) fn table_files(tree: &Path) -> Result<Vec<PathBuf>, EngineError> {
     entries.map(|entry| entry.map(|entry| entry.path()).map_err(|e| io_error("list", &folder, e))).collect()
 }
 
-/// Little-endian fields taken from the front of a slice; `None` past its end.
+/// Reads little-endian fields from the front of a slice. Reading past the end returns `None`.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {

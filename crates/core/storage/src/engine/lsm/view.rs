@@ -1,8 +1,8 @@
 //! A consistent read snapshot of all keyspaces: the buffers below a sequence number, and the tables
 //! as they were at that moment.
 //!
-//! A view holds its own references to the tables. So compactions need not preserve what it reads,
-//! and immediately delete the tables that they replace, except those that the view holds.
+//! A view holds its own references to the tables, so compactions need not preserve the entries that
+//! it reads. Replaced tables are deleted immediately unless a view still holds them.
 
 use super::buffer::Buffer;
 use super::image::Tables;
@@ -19,9 +19,9 @@ use std::sync::atomic::Ordering;
 pub(super) struct LsmView {
     shared: Arc<LsmShared>,
     seqno: SeqNo,
-    /// Ranges may lack entries below this sequence number.
+    /// Range reads may omit entries below this sequence number.
     first: SeqNo,
-    /// By [`Keyspace::slot`]: non-empty buffers, newest first, and the tables.
+    /// The non-empty buffers (newest first) and the tables, indexed by [`Keyspace::slot`].
     parts: [(Vec<Arc<Buffer>>, Arc<Tables>); 4],
 }
 

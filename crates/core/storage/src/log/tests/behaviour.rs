@@ -1,4 +1,4 @@
-//! What callers can rely on without faults.
+//! Tests the log's guarantees in the absence of faults.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -55,7 +55,7 @@ fn what_arrives_during_a_sync_shares_the_next_one_and_completes_in_order() {
     let before = log.stats();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
-    // Fails once the sender is dropped, so it blocks only as long as the test wants.
+    // Blocks only until the test drops the sender.
     disk.on_sync(move |_| {
         let _ = lock(&released).recv();
     });
@@ -110,7 +110,7 @@ fn reads_stop_at_the_bytes_asked_for_but_bring_at_least_one() {
     let log = open(&MemDisk::new());
     let group = log.group(1);
     let payload = |index: u64| Bytes::from(vec![index as u8; 1000]);
-    // More than the cache holds, so the older ones are read from disk.
+    // Exceed the cache size, so that older entries are read from disk.
     for index in 1..=40 {
         append(&group, index, &payload(index)).unwrap();
     }
@@ -173,7 +173,7 @@ fn a_failed_sync_of_the_control_file_or_a_new_segment_loses_nothing() {
         settle(&log);
         disk.fail_sync_after(successes);
         let mut acknowledged = 1;
-        // Enough to begin the next segment and to have the one after it prepared.
+        // Write enough to start the next segment and trigger preparation of the one after it.
         for index in 2..=60 {
             match append(&group, index, &[0; 1000]) {
                 Ok(()) => acknowledged = index,

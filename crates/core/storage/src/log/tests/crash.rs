@@ -1,5 +1,4 @@
-//! The machine crashes at every moment at which a sync is requested, and keeps any part of the
-//! unsynced data.
+//! Simulates a crash at every sync point, with an arbitrary subset of the unsynced data surviving.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -24,7 +23,8 @@ fn run(seed: u64, count: usize) -> (History, Vec<Image>, MemDisk) {
         let (acknowledged, images) = (acknowledged.clone(), images.clone());
         let crashes = AtomicU64::new(seed);
         disk.on_sync(move |disk| {
-            // Counted first, so that an acknowledgement while the image is taken does no harm.
+            // Read the count first, so that an acknowledgement that races with taking the image is
+            // harmless.
             let before = acknowledged.load(Ordering::SeqCst);
             let seed = crashes.fetch_add(1, Ordering::Relaxed);
             let image = match seed % 4 {
@@ -85,8 +85,7 @@ fn every_crash_keeps_what_was_acknowledged(seed: u64, count: usize) {
         let found = contents(&log);
         let end = position(&found, &history, acknowledged, &what);
 
-        // Continuing from there, and crashing again, neither loses anything nor brings anything
-        // back.
+        // Writing more and crashing again must not lose or resurrect any data.
         let group = log.group(2);
         let next = group.state().last.or(group.state().purged.map(|(index, _)| index));
         append(&group, next.map_or(0, |next| next + 1), b"after the crash").unwrap();
@@ -167,7 +166,7 @@ fn a_tail_that_was_only_in_memory_is_written_again_before_it_is_built_upon() {
     append(&group, 1, b"durable").unwrap();
     settle(&log);
     disk.fail_sync_after(0);
-    // As after a failed sync: the page looks clean, but only memory has it.
+    // Simulate a failed sync: the page is marked clean but exists only in memory.
     append(&group, 2, b"not durable").unwrap_err();
     drop((log, group));
     disk.fail_sync_after(u64::MAX);
@@ -183,7 +182,7 @@ fn a_segment_whose_last_sync_failed_is_written_again_though_the_next_one_is_stil
         let disk = MemDisk::new();
         let log = open(&disk);
         let group = log.group(1);
-        // All syncs but one succeed: that of an entry, or of the end of a segment.
+        // Exactly one sync fails, either for an entry or for the end of a segment.
         disk.fail_sync_after(lost + 2);
         let mut index = 0;
         while append(&group, index + 1, &[1; 3000]).is_ok() {
@@ -203,7 +202,8 @@ fn a_segment_whose_last_sync_failed_is_written_again_though_the_next_one_is_stil
     }
 }
 
-/// Votes are only in the state at the start of the second segment once the first has been dropped.
+/// Once the first segment is dropped, the votes exist only in the state records at the start of the
+/// second segment.
 #[test]
 fn a_segment_whose_opening_state_was_torn_is_begun_again() {
     let disk = MemDisk::new();
@@ -229,7 +229,7 @@ fn a_segment_whose_opening_state_was_torn_is_begun_again() {
         assert!(index < 100, "the second segment is never begun");
     }
     let image = lock(&image).take().unwrap();
-    // Only the first two of its four states reached the disk.
+    // Only the first two of the segment's four state records reached the disk.
     let lost = SEGMENT_HEADER + 2 * 512 + 256;
     let second = image.open("log-0000000000000002.segment").unwrap();
     second.write_at(&vec![0; (SEGMENT - lost) as usize], lost).unwrap();

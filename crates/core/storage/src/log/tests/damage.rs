@@ -7,7 +7,7 @@ use crate::log::control::CONTROL_NAME;
 use crate::log::record::{Body, decode, encode, peek_length, seed};
 use crate::log::segment::{header_of_version, parse_segment_name};
 
-/// A closed log of several segments, and its contents.
+/// Creates a closed multi-segment log, and returns it with its contents.
 fn closed_log(seed: u64) -> (MemDisk, BTreeMap<u64, Contents>) {
     let disk = MemDisk::new();
     let log = open(&disk);
@@ -19,7 +19,7 @@ fn closed_log(seed: u64) -> (MemDisk, BTreeMap<u64, Contents>) {
         let action = Action::draw(&mut random, model);
         action.apply(model);
         let group = log.group(id);
-        // Some entries are written alone, some together.
+        // Some entries are written individually, others in batches.
         if number % 3 == 0 {
             wait(|done| action.submit(&group, done)).unwrap();
         } else {
@@ -28,7 +28,7 @@ fn closed_log(seed: u64) -> (MemDisk, BTreeMap<u64, Contents>) {
     }
     log.close();
     drop(log);
-    // The copy has neither the hooks nor the files of the original.
+    // The copy shares no hooks or files with the original.
     (disk.killed(), models)
 }
 
@@ -66,7 +66,7 @@ fn a_flipped_bit_anywhere_is_harmless_or_named() {
     for name in &names {
         let bits = disk.contents(name).unwrap().len() as u64 * 8;
         for number in 0..120 {
-            // The first bytes of each file are few and important.
+            // Target the file headers specifically, because they are small but critical.
             let bit = random.below(if number < 30 { 400 } else { bits });
             let damaged = disk.killed();
             damaged.flip_bit(name, bit).unwrap();

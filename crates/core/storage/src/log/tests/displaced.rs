@@ -1,4 +1,4 @@
-//! The log's files are removed or overwritten while it runs.
+//! Tests for removing or overwriting the files of a running log.
 
 use super::*;
 use crate::disk::Disk as _;
@@ -37,7 +37,7 @@ fn a_log_with_nothing_to_write_finds_out_when_it_looks() {
         let log = open(&disk);
         append(&log.group(1), 1, b"x").unwrap();
         settle(&log);
-        // The writer records it after the callback.
+        // The writer updates `last_record` after running the callback.
         eventually("noting the record", || lock(&log.handle.shared.queue).last_record.is_some());
         log.check_place().unwrap();
         act(&disk);
@@ -75,7 +75,7 @@ fn a_check_that_is_overtaken_by_the_reuse_of_the_segment_finds_no_loss() {
     let (mut index, mut records) = (0, Vec::new());
     let overtaken = loop {
         append(&group, index, &[7; 2000]).unwrap();
-        // A check takes note of this record, and reads it later.
+        // Simulate a check that captures this record's location and reads it later.
         records.extend(lock(&shared.queue).last_record.clone());
         wait(|done| group.purge(index, Bytes::new(), done)).unwrap();
         index += 1;

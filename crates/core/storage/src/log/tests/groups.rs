@@ -1,10 +1,10 @@
-//! Many groups in one log.
+//! Tests for many groups sharing one log.
 
 use super::*;
 
 const GROUPS: u64 = 256;
 
-/// Large enough for the states of all groups, small enough to be filled often.
+/// Segments are large enough to hold every group's state, but small enough to fill up often.
 fn options() -> LogOptions {
     LogOptions { segment_bytes: 2 << 20, ..small() }
 }
@@ -90,7 +90,8 @@ fn a_forgotten_group_begins_anew_whatever_segment_that_falls_into() {
     for round in 0..8u64 {
         let group = log.group(7);
         wait(|done| group.save_vote(Bytes::from(vec![round as u8]), done)).unwrap();
-        // The entries begin at any index, which would be an error if older entries still existed.
+        // The entries start at an arbitrary index, which would be an error if older entries still
+        // existed.
         for index in 100 * round..100 * round + 30 {
             append(&group, index, &vec![round as u8; 20_000]).unwrap();
         }

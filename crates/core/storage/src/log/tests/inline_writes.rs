@@ -1,4 +1,4 @@
-//! Rounds that callers write in their own threads.
+//! Tests for write rounds that run on the caller's thread.
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn what_others_queue_during_a_turn_is_written_after_it() {
     let (done, receiver) = done_channel();
     other.append(vec![(1, Bytes::new())], done).unwrap();
     assert!(receiver.recv_timeout(Duration::from_millis(20)).is_err(), "the log waits for the turn");
-    // Dropped unused, so the writer thread writes what is queued.
+    // The permit is dropped unused, so the writer thread handles the queued operations.
     drop(turn);
     receiver.recv_timeout(PATIENCE).unwrap().unwrap();
 }

@@ -1,4 +1,4 @@
-//! The log without threads.
+//! Tests for the manually driven log.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -45,7 +45,7 @@ fn only_the_manual_driver_writes_and_reports() {
     assert!(driver.write(), "still to be synced");
     assert_eq!(results.yes_and_no(), (0, 0));
     assert!(contents(&open(&disk.crash_losing_all())).is_empty(), "written and not durable");
-    // What arrives meanwhile goes into the next round.
+    // Operations queued in the meantime go into the next round.
     group.append(vec![(3, Bytes::from_static(b"c"))], results.done()).unwrap();
     driver.sync();
     assert_eq!(results.yes_and_no(), (2, 0));
@@ -60,7 +60,7 @@ fn one_thread_fills_many_segments_without_waiting_for_another() {
     let disk = MemDisk::new();
     let (log, driver) = open_with_manual_driver(&disk);
     let (group, results) = (log.group(1), Results::default());
-    // More than the prepared segments can hold, before the driver runs.
+    // Before the driver runs, append more than the prepared segments can hold.
     for index in 0..50 {
         group.append(vec![(index, Bytes::from(vec![1; 9000]))], results.done()).unwrap();
     }

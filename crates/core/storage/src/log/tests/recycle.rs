@@ -48,7 +48,7 @@ fn segments_stay_until_the_purge_that_frees_them_is_durable() {
     let done: Done = Box::new(move |_| {
         block.on_sync(move |_| {
             if std::thread::current().name() == Some("log-writer") {
-                // Fails once the sender is dropped, so it blocks only as long as the test wants.
+                // Blocks only until the test drops the sender.
                 let _ = lock(&released).recv();
             }
         });

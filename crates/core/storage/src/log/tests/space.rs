@@ -1,4 +1,4 @@
-//! The drive fills up, and is freed again.
+//! Tests for running out of disk space and recovering from it.
 
 use super::*;
 use crate::disk::Disk;
@@ -47,7 +47,7 @@ fn a_full_disk_refuses_before_anything_is_written_and_recovers_when_space_return
     wait(|done| group.save_vote(Bytes::from_static(b"vote"), done)).unwrap();
     assert_eq!(group.read(1, next, usize::MAX).unwrap().len() as u64, next - 1);
 
-    // Without a reservation, too, an append is rejected as a whole.
+    // Even without a reservation, an append is rejected atomically.
     let too_much = vec![(next, Bytes::from(vec![2; 9000])), (next + 1, Bytes::from(vec![2; 9000]))];
     let before = log.stats().live_bytes;
     assert!(matches!(group.append(too_much, ignore()), Err(LogError::Full { .. })));

@@ -36,7 +36,7 @@ fn outcome() -> impl Strategy<Value = TxOutcome> {
     ]
 }
 
-/// Keys with many zero and 0xFF bytes, which an error in escaping would affect.
+/// Generates keys with many zero and 0xFF bytes, to expose escaping bugs.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop_oneof![Just(0u8), Just(1), Just(0xFE), Just(0xFF), any::<u8>()], 0..8)
 }
@@ -56,7 +56,7 @@ proptest! {
         prop_assert_eq!(entry.is_live(), value.is_some());
         prop_assert_eq!(decode_stamp(&encoded), Ok((TxClock(stamp), value.is_some())));
         let time = TxClock(9);
-        // Only values expire.
+        // Tombstones have no TTL.
         let info = VersionInfo { ttl: value.as_ref().and(info.ttl), ..info };
         prop_assert_eq!(decode_end(&encoded), Ok(info.ends(TxClock(stamp))));
         prop_assert_eq!(entry.into_version(time, &encoded), Version { time, value, info });

@@ -1,12 +1,12 @@
-//! Crashes at every point, and the replay of the log that follows.
+//! Tests log replay after a crash at every possible point.
 
 use super::*;
 
 #[derive(Debug, Clone)]
 enum Step {
     Commit(Vec<PlannedWrite>),
-    /// Raises the horizon of the table with this number, or the default, to the time of the commit
-    /// before last.
+    /// Advances the given table's horizon, or the default horizon, to the timestamp of the
+    /// second-to-last commit.
     Raise(Option<usize>),
     Checkpoint,
     Compact(Keyspace),
@@ -46,7 +46,7 @@ fn replay(rows: &Rows, model: &mut Model, steps: &[Step], has: u64) {
                 }
                 model.raise(table, to);
             }
-            // These are not in the log: they happened before the crash only.
+            // These steps are not logged, so they are not replayed.
             Step::Checkpoint | Step::Compact(_) => {}
         }
     }
@@ -124,7 +124,7 @@ fn a_replay_in_larger_batches_leaves_no_end_of_a_superseded_value() {
 
 #[test]
 fn extensions_of_a_ttl_give_the_same_store_in_any_batches_and_after_any_crash() {
-    // The timestamps of writes, and of extensions of the last write before them.
+    // The timestamps of writes and TTL extensions. Each extension applies to the preceding write.
     const LOG: [(u64, bool); 6] =
         [(10, true), (20, false), (30, false), (40, true), (50, false), (60, false)];
     let apply = |rows: &Rows, entries: std::ops::Range<usize>| {

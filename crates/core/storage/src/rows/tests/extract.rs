@@ -1,10 +1,10 @@
-//! Copies a slice of the rows to another store while they change.
+//! Tests copying a slice to another store during concurrent writes.
 
 use super::*;
 use std::ops::Range;
 
-/// Applies a whole extract to `to`, at the positions from `position` on. Calls `between` before
-/// each chunk is read. Returns the next position.
+/// Applies an entire extract to `to`, starting at `position`. Calls `between` before reading each
+/// chunk, and returns the next position.
 fn carry(
     from: &Rows,
     to: &Rows,
@@ -16,7 +16,7 @@ fn carry(
     let mut next = Some(ExtractPosition::default());
     while let Some(at) = next {
         between();
-        // Encoded, as it is sent.
+        // Round-trip the position through its wire encoding.
         let at = ExtractPosition::decode(&at.encode()).unwrap();
         let chunk = from.extract(extract, &at, bytes_max).unwrap();
         let mut changes = Changes::at(position, Bytes::from(position.to_string()));
@@ -153,7 +153,7 @@ proptest! {
     }
 }
 
-/// A store with this record of a transaction.
+/// Writes a transaction record to the store.
 fn record(rows: &Rows, position: u64, id: &TxId, outcome: TxOutcome) {
     let mut changes = Changes::at(position, Bytes::new());
     changes.records = vec![(id, TxRecord { outcome, fingerprint: 7, decided_at: TxClock(position) })];

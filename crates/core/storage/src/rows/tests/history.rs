@@ -1,7 +1,7 @@
 use super::*;
 use crate::rows::codec::ROWS_FORMAT;
 
-/// A plan, and an order of its transactions in which some occur twice.
+/// Generates a plan and a shuffled order for its transactions, with some duplicates.
 fn shuffled(transactions: usize) -> impl Strategy<Value = (Vec<Vec<PlannedWrite>>, Vec<usize>)> {
     plan(transactions).prop_flat_map(|plan| {
         let again = prop::collection::vec(0..plan.len(), 0..plan.len());

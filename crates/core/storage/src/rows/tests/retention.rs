@@ -22,7 +22,7 @@ fn keeps_what_is_readable(rows: &Rows, plan: &[Vec<PlannedWrite>], horizon: TxCl
     assert_same(rows, &model, time_of(plan.len()));
     reclaim(rows);
     assert_same(rows, &model, time_of(plan.len()));
-    // A new row with the key of a deleted and forgotten one does not get its old history.
+    // Reusing the key of a deleted and garbage-collected row does not resurrect its history.
     let again: Vec<PlannedWrite> = (0..KEYS.len()).map(|key| ((1, key), Some(9))).collect();
     apply(rows, 1002, &[(40, again.clone())]).unwrap();
     model.apply(40, &again);
@@ -81,7 +81,7 @@ fn freed(rows: &Rows) -> [u64; 3] {
     [Keyspace::Past, Keyspace::Tx, Keyspace::Head].map(|keyspace| rows.reclaimable(keyspace).freed)
 }
 
-/// Number of entries of a keyspace.
+/// The number of entries in a keyspace.
 fn count(engine: &dyn Engine, keyspace: Keyspace) -> usize {
     let view = engine.view().unwrap();
     view.range(keyspace, Bound::Unbounded, Bound::Unbounded).collect::<Result<Vec<_>, _>>().unwrap().len()

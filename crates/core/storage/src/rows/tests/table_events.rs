@@ -62,7 +62,7 @@ fn a_purge_deletes_the_files_of_old_rows_and_no_others() {
     assert!(matches!(rows.read(TABLES[1], KEYS[0], time_of(4)), Err(RowsError::Dropped { .. })));
     assert!(!rows.may_have_dead_files());
     event(&rows, 5, TableEvent::Purged, time_of(5));
-    // This file lies within the keys of the second one.
+    // This file's key range is contained in the second file's range.
     file(6, &[(1, 3)]);
     assert!(rows.may_have_dead_files());
     rows.delete_dead_files().unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// All chunks of an export from a position on.
+/// Collects all chunks of an export, starting at the given position.
 fn chunks_from(export: &Export, from: ExportPosition, bytes_max: usize) -> Vec<Bytes> {
     let (mut chunks, mut next) = (Vec::new(), Some(from));
     while let Some(at) = next {
@@ -225,7 +225,7 @@ fn an_import_that_lacks_its_end_or_has_no_empty_store_is_refused() {
     whole[..whole.len() - 1].iter().for_each(|chunk| import.chunk(chunk).unwrap());
     let next = whole.len() as u64 - 1;
     assert!(matches!(import.finish(41, None), Err(ImportError::Incomplete { next: n }) if n == next));
-    // The unfinished copy does not claim to be a store.
+    // The incomplete copy reports no applied position.
     assert_eq!(Rows::open(engine.clone()).unwrap().meta().applied, None);
     apply(&Rows::open(engine.clone()).unwrap(), 1, &[(0, vec![((0, 0), Some(1))])]).unwrap();
     let refused = Import::begin(engine).err().unwrap();

@@ -1,4 +1,4 @@
-//! Records of undecided transactions.
+//! Tests for undecided transaction records.
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn what_is_undecided_is_found_by_its_id_and_all_together_until_it_is_dropped() {
             assert_eq!(rows.undecided(&tx_id(1)).unwrap(), None);
             assert_eq!(kept(&rows), [(tx_id(0), "again".into()), (tx_id(300), "large".into())]);
             assert_eq!(rows.meta().applied, Some("2".into()));
-            // The result is the same from tables as from memory.
+            // The result is the same after flushing to SSTables.
             rows.checkpoint().unwrap();
         }
     }

@@ -12,10 +12,10 @@ use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard};
 use xxhash_rust::xxh3::Xxh3;
 
-/// A point-in-time snapshot of a store, read in chunks by one or several readers. It keeps the
-/// engine's files and memory that it needs.
+/// A point-in-time snapshot of a store, read in chunks by one or more readers. It pins the engine
+/// files and memory that it needs.
 pub struct Export {
-    // A view can be sent to another thread, but not be used by two at once.
+    // A view is `Send` but not `Sync`.
     view: Mutex<Box<dyn View>>,
     id: u64,
     meta: MetaState,
@@ -29,7 +29,7 @@ const SAMPLE: usize = 64;
 /// One chunk of an [`Export`].
 #[derive(Debug, Clone)]
 pub struct ExportChunk {
-    /// To be passed to [`super::Import::chunk`].
+    /// The encoded chunk, to be passed to [`super::Import::chunk`].
     pub bytes: Bytes,
     /// Where the next chunk begins; `None` after the last one.
     pub next: Option<ExportPosition>,
@@ -57,28 +57,28 @@ impl Rows {
 }
 
 impl Export {
-    /// Identifies the contents. Exports with the same ID are of equal stores, so an interrupted
-    /// copy can continue with either.
+    /// Identifies the contents. Exports with the same ID come from identical stores, so an
+    /// interrupted transfer can resume from either export.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The store's own state as of the export.
+    /// The store's metadata as of the export.
     pub fn meta(&self) -> &MetaState {
         &self.meta
     }
 
-    /// Approximate size of all chunks together, for showing progress.
+    /// The approximate total size of all chunks in bytes, for progress reporting.
     pub fn bytes_estimate(&self) -> u64 {
         self.bytes_estimate
     }
 
-    /// Approximate number of rows in all chunks together.
+    /// The approximate total number of rows in all chunks.
     pub fn rows_estimate(&self) -> u64 {
         self.rows_estimate
     }
 
-    /// The digest of the exported data. Reads all of it.
+    /// Computes the digest by reading all exported data.
     pub fn digest(&self) -> Result<Digest, RowsError> {
         digest::of(&**self.view(), &self.meta.horizons)
     }
@@ -129,8 +129,8 @@ impl Export {
     }
 }
 
-/// Estimates the size of a keyspace in chunks from its first entries. The size of the table files
-/// does not help, because these are compressed.
+/// Estimates a keyspace's exported size from its first entries. Table file sizes cannot be used,
+/// because the files are compressed.
 fn bytes_of(view: &dyn View, keyspace: Keyspace, entries: u64) -> Result<u64, RowsError> {
     let (mut seen, mut bytes) = (0, 0);
     for entry in view.range(keyspace, Bound::Unbounded, Bound::Unbounded).take(SAMPLE) {

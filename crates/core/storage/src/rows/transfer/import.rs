@@ -16,19 +16,19 @@ pub enum ImportError {
     Chunk {
         /// The number of the chunk that was expected.
         number: u64,
-        /// What is wrong with it, and where.
+        /// The decoding error and its location.
         source: ChunkError,
     },
     /// The chunk belongs to a different export from the earlier chunks. It was not used; begin a
     /// new import for it.
     #[error("a chunk of rows belongs to export {found:016x}, but the earlier ones to {expected:016x}")]
     Foreign {
-        /// The export of the earlier chunks.
+        /// The export ID in the earlier chunks.
         expected: u64,
-        /// The export of this chunk.
+        /// The export ID in this chunk.
         found: u64,
     },
-    /// The chunk is not the next one. It was not used; continue from [`Import::position`].
+    /// The chunk arrived out of order and was ignored; resume from [`Import::position`].
     #[error("a chunk of rows has number {found}, but number {expected} is the next")]
     OutOfOrder {
         /// The number of the next chunk.
@@ -40,11 +40,11 @@ pub enum ImportError {
     /// begin again with an empty engine.
     #[error("the rows are incomplete: chunk {next} and all later ones are missing")]
     Incomplete {
-        /// The next chunk.
+        /// The number of the next expected chunk.
         next: u64,
     },
-    /// The engine failed, and so did the import. Begin again with an empty engine, after freeing
-    /// space if the drive is full.
+    /// The import failed because of an engine error. Start again with an empty engine, after
+    /// freeing space if the drive is full.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
@@ -52,16 +52,16 @@ pub enum ImportError {
 /// The size of an import.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Imported {
-    /// Entries of all keyspaces.
+    /// The number of entries across all keyspaces.
     pub entries: u64,
-    /// Rows: the entries of `Head`.
+    /// The number of rows (`Head` entries).
     pub rows: u64,
-    /// Bytes of all chunks.
+    /// The total size of all chunks in bytes.
     pub bytes: u64,
 }
 
-/// Fills an empty engine with the chunks of an export, in their order. The engine must not be used
-/// before [`Import::finish`] has returned.
+/// Loads an export's chunks, in order, into an empty engine. The engine must not be used until
+/// [`Import::finish`] returns.
 pub struct Import {
     engine: Arc<dyn Engine>,
     load: Box<dyn Load>,
@@ -74,7 +74,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// Begins to fill `engine`, which must be empty.
+    /// Starts an import into `engine`, which must be empty.
     pub fn begin(engine: Arc<dyn Engine>) -> Result<Import, ImportError> {
         let load = engine.load()?;
         Ok(Import {
@@ -89,8 +89,8 @@ impl Import {
         })
     }
 
-    /// Where to continue, even after an interruption. Pass it to [`super::Export::chunk`] of an
-    /// export with the same ID.
+    /// The position to resume from, including after an interruption. Pass it to
+    /// [`super::Export::chunk`] on an export with the same ID.
     pub fn position(&self) -> &ExportPosition {
         &self.next
     }
@@ -100,7 +100,7 @@ impl Import {
         self.export
     }
 
-    /// What was imported so far.
+    /// The amount of data imported so far.
     pub fn imported(&self) -> Imported {
         self.imported
     }
@@ -184,7 +184,7 @@ impl Import {
         if let Some(applied) = applied {
             meta::put_applied(&mut batch, applied);
         }
-        // `Meta` is written last, so an unfinished store does not claim to hold anything.
+        // `Meta` is written last, so an incomplete store reports no applied position.
         self.engine.write(batch, position)?;
         self.engine.checkpoint()?;
         Ok(self.imported)

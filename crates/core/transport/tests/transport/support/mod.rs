@@ -1,4 +1,4 @@
-//! Peers for tests: a handler that records all calls and implements a few services.
+//! Test peers, with a handler that records all calls and implements a few services.
 #![allow(dead_code, clippy::unwrap_used)] // each test file uses only some of it
 
 use bytes::Bytes;
@@ -30,7 +30,7 @@ pub const FAILING: u8 = 2;
 /// Every other chunk is ten times as large.
 pub const MIXED: u8 = 3;
 
-/// The wall clock of every peer, which never advances.
+/// The fixed wall-clock time that every peer reports.
 pub const WALL: u64 = 1_767_225_600_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,15 +47,15 @@ pub struct Notes {
     pub events: Mutex<Vec<Event>>,
     /// The hosts that are not admitted.
     pub unwanted: Mutex<Vec<HostId>>,
-    /// The newest mark on the disk, and the known marks of others.
+    /// The newest mark on this peer's disk, and the marks recorded for other peers.
     pub last_mark: Mutex<Option<Mark>>,
     pub known_marks: Mutex<Vec<(HostId, Mark)>>,
     /// The readings of other peers' clocks.
     pub clocks: Mutex<Vec<(HostId, ClockReading)>>,
     pub requests: AtomicUsize,
-    /// The handler futures that were dropped before they finished.
+    /// The number of handler futures dropped before completion.
     pub cancelled: AtomicUsize,
-    /// The chunks that streams have produced.
+    /// The number of chunks that streams have produced.
     pub produced: AtomicUsize,
     pub streams_dropped: AtomicUsize,
 }
@@ -189,7 +189,7 @@ fn number(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes.try_into().unwrap())
 }
 
-/// The body of a request for a stream.
+/// Builds the body of a streaming request.
 pub fn count(count: u64, bytes: u64) -> Bytes {
     Bytes::from([count.to_le_bytes(), bytes.to_le_bytes()].concat())
 }

@@ -35,7 +35,7 @@ impl Platform for NoWorkers {
     }
 }
 
-/// Opens a cell of one peer, whose clock shows `day`.
+/// Opens a single-peer cell whose clock is controlled by `day`.
 async fn open(dir: &Path, day: &Arc<AtomicU64>) -> Apps {
     let (day, began) = (day.clone(), Instant::now());
     let options = CellOptions {
@@ -61,7 +61,7 @@ async fn write(apps: &Apps, ops: Vec<RowOp>) {
     apps.commit(ops, None, Instant::now() + PERIOD).await.unwrap().unwrap();
 }
 
-/// Runs a pass, and counts the rows of runs, of their expiry, and the dead letters.
+/// Runs a pass, then counts the run rows, expiry rows and dead letters.
 async fn rows_after_pass(apps: &Apps) -> Vec<u64> {
     apps.delete_expired(apps.0.cell.led_slices()[0]).await.unwrap();
     let mut counts = Vec::new();
@@ -76,7 +76,7 @@ async fn rows_after_pass(apps: &Apps) -> Vec<u64> {
 async fn a_run_expires_by_age_and_not_by_a_clock_that_jumps() {
     let (dir, day) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(20_000)));
     let mut apps = open(dir.path(), &day).await;
-    // The number of events, and of those that have ended.
+    // Each run's total and finished event counts.
     for (run, events, ended) in [(1, 1, 1), (2, 1500, 1500), (3, 2, 1), (4, 1, 0)] {
         let root = RunPlace::root(RunId::at(run << 32, 7), later(apps.now(), RunPlace::KEPT), 2000);
         let mut ops = root.begin(RunHead { events, ..RunHead::default() }, apps.now()).to_vec();

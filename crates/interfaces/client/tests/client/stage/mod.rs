@@ -1,4 +1,4 @@
-//! Mock peers, in which a function returns the reply to each request.
+//! Mock peers that call a function to produce the reply to each request.
 
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -107,7 +107,7 @@ impl Peer {
         *self.topology.lock().unwrap() = topology.to_owned();
     }
 
-    /// All requests except those for the topology.
+    /// All requests received, except topology requests.
     pub fn rows(&self) -> Vec<Asked> {
         self.asked.lock().unwrap().clone()
     }

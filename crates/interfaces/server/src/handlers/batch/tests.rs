@@ -1,4 +1,4 @@
-//! Tests of which batches are accepted, and of the errors for others.
+//! Tests for batch validation and its error messages.
 
 use super::*;
 use crate::http::problem::Kind;
@@ -89,7 +89,7 @@ fn a_row_stands_in_a_batch_once_under_whatever_name() {
     assert!(detail(twice).starts_with("Multiple rows found for \"fruit:a\"."));
     let aliased = r#"[{"table":"fruit","key":"a","op":"hold"},{"table":"0x1","key":"a","op":"delete"}]"#;
     assert!(detail(aliased).starts_with("Multiple rows found for \"0x1:a\"."));
-    // The repeated row is reported before the unknown table.
+    // The duplicate row is reported before the unknown table.
     let unknown = r#"[{"table":"fruit","key":"a","op":"hold"},{"table":"x","key":"a","op":"hold"}]"#;
     assert!(detail(unknown).starts_with("Bad table ID: x"));
 }

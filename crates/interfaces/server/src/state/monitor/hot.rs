@@ -1,8 +1,9 @@
 //! Hot-key detection by adaptive sampling: estimates the hottest rows and the load of each cohort
 //! from the rows that this server's clients read and write.
 //!
-//! One access in `n` is sampled and counts `n` times. `n` follows the load, so that a window has a
-//! few thousand samples. Any other access costs one atomic load and one step of a random generator.
+//! One in `n` accesses is sampled and given a weight of `n`. `n` adapts to the load, so that each
+//! window holds a few thousand samples. An unsampled access costs one atomic load and one step of a
+//! random number generator.
 
 use skein_api::load::{Load, RowRates, SeenRow, hottest};
 use skein_model::{TableId, locked};
@@ -17,7 +18,7 @@ const SAMPLES_PER_STAGE: u32 = 2048;
 /// At a reduced sampling rate, a row with fewer samples is indistinguishable from uniform load.
 const SAMPLES_MIN: u32 = 3;
 
-/// The samples of the current window. Its rates are still totals.
+/// The samples in the current window. The rate fields hold totals until the window ends.
 #[derive(Default)]
 struct OpenWindow {
     samples: u32,
@@ -34,7 +35,8 @@ pub struct HotRows {
     finished: Mutex<Arc<Load>>,
 }
 
-/// Xorshift. A counter would miss the rows of a client that repeats a pattern.
+/// An xorshift generator. Sampling with a counter could consistently miss rows in a periodic access
+/// pattern.
 fn draw() -> u32 {
     thread_local! {
         static STATE: Cell<u64> = const { Cell::new(0) };
@@ -55,7 +57,7 @@ impl HotRows {
         HotRows { mask: AtomicU32::new(0), open: Mutex::default(), finished: Mutex::default() }
     }
 
-    /// Notes an access. `cohort` is called only for samples.
+    /// Records an access. `cohort` is called only if the access is sampled.
     #[inline]
     pub(crate) fn note(
         &self,
@@ -111,7 +113,7 @@ impl HotRows {
         load
     }
 
-    /// The load of the last finished window.
+    /// The load during the last completed window.
     pub fn last(&self) -> Load {
         Load::clone(&locked(&self.finished))
     }

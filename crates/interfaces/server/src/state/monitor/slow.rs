@@ -1,4 +1,4 @@
-//! The latest slow requests for rows, with the phases in which they spent their time.
+//! The most recent slow row requests, with a per-phase latency breakdown.
 
 use serde::{Deserialize, Serialize};
 use skein_api::load::SeenRow;
@@ -11,12 +11,12 @@ use std::time::Duration;
 /// The maximum number of requests kept.
 pub const SLOW_REQUESTS_MAX: usize = 200;
 
-/// What a slow request was, and why it was slow.
+/// A slow request and the reason that it was slow.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 #[allow(missing_docs)] // `docs/http/monitoring.md` describes the fields.
 pub struct SlowRequest {
-    /// When it ended, in microseconds since 1970.
+    /// When the request finished, in microseconds since the Unix epoch.
     pub time: u64,
     pub host: HostId,
     pub(crate) request_id: String,
@@ -32,7 +32,7 @@ pub struct SlowRequest {
     pub why: String,
 }
 
-/// The time of a request in one phase.
+/// The time that a request spent in one phase.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct SlowPhase {
     name: String,

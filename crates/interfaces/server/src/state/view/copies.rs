@@ -1,4 +1,4 @@
-//! A request's reads and writes of rows that a group replicates between cells.
+//! Reads and writes of rows that are replicated between cells.
 
 use super::View;
 use crate::http::body::Body;
@@ -15,7 +15,7 @@ use skein_model::access::{Action, TableRef};
 use skein_model::{CellId, KeyRange, RowOp, TableId, TxClock};
 use std::collections::BTreeSet;
 
-/// A write that concerns groups, and the copies that it waits for.
+/// A write to replicated rows, and the acknowledgements that it waits for.
 pub struct GeoWrite(Option<AwaitCopies>);
 
 impl View<'_> {
@@ -83,7 +83,7 @@ impl View<'_> {
         self.prepare(is_copied.then_some((table, keys)).as_slice(), headers).await
     }
 
-    /// Each of the `keys` has rows in a group.
+    /// Every entry in `keys` overlaps a replication group.
     async fn prepare(
         &self,
         keys: &[(TableId, KeyRange)],
@@ -97,7 +97,8 @@ impl View<'_> {
         Ok(cell.map_or_else(Vec::new, |cell| vec![cell, vary]))
     }
 
-    /// Checks `Copies` before anything is written. `None` if the write concerns no group.
+    /// Validates `Copies` before anything is written. Returns `None` if the write does not involve
+    /// a replication group.
     #[inline]
     pub fn plan_write(&self, ops: &[RowOp], headers: &RequestHeaders<'_>) -> Answer<Option<Box<GeoWrite>>> {
         let Some(copies) = headers.copies else {
@@ -114,7 +115,8 @@ impl View<'_> {
         Ok(Some(Box::new(GeoWrite(Some(self.replication()?.plan_copies(ops, copies)?)))))
     }
 
-    /// Waits for the copies of the write committed at `time`, and completes its response.
+    /// Waits for the write committed at `time` to be replicated as requested, and completes the
+    /// response.
     pub(crate) async fn finish_write(&self, write: GeoWrite, time: TxClock, response: &mut Response<Body>) {
         add_headers(response, self.describe_write(time));
         if let Some(await_copies) = write.0 {
@@ -133,8 +135,7 @@ impl View<'_> {
         header(CELL, self.state.cell.cell()).into_iter().chain(header(ORIGIN_TX_CLOCK, origin)).collect()
     }
 
-    /// The error for a failed write. If another cell accepts the write, the error identifies that
-    /// cell.
+    /// The error for a failed write. If another cell is the writer, the error identifies that cell.
     #[cold]
     pub(super) fn write_problem(&self, error: RequestError) -> Box<Problem> {
         let RequestError::WrittenElsewhere { group, writer } = &error else { return error.into() };

@@ -13,7 +13,7 @@ impl<'a> View<'a> {
         &self.state.monitor
     }
 
-    /// Counts an access to a row for the hot rows.
+    /// Records a row access for hot row detection.
     pub(super) fn note_access(&self, table: TableId, key: &[u8], writes: bool) {
         self.state.monitor.hot.note(table, key, writes, || Some(self.cohort_of(table, key)?.0));
     }
@@ -23,7 +23,7 @@ impl<'a> View<'a> {
         self.state.cell.monitor().disk_delay()
     }
 
-    /// The metrics in the registry, in the text format of Prometheus.
+    /// Renders the registered metrics in the Prometheus text format.
     pub fn registered_metrics(&self) -> String {
         self.state.cell.monitor().refresh_metrics();
         self.state.refresh_gauges();

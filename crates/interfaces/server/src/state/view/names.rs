@@ -1,5 +1,5 @@
-//! Table identity: a watch, a page link or a condition that began on one table does not continue on
-//! another that has taken its name.
+//! Table identity: prevents a watch, page link or condition from carrying over to a different table
+//! that has taken over the original table's name.
 
 use super::View;
 use crate::http::conditions::TagScope;
@@ -7,7 +7,7 @@ use crate::http::problem::{Answer, Kind, Problem};
 use skein_model::{Expect, TableId, Transaction, TxClock};
 
 impl View<'_> {
-    /// What the ETags of this table's rows refer to.
+    /// The ETag scope for this table's rows.
     pub(crate) fn tag_scope(&self, table: TableId) -> TagScope {
         TagScope { table, taken_over: self.state.catalog.borrow().table_names.taken_over(table) }
     }
@@ -17,7 +17,8 @@ impl View<'_> {
         time != TxClock::ZERO && time < self.tag_scope(table).taken_over
     }
 
-    /// Rejects a read that addresses the table by its name, at or since such a timestamp.
+    /// Rejects a read by table name if its timestamp may have come from an earlier table with the
+    /// same name.
     pub fn check_name_held(&self, table: TableId, time: Option<TxClock>) -> Answer<()> {
         if !time.is_some_and(|time| self.predates_name(table, time)) {
             return Ok(());
@@ -30,8 +31,9 @@ impl View<'_> {
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", since.0))
     }
 
-    /// A condition on such a timestamp holds only if it is that of the row's own version. The
-    /// client has then read this table. An HTTP date stands for a whole second.
+    /// A condition whose timestamp predates the table's name holds only if it exactly matches the
+    /// row's version, which shows that the client read this table. An HTTP date covers a whole
+    /// second.
     pub(super) fn restrict_conditions(&self, transaction: &mut Transaction) {
         for op in &mut transaction.ops {
             let own = op

@@ -31,7 +31,8 @@ impl View<'_> {
                 _ => None,
             });
         for time in of_rows.chain(&mut transaction.condition).filter(|time| self.is_undone(**time)) {
-            // Every row is later than this, as is the horizon, which is used for a missing row.
+            // This timestamp precedes every row version, and also the horizon, which is used for
+            // missing rows.
             *time = TxClock(1);
         }
     }

@@ -1,4 +1,4 @@
-//! Apps across deployments, pauses, restores and rewinds.
+//! Tests of app behaviour across deployments, pauses, restores and rewinds.
 
 use super::*;
 use crate::cell::backups::{self, back_up, ends, path};

@@ -1,4 +1,4 @@
-//! The examples in `examples/apps` run as they are.
+//! Tests that the examples in `examples/apps` run unmodified.
 
 use super::*;
 use crate::support::start::{Process, Starting};

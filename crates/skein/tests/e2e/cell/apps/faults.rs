@@ -1,4 +1,4 @@
-//! Apps while processes are killed, cohorts are divided, and backups are restored.
+//! Tests of apps under process kills, cohort splits and restores from backup.
 
 use super::*;
 use crate::cell::backups::{back_up, path, restored};
@@ -8,11 +8,12 @@ use skein_testkit::assert_latency;
 use std::sync::RwLock;
 use std::time::Instant;
 
-/// How many events [`each_event_counts_once_while_workers_leaders_and_all_peers_are_killed`] has
-/// in flight, in runs of 10,000 at most. `SKEIN_TEST_EVENTS` sets another number.
+/// The number of events that
+/// [`each_event_counts_once_while_workers_leaders_and_all_peers_are_killed`] has in flight, in runs
+/// of at most 10,000. Override with `SKEIN_TEST_EVENTS`.
 const EVENTS: u64 = 600;
 
-/// Sends a call with an ID to any peer, until it has an outcome.
+/// Retries a call with the same ID, on any peer, until its outcome is known.
 fn insist(addrs: &RwLock<Vec<String>>, target: &str, id: u64, data: &str) -> Reply {
     let mut turn = id as usize;
     within(|| {
@@ -37,7 +38,7 @@ fn each_event_counts_once_while_workers_leaders_and_all_peers_are_killed() {
         "db.put(\"seen\", at, (db.get(\"seen\", at) ?? 0) + 1); return db.get(\"seen\", at)",
     );
     upload(&peers[1], "lab", &code.replace("db.emit(\"note\", at)", "db.emit(\"note\", `${db.key}-${at}`)"));
-    // A follower's time is seconds ahead of the wall clock, and its events must not wait for that.
+    // A follower's clock runs seconds ahead of the wall clock, which must not delay its events.
     for peer in &peers {
         let took = |began: Instant| (ok(post(peer, "/lab@fan", json!(1))), began.elapsed()).1;
         assert_latency((0..5).map(|_| took(Instant::now())).min().unwrap(), Duration::from_millis(1500));

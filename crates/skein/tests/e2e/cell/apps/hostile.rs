@@ -1,4 +1,4 @@
-//! Code and workers that misbehave harm only their own calls.
+//! Tests that misbehaving app code and workers affect only their own calls.
 
 use super::*;
 use skein_testkit::assert_latency;

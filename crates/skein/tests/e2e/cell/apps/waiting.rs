@@ -1,4 +1,4 @@
-//! Events that wait: for their time, for code, for a leader, or for space on the disk.
+//! Tests of events that are waiting for their scheduled time, app code, a leader or disk space.
 
 use super::*;
 use crate::cell::tables::take_leader;
@@ -9,7 +9,7 @@ use skein_testkit::{assert_latency, or_skip};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// A number that the environment may raise, for a long run.
+/// Reads a test parameter that an environment variable can raise for longer runs.
 fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |it| it.parse().unwrap())
 }
@@ -64,7 +64,7 @@ fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
             (peers[0].ask("POST", "/q@postpone", &[("Transaction-ID", &id)], "0").status == 204).then_some(())
         });
     }
-    // Elections take a random time.
+    // Election times are randomised.
     let mut delay = Duration::MAX;
     for _ in 0..3 {
         let with = measure(&mut peers);
@@ -75,7 +75,8 @@ fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
         }
     }
     assert_latency(delay, Duration::from_secs(2));
-    // The number is approximate: an event that runs while a new leader counts may be subtracted.
+    // The count is approximate: an event that runs while a new leader is recounting may be
+    // subtracted.
     let waiting = || peers[0].get("/q@").json()["handlers"]["job"]["waiting"].as_u64();
     within(|| (waiting()?.abs_diff(events) <= 10).then_some(()));
 }
@@ -148,7 +149,7 @@ fn a_sleep_ends_by_the_wall_clock_after_a_restart_and_one_tick_makes_up_for_a_ga
     assert_eq!(ok(peer.get("/t/nap")), "asleep");
     clock.set("+60m");
     becomes(&peer, "/t/nap", json!("awake"));
-    // Each of the three gaps adds one tick, and perhaps a part of a second.
+    // Each of the three gaps adds one tick, and possibly a fraction of a second.
     assert!(count(&peer, "ticks") <= began.elapsed().as_secs() + 7);
 }
 
@@ -208,7 +209,7 @@ fn a_tick_that_runs_while_the_clock_is_set_back_has_successors() {
     });
 }
 
-/// `SKEIN_TEST_SECONDS` sets its duration.
+/// `SKEIN_TEST_SECONDS` sets the test duration.
 #[test]
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn no_tick_comes_twice_while_leaders_are_killed() {

@@ -32,7 +32,7 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writ
     std::fs::write(&dump, "orders/a%20b\norders/none\n").unwrap();
     let text = ended(0, &world.group("osl", &["repair", "shop", "--keys", &dump]));
     assert!(text.contains("1 repaired") && text.contains("orders/none  unknown"), "{text}");
-    // A repair has made its first step when its command and its server are killed.
+    // Both the command and the server are killed after the first step of a repair.
     let first = r#"{"with": "ams", "deep": true, "limit": 1}"#;
     let step = http(&world.server("osl").admin, "POST", "/admin/groups/shop/repair", &[], first);
     let step: Value = serde_json::from_str(&step.body).unwrap();

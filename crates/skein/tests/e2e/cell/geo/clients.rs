@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// A client of these cells that fails over after this many seconds.
+/// Connects to the named cells, with a failover timeout in seconds.
 fn connect(runtime: &Runtime, world: &World, names: [&str; 2], patience: u64) -> GroupClient {
     let mut config = Config::cells(names.map(|name| (name, [world.server(name).url()])));
     config.switch_reads_after = Duration::from_secs(patience);
@@ -23,7 +23,7 @@ fn is_behind<T>(result: &Result<T, Error>) -> bool {
     matches!(result, Err(Error::Refused(refused)) if refused.kind == "behind")
 }
 
-/// Adds one to a row in a transaction.
+/// Increments a row in a transaction.
 async fn count(client: &GroupClient, table: &Table, key: &str) -> Result<u64, Error> {
     let body = |tx: skein_client::Transaction| async move {
         let number = tx.get(table, key).await?.json::<u64>()?.unwrap_or(0) + 1;
@@ -80,7 +80,7 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
         latest.is_ok_and(|it| it.missing.is_empty() && it.newest.origin == last.written.origin)
     });
 
-    // Each run of a transaction happens once, or is reported as unknown.
+    // Each transaction is either applied exactly once or reported as having an unknown outcome.
     let (stops, done, unknown) =
         (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let load = runtime.spawn({

@@ -1,4 +1,4 @@
-//! The commands of `skein group`, and the requests behind them.
+//! Tests of the `skein group` subcommands and the underlying HTTP requests.
 
 use super::world::{World, ended, eventually};
 use crate::support::{get, http, put, run};

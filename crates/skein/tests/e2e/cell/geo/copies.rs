@@ -55,7 +55,7 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
         again.header("copies").unwrap() == "ams=written, nyc=written, osl=unreachable"
     });
 
-    // A row in no group has the writes of its own cell, and never gets those of another.
+    // A row outside any replication group sees local writes, but never writes from another cell.
     for path in ["/notes/b", "/notes"] {
         let after = |cell: &str| http(cell, "GET", path, &[("After", &origin)], "");
         assert_eq!(problem(&after(&nyc)), is(409, "in-group"));

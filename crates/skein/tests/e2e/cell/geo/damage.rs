@@ -1,4 +1,4 @@
-//! Damages the directory of a stopped server in a way that no link notices.
+//! Corrupts a stopped server's data directory in ways that replication links do not detect.
 
 use skein_cell::{Cell, CellOptions, TxOutcome};
 use skein_model::{Origin, RowOp, TableId, Transaction, TxClock, WriteOp};
@@ -7,7 +7,7 @@ use std::ops::Bound::Unbounded;
 use std::path::Path;
 use std::time::Duration;
 
-/// Removes these rows of table 1.
+/// Removes the given rows from table 1.
 pub fn lose_rows(dir: &Path, keys: &[&str]) {
     let identity = std::fs::read_to_string(dir.join("skein.id")).unwrap();
     let id = |name| identity.lines().find_map(|line| line.strip_prefix(name)).unwrap();
@@ -39,8 +39,8 @@ pub fn lose_rows(dir: &Path, keys: &[&str]) {
     });
 }
 
-/// Removes a row of table 1 from the store that has it, in a way that Raft does not notice. The
-/// store is written anew, because a further write would need a position in the log.
+/// Removes a row in table 1 directly from its store, bypassing Raft. The store is rebuilt, because
+/// an additional write would need a log position.
 pub fn lose_row_of_replica(dir: &Path, key: &str) {
     let lost = [&1u64.to_be_bytes(), key.as_bytes()].concat();
     let within =

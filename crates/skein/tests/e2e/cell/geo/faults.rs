@@ -1,4 +1,4 @@
-//! Groups whose cells are cut off, killed, restored or full.
+//! Tests of replication groups whose cells are partitioned, killed, restored or out of disk space.
 
 use super::commands::has;
 use super::world::{SCHEMA, Stop, World, ended, eventually};
@@ -117,7 +117,8 @@ fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
     let world = World::start(&["ams", "osl"]);
     world.join();
     let (names, stop, written) = (["ams", "osl"], AtomicBool::new(false), [0, 0].map(AtomicUsize::new));
-    // Both clients increment one counter. Two writers at once would repeat a number.
+    // Both clients increment the same counter. Two concurrent writers would produce a duplicate
+    // value.
     let increment = |cell: usize| {
         let mut numbers = Vec::new();
         while !stop.load(Ordering::Relaxed) {
@@ -169,7 +170,8 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
     world.cut("ams");
     // Only the history that ams has not received is kept for it.
     let unseen = (delete(osl, "/carts/deleted") - 1).to_string();
-    // Space is short when less than a quarter of the stores is free beyond the reserve.
+    // Disk space is low when the free space above the reserve is less than a quarter of the stores'
+    // size.
     for key in 0..60 {
         let noise = |at| format!("{:x}", BuildHasherDefault::<DefaultHasher>::new().hash_one((key, at)));
         put(

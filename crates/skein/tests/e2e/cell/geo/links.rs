@@ -1,4 +1,4 @@
-//! The links between processes: credentials, TLS, and addresses that do not work.
+//! Tests of replication links between processes: credentials, TLS and bad addresses.
 
 use super::commands::has;
 use super::world::{World, ended, eventually, stub};
@@ -7,7 +7,8 @@ use crate::support::{get, http, put, run, skein};
 use serde_json::json;
 use std::net::TcpListener;
 
-/// Waits until the link into osl waits for this reason, and checks that no row has arrived.
+/// Waits until the link to osl is blocked for the given reason, and checks that no rows have
+/// arrived.
 fn is_refused(world: &World, why: &str) {
     eventually(&format!("the link waits with {why:?}"), || {
         ended(0, &world.group("osl", &["status", "shop"])).contains(why)

@@ -1,4 +1,4 @@
-//! A cell of three peers in a group.
+//! Tests of a three-peer cell in a replication group.
 
 use super::commands::has;
 use super::damage::lose_row_of_replica;
@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Starts a peer with its addresses for clients, operators and peers.
+/// Starts a peer with the given data, admin and peer addresses.
 fn start(ground: &Ground, host: &'static str, hail: Option<&Peer>, [data, admin, peer]: [&str; 3]) -> Peer {
     ground.start_with(host, hail, &["--http-addr", data, "--admin-addr", admin, "--peer-addr", peer])
 }
 
-/// Ends a peer in some way, and starts it again at the same addresses.
+/// Stops a peer using the given method, and restarts it at the same addresses.
 fn restart(ground: &Ground, peers: &mut Vec<Peer>, position: usize, end: impl FnOnce(Server)) {
     let Peer { host, server } = peers.remove(position);
     let addrs = [&server.http, &server.admin, &server.peer].map(String::clone);
@@ -30,7 +30,7 @@ fn applied(peer: &Peer) -> u64 {
     line.map_or(0, |line| line.rsplit(' ').next().unwrap().parse().unwrap())
 }
 
-/// The keys and values that a scan of the orders finds.
+/// Scans the orders table and returns its keys and values.
 fn scan(server: &Server, query: &str) -> Vec<(Value, Value)> {
     let answer = within(|| Some(get(&server.http, &format!("/orders{query}"))).filter(|it| it.status == 200));
     let rows: Vec<Value> = serde_json::from_str(&answer.body).unwrap();
@@ -69,7 +69,7 @@ fn kills_of_the_peer_that_runs_the_link_repeat_no_version_and_a_check_finds_a_da
         let writer = scope.spawn(|| (0..).take_while(|_| !stop.load(Ordering::Relaxed)).map(write).count());
         let (stop, mut seen) = (Stop(&stop), 0);
         for _ in 0..kills {
-            // The link has just begun to apply what was written while no peer ran it.
+            // The link has just started applying the backlog that built up while it was down.
             let before: Vec<u64> = peers.iter().map(applied).collect();
             let runner = within(|| (0..3).find(|at| before[*at] < applied(&peers[*at])));
             restart(&ground, &mut peers, runner, Server::kill);

@@ -1,5 +1,5 @@
-//! The cells of the group `shop`, each one a process. The first one writes the orders, and all
-//! write the carts. Links go through relays, so that a test can cut them.
+//! A test fixture for the replication group `shop`, with one process per cell. Only the first cell
+//! writes orders, but all cells write carts. Links go through relays, so that tests can cut them.
 #![allow(dead_code, reason = "each test uses its own part")]
 
 use crate::support::start::own_loopback;
@@ -25,7 +25,7 @@ pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// The output of a command that must exit with this code.
+/// Asserts that a command exited with `code`, and returns its output.
 pub fn ended(code: i32, output: &Output) -> String {
     assert_eq!(output.status.code(), Some(code), "{}", said(output));
     said(output)
@@ -66,12 +66,12 @@ pub struct World {
 }
 
 impl World {
-    /// Starts cells with the tables, which are in no group yet.
+    /// Starts the cells and creates their tables, without forming a group yet.
     pub fn start(names: &[&str]) -> World {
         World::start_in(tempfile::tempdir().unwrap(), names, &[])
     }
 
-    /// The data directories have the names of the cells.
+    /// Each data directory is named after its cell.
     pub fn start_in(root: tempfile::TempDir, names: &[&str], flags: &[&str]) -> World {
         let mut world = World {
             members: Vec::new(),
@@ -108,12 +108,12 @@ impl World {
         self.members[self.position(name)].server.as_ref().unwrap()
     }
 
-    /// The data directory of a cell, or another path of the test.
+    /// The path of a cell's data directory or of another test file.
     pub fn dir(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
 
-    /// The document of the group. Its addresses are those of the servers.
+    /// The group document, using the servers' direct addresses.
     pub fn document(&self) -> Value {
         let member = |it: &Member| {
             (it.name.clone(), json!({"cell": it.id, "at": [format!("http://{}", it.addrs[0])]}))
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// Runs `skein group` with the admin port of a cell.
+    /// Runs `skein group` against a cell's admin port.
     pub fn group(&self, name: &str, words: &[&str]) -> Output {
         run(&[&["group"], words, &["--admin-url", &self.server(name).admin_url()]].concat())
     }
@@ -176,7 +176,7 @@ impl World {
         serde_json::from_str(&get(&self.server(name).admin, "/admin/groups/shop/status").body).unwrap()
     }
 
-    /// From now on no link reaches or leaves the cell. Clients still reach it.
+    /// Cuts all replication links to and from the cell. Clients can still reach it.
     pub fn cut(&self, name: &str) {
         let mut network = self.network.lock().unwrap();
         network.cut.insert(name.to_owned());
@@ -194,12 +194,12 @@ impl World {
         self.members[position].server.take().unwrap().kill();
     }
 
-    /// Starts a cell again at the same addresses. Kills it first if it runs.
+    /// Restarts a cell at the same addresses, killing it first if it is running.
     pub fn restart(&mut self, name: &str) {
         self.restart_with(name, &[]);
     }
 
-    /// As [`World::restart`], with more flags. The directory may hold another cell now.
+    /// Like [`World::restart`], but with extra flags. The directory may now hold a different cell.
     pub fn restart_with(&mut self, name: &str, more: &[&str]) {
         let (position, dir) = (self.position(name), self.dir(name));
         let member = &mut self.members[position];
@@ -234,12 +234,12 @@ impl World {
 impl Drop for World {
     fn drop(&mut self) {
         self.network.lock().unwrap().is_over = true;
-        // A connection wakes each relay up.
+        // Connect to each relay to wake it up.
         self.relays.values().for_each(|relay| drop(TcpStream::connect(relay)));
     }
 }
 
-/// Starts a relay that leads to the data port of `to`, and returns its address.
+/// Starts a relay that forwards to the data port of `to`, and returns its address.
 fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
@@ -254,7 +254,7 @@ fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> S
                 continue;
             }
             let Ok(far) = TcpStream::connect(&target) else { continue };
-            // Sockets that are shut down have no peer any more.
+            // A socket that has been shut down no longer has a peer address.
             network.open.retain(|(.., socket)| socket.peer_addr().is_ok());
             for (source, sink) in [(&near, &far), (&far, &near)] {
                 let _ = sink.set_nodelay(true);

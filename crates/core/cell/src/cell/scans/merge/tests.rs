@@ -43,7 +43,7 @@ impl RowSource for Fixed {
             if turn.is_multiple_of(it.fails) {
                 return Err(RequestError::Unreachable { detail: "no leader".into() });
             }
-            // Sometimes an empty chunk with a successor, as after a range of tombstones.
+            // Occasionally return an empty non-final chunk, as happens after a run of tombstones.
             if turn.is_multiple_of(3) {
                 return Ok((Vec::new(), Some(from)));
             }

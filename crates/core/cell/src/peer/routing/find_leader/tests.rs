@@ -75,7 +75,7 @@ async fn a_pause_ends_when_the_replica_here_hears_of_a_leader() {
     let after = |millis| started + Duration::from_millis(millis);
     let hear = async {
         tokio::time::sleep_until(after(400)).await;
-        // The start of an election is no reason to ask.
+        // The start of an election does not trigger a retry.
         sender.send_replace(Role { term: 2, ..Role::default() });
         tokio::time::sleep_until(after(703)).await;
         let leader = Some(skein_raft::ReplicaAddr { host: HostId(3), ..Default::default() });
@@ -103,7 +103,7 @@ async fn two_hosts_that_name_each_other_do_not_keep_it_spinning() {
     let leaders = Leaders::new(1);
     let reply = |host: HostId, _| Attempt::Elsewhere(Some(HostId(3 - host.0.min(2))));
     let (answer, asked) = run(&leaders, request(Some(&id()), 1), reply).await;
-    // Nothing was done, so the outcome is not unknown.
+    // The request was never executed, so this is a definite failure.
     assert!(matches!(answer, Err(RequestError::Unreachable { .. })), "{answer:?}");
     assert!(asked.len() < 200, "{}", asked.len());
 }
@@ -172,7 +172,7 @@ async fn nobody_is_asked_after_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn whoever_needs_longer_than_the_first_patience_is_given_longer_the_next_time() {
     let leaders = Leaders::new(1);
-    // Requests between peers notice their timeout themselves.
+    // Peer requests enforce their own timeouts.
     let answer = leaders.ask(request(None, 20), |_, until| async move {
         let needed = Instant::now() + Duration::from_secs(4);
         tokio::time::sleep_until(needed.min(until)).await;

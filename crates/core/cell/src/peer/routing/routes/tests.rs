@@ -8,7 +8,7 @@ fn targets(cohorts: &[u64]) -> Vec<Placed> {
     cohorts.iter().map(|host| Placed::Settled { hosts: [HostId(*host)].into() }).collect()
 }
 
-/// A resharding from two cohorts to four, of which these slices have moved.
+/// The routes during a resharding from two cohorts to four, after the `opened` slices have moved.
 fn routes(opened: &[u32]) -> Routes {
     let (mut content, mut index) = (Content::default(), 0);
     let mut apply = |command| {

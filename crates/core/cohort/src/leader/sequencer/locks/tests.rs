@@ -120,7 +120,7 @@ fn what_was_committed_before_it_was_prepared_here_is_not_written_a_second_time()
     let mut b = Bench::new();
     let time = prepared(&b.begin(1, 1, None, vec![op("a", WriteOp::Delete)]));
     // According to the anchor, the transaction committed long ago. This cohort received the rows
-    // later and did not know it.
+    // later and was unaware of the commit.
     let commit = TxClock(time.0 - 5000);
     let settled = b.ask(1, 0, TxRequest::Settle { attempt: 1, commit: Some(commit) });
     assert_eq!(standing(settled), TxState::Decided(Outcome::Committed(commit)));
@@ -222,7 +222,7 @@ fn what_is_proposed_about_one_that_waits_is_not_forgotten() {
     let mut b = Bench::new();
     let waits = tx(1, vec![update("a")]);
     let mut observed = seen(1);
-    // There are two copies of a request. The first is done, and the second must still find its
+    // The request is duplicated. The first copy has completed, and the second must still find the
     // outcome.
     b.sequencer.await_turn(&waits.id);
     b.sequencer.await_turn(&waits.id);

@@ -46,7 +46,7 @@ impl Bench {
         self.0.change_ownership(|_| (), &command)
     }
 
-    /// Puts a step into an entry of its own.
+    /// Proposes a step in a separate entry.
     fn step(&mut self, step: OwnershipStep) -> Verdict {
         let verdict = self.change(OwnershipCommand::Step { step, records: Vec::new() });
         self.entry();

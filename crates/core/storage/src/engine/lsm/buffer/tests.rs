@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// The expected contents of a buffer: all writes of each key.
+/// The expected contents of a buffer: every write to each key.
 type Model = BTreeMap<Vec<u8>, Vec<(SeqNo, Option<Bytes>)>>;
 
 fn newest(writes: &[(SeqNo, Option<Bytes>)], below: SeqNo) -> Option<Option<Bytes>> {
@@ -40,7 +40,7 @@ fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Writes random batches with this many entries each.
+    /// Writes random batches of the given size.
     Write {
         batches: u64,
         entries: usize,
@@ -154,7 +154,7 @@ fn runs_stay_few_however_often_somebody_reads() {
 fn the_last_of_several_entries_of_a_key_in_one_batch_wins() {
     for is_indexed in [false, true] {
         let buffer = Buffer::new(is_indexed);
-        // Once within the tail, once across chunks.
+        // Overwrite a key within the tail first, then across chunks.
         buffer.append(vec![put(1, 1), put(1, 2), (put(2, 0).0, None)], 1);
         buffer.append((0..CHUNK as u64 * 3).map(|n| put(7, n)).collect(), 2);
         let value = |n: u64| Some(Some(Bytes::copy_from_slice(&n.to_be_bytes())));

@@ -40,8 +40,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Opens the store and reads all of it, twice. Every read must return the correct result, or an
-/// error that names `file` or its tree. In any case a check of all files names the file.
+/// Opens the store and reads all of it twice. Every read must return either the correct result or
+/// an error that names `file` or its tree. A full verification must always report the file.
 fn right_or_refused(dir: &Path, file: &Path, expected: &[Entries; 4], what: &str) {
     let names_it = |error: EngineError| match error {
         EngineError::Damaged { what: blamed, .. } => {

@@ -1,4 +1,4 @@
-//! Compares the engine on disk with the one in memory after random steps.
+//! Model-based test that compares the on-disk and in-memory engines after random operations.
 
 use super::*;
 use crate::engine::MemEngine;
@@ -13,7 +13,7 @@ enum Step {
         seed: u64,
     },
     Checkpoint,
-    /// A checkpoint that fails at this keyspace, after it has flushed those before.
+    /// A checkpoint that fails at this keyspace, after flushing the preceding keyspaces.
     FailedCheckpoint(Keyspace),
     Compact(Keyspace),
     /// Takes a view of both engines. The views are compared after every later step.
@@ -122,7 +122,7 @@ proptest! {
                         half_flushed = false;
                         prop_assert_eq!(disk.checkpoint().unwrap(), memory.checkpoint().unwrap());
                     } else if half_flushed {
-                        // The first keyspaces are ahead, so the log would have to be applied again.
+                        // The earlier keyspaces are ahead, so the log would need to be replayed.
                         continue;
                     }
                     views.clear();

@@ -6,19 +6,22 @@
 //! this.
 
 use bytes::Bytes;
-use lsm_tree::{CompressionType, Slice};
+use lsm_tree::Slice;
 
 /// For smaller values, index partitioning bounds memory usage.
 const COMPRESSED_FROM: usize = 16 << 10;
 /// The suffix of a compressed value. A value that happens to end with these bytes is always
 /// compressed.
-const SUFFIX: &[u8; 16] = b"\xF5\x9E\xC1\x07skein-lz4\xB3\xFA\xC0";
+const SUFFIX: &[u8; 16] = b"\xF5\x9E\xC1\x07skein-zst\xB3\xFA\xC0";
 
 /// Encodes a value for storage in a table.
 pub(super) fn encode(value: Bytes) -> Slice {
     let is_ambiguous = value.ends_with(SUFFIX);
     if is_ambiguous || COMPRESSED_FROM <= value.len() {
-        let compressed = lz4_flex::compress_prepend_size(&value);
+        // A negative level trades compression ratio for speed.
+        let Ok(compressed) = zstd::bulk::compress(&value, -1) else {
+            unreachable!("the level is valid, and the output buffer fits any input")
+        };
         if is_ambiguous || compressed.len() <= value.len() / 2 {
             return [&compressed[..], SUFFIX].concat().into();
         }
@@ -30,8 +33,9 @@ pub(super) fn encode(value: Bytes) -> Slice {
 #[inline]
 pub(super) fn decode(stored: Slice) -> lsm_tree::Result<Bytes> {
     let Some(compressed) = stored.strip_suffix(SUFFIX) else { return Ok(stored.into()) };
-    let value = lz4_flex::decompress_size_prepended(compressed);
-    value.map(Bytes::from).map_err(|_| lsm_tree::Error::Decompress(CompressionType::Lz4))
+    let size = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten();
+    let size = size.ok_or_else(|| std::io::Error::from(std::io::ErrorKind::InvalidData))?;
+    Ok(zstd::bulk::decompress(compressed, size as usize)?.into())
 }
 
 #[cfg(test)]

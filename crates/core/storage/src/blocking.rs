@@ -68,9 +68,11 @@ fn is_alone() -> bool {
 }
 
 fn on_thread_of_its_own<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    if is_alone() {
-        return Ok(work());
-    }
+    if is_alone() { Ok(work()) } else { at_low_priority(urgency, work) }
+}
+
+/// Runs `work` on a new thread with a lower priority, and waits for it.
+pub(crate) fn at_low_priority<T: Send>(urgency: Urgency, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     let work = || {
         throttle(urgency);
         work()

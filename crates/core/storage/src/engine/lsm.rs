@@ -56,6 +56,8 @@ use view::LsmView;
 /// compaction completes.
 const ROUNDS_MAX: u32 = 25;
 const ROUND: Duration = Duration::from_millis(200);
+/// The maximum delay of a write while level 0 is too wide. It is well below request timeouts.
+const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 /// The number of runs at which writes stall, as counted by [`LsmShared::note_runs`].
 const L0_RUNS_MAX: u64 = 24;
@@ -138,6 +140,8 @@ struct LsmShared {
     unflushed: AtomicU64,
     /// The highest number of sorted runs in level 0 of any tree.
     l0_runs: AtomicU64,
+    /// Whether merging level 0 of some tree would take too much memory.
+    is_too_wide: AtomicBool,
     rule: Arc<RuleSlot>,
     stalled: AtomicBool,
     /// An async task has waited for space as long as allowed, so the next write does not wait
@@ -288,6 +292,7 @@ impl LsmShared {
             active: AtomicU64::new(0),
             unflushed: AtomicU64::new(0),
             l0_runs: AtomicU64::new(0),
+            is_too_wide: AtomicBool::new(false),
             rule,
             stalled: AtomicBool::new(false),
             waited: AtomicBool::new(false),
@@ -463,6 +468,15 @@ impl LsmShared {
     /// Like [`LsmShared::wait_for_room`], for async tasks. The next write does not wait again; it
     /// returns the error, if there is one.
     async fn room(self: Arc<Self>) {
+        let narrowed = async {
+            while let progress = self.core.progressed()
+                && self.is_too_wide.load(Ordering::Relaxed)
+                && lock(&self.unmerged).iter().all(Option::is_none)
+            {
+                progress.await;
+            }
+        };
+        let _ = tokio::time::timeout(THROTTLE_MAX, narrowed).await;
         for _ in 0..ROUNDS_MAX {
             // Created before the check, so that later progress is not missed.
             let progress = self.core.progressed();
@@ -570,7 +584,8 @@ impl Engine for LsmEngine {
     }
 
     fn room(&self) -> Option<Wait> {
-        self.shared.is_behind().then(|| Box::pin(self.shared.clone().room()) as Wait)
+        let waits = self.shared.is_behind() || self.shared.is_too_wide.load(Ordering::Relaxed);
+        waits.then(|| Box::pin(self.shared.clone().room()) as Wait)
     }
 
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError> {

@@ -1,8 +1,8 @@
 //! Background jobs run by the thread pool: checkpoints (memtable flushes) and compactions.
 
 use super::pool::Core;
-use super::{L0_RUNS_MAX, LsmShared, checkpoint, lock};
-use crate::blocking::{Urgency, throttle};
+use super::{LsmShared, checkpoint, lock};
+use crate::blocking::{Urgency, at_low_priority};
 use crate::disk::shown;
 use crate::engine::{EngineStats, Keyspace};
 use lsm_tree::compaction::Leveled;
@@ -71,8 +71,6 @@ pub(super) fn compactions_of_history(core: &Core) {
 }
 
 fn compact(core: &Core, of_these: impl Fn(Keyspace) -> bool) {
-    // If compactions fall behind at this priority, writers are slowed down.
-    throttle(Urgency::Whenever);
     while let Some((shared, keyspace)) = core.next_compaction(&of_these) {
         let mut retry = None;
         match compact_until_in_shape(&shared, keyspace) {
@@ -130,14 +128,18 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
         if shared.is_closing() || shared.rewritten[keyspace.slot()].load(Ordering::Acquire) != 0 {
             return Ok(());
         }
-        let is_wide = L0_RUNS_MAX / 2 <= shared.runs_by_memory(keyspace);
+        let is_wide = shared.merge_bytes_max() / 2 <= shared.merge_bytes(keyspace);
         let threshold = if is_wide { tree.l0_run_count().clamp(1, l0_runs.into()) as u8 } else { l0_runs };
         let strategy = Leveled::default().with_l0_threshold(threshold).with_table_target_size(table_bytes);
         let before = tree.current_version().id();
-        let done = {
+        let compact = || {
             let _under_way = shared.begin_compaction();
             tree.compact(Arc::new(strategy), shared.watermark())
         };
+        // With large blocks, writers are throttled after a few flushes, so compactions are urgent.
+        let is_large = |table: &Table| shared.merge_bytes_max() / 16 <= block_bytes(table);
+        let is_urgent = is_wide || tree.current_version().iter_tables().any(is_large);
+        let done = if is_urgent { compact() } else { at_low_priority(Urgency::Whenever, compact)? };
         shared.images[keyspace.slot()].follow(tree, &[]);
         shared.see_tables(keyspace);
         done?;
@@ -159,23 +161,28 @@ impl LsmShared {
             (Keyspace::Past, runs) => runs / 6,
             (Keyspace::Head | Keyspace::Tx | Keyspace::Meta, runs) => runs,
         });
-        let by_memory = Keyspace::ALL.map(|keyspace| self.runs_by_memory(keyspace));
-        let most = runs.map(|runs| runs as u64).into_iter().chain(by_memory).max();
-        self.l0_runs.store(most.unwrap_or(0), Ordering::Relaxed);
+        self.l0_runs.store(runs.into_iter().max().unwrap_or(0) as u64, Ordering::Relaxed);
+        let is_too_wide = Keyspace::ALL.into_iter().any(|it| self.merge_bytes_max() <= self.merge_bytes(it));
+        self.is_too_wide.store(is_too_wide, Ordering::Relaxed);
     }
 
-    /// Weights level-0 runs by memory usage. A merge or range read holds one block per run, and
-    /// block size grows with value size. Blocks that add up to the write buffer size count as
-    /// [`L0_RUNS_MAX`] runs.
-    fn runs_by_memory(&self, keyspace: Keyspace) -> u64 {
+    /// The memory needed to merge level 0. A compaction or range read holds one block per run, and
+    /// block size grows with value size.
+    fn merge_bytes(&self, keyspace: Keyspace) -> u64 {
         let version = self.tree(keyspace).current_version();
-        if version.l0().run_count() < 2 {
-            return 0;
-        }
-        let block = |table: &Table| table.metadata.file_size / table.metadata.data_block_count.max(1);
-        let bytes: u64 = version.l0().iter().filter_map(|run| run.iter().map(block).max()).sum();
-        L0_RUNS_MAX * bytes / self.core.write_buffer_full().max(2 * TABLE_BYTES_MIN)
+        let blocks = version.l0().iter().filter_map(|run| run.iter().map(block_bytes).max());
+        if version.l0().run_count() < 2 { 0 } else { blocks.sum() }
     }
+
+    /// Writers are throttled at this many [`LsmShared::merge_bytes`].
+    fn merge_bytes_max(&self) -> u64 {
+        self.core.write_buffer_full().max(2 * TABLE_BYTES_MIN)
+    }
+}
+
+/// The average block size of a table.
+fn block_bytes(table: &Table) -> u64 {
+    table.metadata.file_size / table.metadata.data_block_count.max(1)
 }
 
 /// Updates the metrics.

@@ -116,7 +116,7 @@ impl GeoLink<'_> {
                 cleans,
                 is_anti_entropy: !is_needed || recovers,
                 recovers,
-own_marks: have.marks.clone(),
+                own_marks: have.marks.clone(),
                 next: Some(range.share.keys.start.clone()),
                 ..RangeSync::default()
             },

@@ -4,7 +4,7 @@ use crate::cell::tables::take_leader;
 use crate::support::peers::{Ground, Peer, replicate};
 use crate::support::shared::{etag, written};
 use crate::support::wire::ask;
-use crate::support::{Server, run, said, skein, within, without_settings};
+use crate::support::{Server, remove_in_use, run, said, skein, within, without_settings};
 use serde_json::{Value, json};
 use skein_testkit::has_programs;
 use std::path::{Path, PathBuf};
@@ -299,9 +299,12 @@ fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target(
     within(|| (Some(time) <= status(&cell)["restorable"].as_u64()).then_some(()));
     copy.put("/table/0x2?key=a", "2");
     within(|| copy.command(&["status"]).contains("did not write").then_some(()));
-    std::fs::remove_dir_all(&target).unwrap();
-    cell.put("/table/0x2?key=a", "3");
-    within(|| cell.command(&["status"]).contains("the directory is gone").then_some(()));
+    within(|| {
+        // A file that the server is already writing can recreate the directory.
+        remove_in_use(Path::new(&target));
+        cell.put("/table/0x2?key=a", "3");
+        cell.command(&["status"]).contains("the directory is gone").then_some(())
+    });
 }
 
 #[test]

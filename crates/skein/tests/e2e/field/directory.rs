@@ -2,7 +2,7 @@
 
 use crate::support::start::{Starting, try_start};
 use crate::support::wire::{Connection, head};
-use crate::support::{Server, get, put, run, said, skein, within, without_settings};
+use crate::support::{Server, get, put, remove_in_use, run, said, skein, within, without_settings};
 use skein_testkit::assert_latency;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -109,7 +109,7 @@ fn a_new_directory_in_the_place_of_a_removed_one_is_not_touched_by_the_old_serve
 fn a_server_stops_when_its_directory_is_not_its_own_any_more() {
     type Act = fn(&Path);
     let acts: [(&str, Act); 10] = [
-        ("removed", |dir| fs::remove_dir_all(dir).unwrap()),
+        ("removed", remove_in_use),
         ("moved away", |dir| fs::rename(dir, dir.with_extension("old")).unwrap()),
         ("replaced by an empty directory", |dir| {
             fs::rename(dir, dir.with_extension("old")).unwrap();
@@ -121,8 +121,7 @@ fn a_server_stops_when_its_directory_is_not_its_own_any_more() {
         }),
         ("emptied", |dir| {
             for entry in fs::read_dir(dir).unwrap() {
-                let path = entry.unwrap().path();
-                if path.is_dir() { fs::remove_dir_all(path).unwrap() } else { fs::remove_file(path).unwrap() }
+                remove_in_use(&entry.unwrap().path());
             }
         }),
         ("skein.id of another directory", |dir| {
@@ -138,7 +137,7 @@ fn a_server_stops_when_its_directory_is_not_its_own_any_more() {
                 }
             }
         }),
-        ("the rows removed", |dir| fs::remove_dir_all(dir.join("cohorts")).unwrap()),
+        ("the rows removed", |dir| remove_in_use(&dir.join("cohorts"))),
         ("the log's control file removed", |dir| fs::remove_file(dir.join("log/log.control")).unwrap()),
         ("an older copy put over it", |dir| {
             let backup = dir.with_extension("backup");

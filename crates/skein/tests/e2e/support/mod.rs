@@ -264,3 +264,13 @@ pub fn put(addr: &str, path: &str, value: &str) -> u64 {
     assert_eq!(answer.status, 200, "{answer:?}");
     answer.header("value-txclock").unwrap().parse().unwrap()
 }
+
+/// Removes a file or a directory, if it exists, while a running server may be changing it.
+pub fn remove_in_use(path: &Path) {
+    use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
+    within(|| match if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) } {
+        Err(error) if error.kind() == DirectoryNotEmpty => None,
+        Err(error) if error.kind() != NotFound => panic!("cannot remove {}: {error}", path.display()),
+        _ => Some(()),
+    });
+}

@@ -199,7 +199,7 @@ impl GeoLink<'_> {
                 own.map(|it| it.time).filter(|it| indexed.contains(it)).fold(seen.last_write, TxClock::max);
             ops.extend(progress.edit(group, &|_, it| it.seen = seen));
         }
-        if ops.is_empty() { Ok(()) } else { self.cell.commit(ops).await.map(drop) }
+        self.cell.commit_if_any(ops).await
     }
 
     /// Saves the full sync's progress row in the same transaction as `ops`.

@@ -31,7 +31,7 @@ impl Geo {
         deadline: Instant,
     ) -> Result<Latest, GeoError> {
         let names: Vec<String> = self.group(name)?.document.cells.keys().cloned().collect();
-        let found = join_all(names.iter().map(|cell| self.version_in(name, cell, &row, deadline))).await;
+        let mut found = join_all(names.iter().map(|cell| self.version_in(name, cell, &row, deadline))).await;
         let group = self.group(name)?;
         let position = group.position(row.0, &row.1).ok_or(GeoError::Changed)?;
         let spans = group.ranges[position].divergent_spans();
@@ -45,13 +45,16 @@ impl Geo {
         let mut newest = valid().filter_map(|(version, _)| version.clone()).max_by_key(rank);
         // If a cell applied a write but lacks the row, the row was deleted, unless the cell should
         // still have the tombstone.
-        for (cell, found) in names.iter().zip(&found) {
-            if let (Ok((version, coverage)), Some(Copied { origin, .. })) = (found, &newest)
+        for (cell, found) in names.iter().zip(&mut found) {
+            if let (Ok((version, coverage)), Some(Copied { origin, .. })) = (&*found, &newest)
                 && version.as_ref().is_none_or(|it| it.value.is_none() && it.origin < *origin)
                 && coverage.covers(*origin)
-                && !self.remembers_in(&group, cell, position, origin.time, deadline).await
             {
-                newest = None;
+                match self.remembers_in(&group, cell, position, origin.time, deadline).await {
+                    Ok(true) => {}
+                    Ok(false) => newest = None,
+                    Err(error) => *found = Err(error),
+                }
             }
         }
         let state = |found: &Result<(Option<Copied>, Coverage), GeoError>| match found {
@@ -68,7 +71,7 @@ impl Geo {
         Ok(Latest { version: newest, cells })
     }
 
-    /// Whether a cell is known to retain all of a range's tombstones after a timestamp.
+    /// Whether a cell retains all of a range's tombstones after a timestamp.
     async fn remembers_in(
         &self,
         group: &GeoGroup,
@@ -76,13 +79,15 @@ impl Geo {
         range: usize,
         since: TxClock,
         deadline: Instant,
-    ) -> bool {
+    ) -> Result<bool, GeoError> {
         if cell == group.me {
-            return self.remembers(group, range, since).await.unwrap_or(false);
+            return self.remembers(group, range, since).await;
         }
         let question = Question::Check(CheckQuestion::Remembers { range, since });
-        let reply = self.ask_cell(group, cell, question, 0, deadline).await;
-        reply.is_ok_and(|it| matches!(it.answer, LinkAnswer::Check(CheckAnswer::Remembers(true))))
+        match self.ask_cell(group, cell, question, 0, deadline).await?.answer {
+            LinkAnswer::Check(CheckAnswer::Remembers(remembers)) => Ok(remembers),
+            _ => Err(GeoError::wrong_answer(cell)),
+        }
     }
 
     /// Returns one cell's version of a row, and the writes that the cell is known to have applied.

@@ -273,7 +273,7 @@ impl Geo {
             pieces.iter().for_each(|(range, arrived)| site.set(group, *range, (*arrived).clone()));
             ops.extend((!pieces.is_empty()).then(|| site.op()));
         }
-        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
+        self.commit_if_any(ops).await
     }
 
     /// Deletes the progress rows for a group that this cell has left.

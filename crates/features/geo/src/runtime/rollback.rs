@@ -248,7 +248,7 @@ impl Geo {
         for (site, mut progress) in self.progress(group, None).await?.0 {
             ops.extend(progress.edit(group, &|_, it| edit(site == self.home().site, it)));
         }
-        if ops.is_empty() { Ok(()) } else { self.commit(ops).await.map(drop) }
+        self.commit_if_any(ops).await
     }
 }
 
@@ -261,33 +261,41 @@ fn needs_check(group: &GeoGroup, time: TxClock) -> bool {
 mod tests {
     use super::*;
     use crate::rules::messages::{
-        ChangesWanted, LinkAnswer, LinkReply, LinkRequest, Links, is_refusal, pack,
+        ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, Links, SourceState, is_refusal, pack,
     };
     use bytes::Bytes;
     use skein_api::geo::document::GeoMember;
     use skein_catalog::geo::group::digest;
     use skein_cell::{Cell, CellOptions};
-    use skein_model::{CellId, Cohort, HostId};
-    use std::sync::{Arc, OnceLock};
+    use skein_model::{CellId, Cohort, HostId, Origin, SiteId, TableId};
+    use std::collections::BTreeMap;
+    use std::sync::{Arc, Mutex};
 
-    /// A fake remote cell, which is unreachable until its response is set.
+    /// Fake remote cells, each of which is unreachable until its only response is set.
     #[derive(Default)]
-    struct Forger(OnceLock<Bytes>);
+    struct Forger(Mutex<BTreeMap<String, Bytes>>);
+
+    impl Forger {
+        fn set(&self, cell: &str, state: SourceState, answer: LinkAnswer) {
+            let reply = LinkReply { state, lineage: None, answer, bytes: 0 };
+            locked(&self.0).insert(cell.to_owned(), pack(&Ok::<_, String>(reply)));
+        }
+    }
 
     impl Links for Forger {
         fn ask<'a>(
             &'a self,
             _: &'a str,
-            _: &'a str,
+            cell: &'a str,
             _: &'a GeoMember,
             _: Bytes,
         ) -> BoxFuture<'a, Result<Bytes, String>> {
-            Box::pin(async { self.0.get().cloned().ok_or_else(|| "it is down".to_owned()) })
+            Box::pin(async move { locked(&self.0).get(cell).cloned().ok_or_else(|| "it is down".to_owned()) })
         }
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_forged_request_fences_nothing_and_a_malformed_state_is_rejected() {
+    /// Starts cell `a` of group `g`, whose cells `b` and `c` are fake. Also returns a deadline.
+    async fn among_fakes() -> (tempfile::TempDir, Geo, Arc<Forger>, Instant) {
         let (dir, forger) = (tempfile::tempdir().unwrap(), Arc::new(Forger::default()));
         let options = CellOptions::new(dir.path().to_owned(), HostId(1), CellId(1));
         let cell = Geo::start(Cell::open(options).await.unwrap(), forger.clone());
@@ -297,10 +305,37 @@ mod tests {
             .await
             .unwrap();
         cell.admin().put_schema("table t { id: 1; };", None, soon).await.unwrap();
-        let document = r#"{"cells": {"a": {"cell": "0x1", "at": ["a"]}, "b": {"cell": "0x2", "at": ["b"]}},
+        let document = r#"{"cells": {"a": {"cell": "0x1", "at": ["a"]}, "b": {"cell": "0x2", "at": ["b"]},
+            "c": {"cell": "0x3", "at": ["c"]}},
             "tables": [{"table": "t", "writer": "a"}]}"#;
         cell.put_group("g", serde_json::from_str(document).unwrap(), None, soon).await.unwrap();
-        let (group, site) = (cell.settled_group("g", soon).await.unwrap(), cell.home().site);
+        cell.settled_group("g", soon).await.unwrap();
+        (dir, cell, forger, soon)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn read_latest_does_not_infer_a_deletion_from_a_failed_request() {
+        let (_dir, cell, forger, soon) = among_fakes().await;
+        let (table, key, origin) =
+            (TableId(1), Bytes::from("k"), Origin { time: TxClock(5), site: SiteId(7) });
+        let value =
+            Some(skein_model::Value { content_type: skein_model::ContentType::Json, bytes: "1".into() });
+        let version = Copied { table, key: key.clone(), origin, value, ttl: None, withheld: false };
+        let mut state = cell.group_cut("g").await.unwrap().state;
+        state.marks[0].0.insert(origin.site, origin.time);
+        forger.set("b", state.clone(), LinkAnswer::Keys(vec![Some(version.clone())]));
+        // Cell `c` has applied the write and lacks the row, but never reports on its tombstones.
+        forger.set("c", state, LinkAnswer::Keys(vec![None]));
+        let latest = cell.latest("g", (table, key), soon).await.unwrap();
+        assert_eq!(latest.version, Some(version));
+        assert_eq!(latest.cells["c"], crate::rules::copies::CopyState::Unreachable);
+        cell.shutdown(Duration::from_secs(5)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_forged_request_fences_nothing_and_a_malformed_state_is_rejected() {
+        let (_dir, cell, forger, soon) = among_fakes().await;
+        let (group, site) = (cell.group("g").unwrap(), cell.home().site);
 
         for (last_write, is_refused) in [(TxClock::MAX, true), (TxClock::ZERO, false)] {
             let (after, until) = (vec![TxClock::ZERO], TxClock::MAX);
@@ -314,8 +349,7 @@ mod tests {
 
         let mut state = cell.group_cut("g").await.unwrap().state;
         state.gaps.clear();
-        let reply = LinkReply { state, lineage: None, answer: LinkAnswer::State, bytes: 0 };
-        forger.0.set(pack(&Ok::<_, String>(reply))).unwrap();
+        forger.set("b", state, LinkAnswer::State);
         let error = cell.ask_cell(&group, "b", Question::State, 0, soon).await.unwrap_err();
         assert!(error.to_string().contains("does not fit"), "{error}");
         assert!(!cell.group_cut("g").await.unwrap().state.is_rolled_back);

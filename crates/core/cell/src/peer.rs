@@ -15,6 +15,7 @@ pub(crate) mod facts;
 pub(crate) mod follower_reads;
 pub(crate) mod gossip;
 pub(crate) mod groups;
+pub(crate) mod hail_file;
 pub(crate) mod handle;
 pub(crate) mod issued;
 pub(crate) mod jobs;

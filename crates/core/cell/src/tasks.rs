@@ -12,7 +12,6 @@ pub(crate) mod drive_checks;
 pub(crate) mod drive_moves;
 pub(crate) mod expiry;
 pub(crate) mod facts;
-pub(crate) mod hail_file;
 pub(crate) mod hailed_names;
 pub(crate) mod handover;
 pub(crate) mod lan_search;

@@ -4,6 +4,7 @@ use crate::connections::Connections;
 use crate::greet::{self, Refused};
 use crate::network::{Io, Listener};
 use crate::refusal::{By, Reason};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +28,9 @@ impl Handshakes {
         if self.0.len() <= max {
             return None;
         }
-        let count = |at: &usize| self.0.iter().filter(|it| it.0.ip() == self.0[*at].0.ip()).count();
-        let oldest = (0..self.0.len()).rev().max_by_key(count)?;
+        let mut counts = BTreeMap::new();
+        self.0.iter().for_each(|(addr, _)| *counts.entry(addr.ip()).or_insert(0) += 1);
+        let oldest = (0..self.0.len()).rev().max_by_key(|at| counts[&self.0[*at].0.ip()])?;
         Some(self.0.remove(oldest).0)
     }
 }
@@ -78,7 +80,8 @@ async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, evict
         greeted = timeout(patience, greet::listen(&board, io)) => greeted,
     };
     let mut greeted = match greeted {
-        Ok(Ok(greeted)) => greeted,
+        Ok(Ok(Some(greeted))) => greeted,
+        Ok(Ok(None)) => return,
         Ok(Err(Refused { by, reason, text })) => return board.refusals.note(by, reason, from, &text),
         Err(_) => {
             let text = format!("it did not complete the handshake within {patience:?}");

@@ -137,6 +137,15 @@ pub enum CallError {
 /// reader.
 pub type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
 
+/// An entry in a cell's revocation list. Entries are permanent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Revocation {
+    /// A host ID, regardless of the certificate.
+    Host(HostId),
+    /// A certificate's key, regardless of the host ID.
+    Key(PeerKey),
+}
+
 /// Handles events and requests from peers. Methods that do not return a future must not block.
 pub trait Handler: Send + Sync + 'static {
     /// Decides whether to admit a peer. Called on both sides at the end of each handshake. The
@@ -147,6 +156,18 @@ pub trait Handler: Send + Sync + 'static {
     /// closes the connection if access was revoked.
     fn is_revoked(&self, _peer: &PeerInfo) -> bool {
         false
+    }
+
+    /// The revocation list that this peer serves to peers that may have missed a revocation.
+    fn revocations(&self) -> Vec<Revocation> {
+        Vec::new()
+    }
+
+    /// The peers to ask for their [revocation lists](Handler::revocations), each as `host:port` or
+    /// as an SRV name. With TLS, the transport asks them before it admits its first peer, and again
+    /// after it has lost all connections.
+    fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     /// The version of this peer's newest catalog, for the other end's [`Handler::admit`]. If two

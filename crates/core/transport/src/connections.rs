@@ -6,6 +6,7 @@ use crate::conn::{Conn, End};
 use crate::dial::Dial;
 use crate::options::Options;
 use crate::refusal::{Reason, Refusals};
+use crate::revocations::RevocationLists;
 use crate::send_queues::Ended;
 use bytes::Bytes;
 use skein_model::HostId;
@@ -32,6 +33,8 @@ pub(crate) struct Connections {
     advertised: Mutex<SocketAddr>,
     pub(crate) metrics: Metrics,
     pub(crate) refusals: Refusals,
+    /// Locked while the lists are being fetched.
+    pub(crate) revocations: tokio::sync::Mutex<RevocationLists>,
     /// Incremented whenever tasks that wait for a connection should check again.
     pub(crate) changed: watch::Sender<u64>,
     /// True once the transport is closing and accepts no new calls.
@@ -155,6 +158,7 @@ impl Connections {
                 connections: metrics::gauge!("skein_peer_connections"),
             },
             refusals: Refusals::default(),
+            revocations: tokio::sync::Mutex::default(),
             changed: watch::Sender::new(0),
             closing: watch::Sender::new(false),
             stopped: watch::Sender::new(false),

@@ -9,7 +9,7 @@
 //! hello. The connector sends its proof first, so the listener reveals nothing to an
 //! unauthenticated client.
 
-use crate::api::{Identity, Mark, PeerInfo};
+use crate::api::{Identity, Mark, PeerInfo, Revocation};
 use crate::conn::{Conn, Origin};
 use crate::connections::Connections;
 use crate::hello::{Greeting, GreetingError, HEAD_BYTES, Head, Hello, MAGIC};
@@ -30,6 +30,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::timeout;
+
+/// The maximum number of entries in a received revocation list.
+const REVOCATIONS_MAX: usize = 1 << 16;
 
 /// A connection whose ends have identified each other.
 pub(crate) struct Greeted {
@@ -144,14 +147,7 @@ pub(crate) async fn connect(
     number: u64,
     expected: Option<HostId>,
 ) -> Result<Greeted, Refused> {
-    let (mut io, chain): (Box<dyn Io>, _) = match &board.options.tls {
-        None => (io, Vec::new()),
-        Some(tls) => {
-            let stream = tls.connector().connect(any_host(), io).await?;
-            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            (Box::new(stream), chain)
-        }
-    };
+    let (mut io, chain) = connect_tls(board, io).await?;
     let challenges = match secret(board) {
         Some(secret) => Some(Challenges::of_connector(&mut io, secret).await?),
         None => None,
@@ -159,7 +155,7 @@ pub(crate) async fn connect(
     let ours = hello(board, number, expected, None);
     say_hello(&mut io, challenges.as_ref(), Purpose::Connector, ours).await?;
     let theirs = hear_hello(board, &mut io, challenges.as_ref(), Purpose::Listener).await?;
-    let checked = check(board, &theirs, expected, chain.first());
+    let checked = admit(board, &theirs, expected, chain.first()).await;
     let checked = checked.and_then(|peer| check_mark(board, &peer, theirs.known).map(|()| peer));
     let peer = match checked {
         Ok(peer) => peer,
@@ -172,8 +168,40 @@ pub(crate) async fn connect(
     Ok(Greeted { io, first, peer, incarnation: theirs.incarnation, number, chain })
 }
 
-/// The listener's side of the whole handshake.
-pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greeted, Refused> {
+/// Starts TLS if it is configured, and returns the listener's certificates.
+async fn connect_tls(
+    board: &Connections,
+    io: Box<dyn Io>,
+) -> io::Result<(Box<dyn Io>, Vec<CertificateDer<'static>>)> {
+    let Some(tls) = &board.options.tls else { return Ok((io, Vec::new())) };
+    let stream = tls.connector().connect(any_host(), io).await?;
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    Ok((Box::new(stream), chain))
+}
+
+/// Fetches the listener's revocation list, without admitting the listener as a peer. Fails if the
+/// handler would reject the listener, so a host that is known to be revoked cannot accuse others.
+pub(crate) async fn list_revocations(
+    board: &Connections,
+    io: Box<dyn Io>,
+) -> Result<(HostId, Vec<Revocation>), Refused> {
+    let (mut io, chain) = connect_tls(board, io).await?;
+    say(&mut io, &Greeting::ListRevocations).await?;
+    let mut list = Vec::new();
+    loop {
+        match hear(&mut io, None).await? {
+            Greeting::Revoked(entry) if list.len() < REVOCATIONS_MAX => list.push(entry),
+            Greeting::Hello(theirs) => {
+                return Ok((check(board, &theirs, None, chain.first())?.identity.host, list));
+            }
+            other => return Err(unexpected(other)),
+        }
+    }
+}
+
+/// The listener's side of the whole handshake. Returns `None` if the connector only requested the
+/// revocation list.
+pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Option<Greeted>, Refused> {
     let patience = board.options.timeouts.handshake;
     let mut io = io;
     let mut byte = [0];
@@ -202,6 +230,14 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
     }
     let (challenges, theirs) = match (hear(&mut io, heard).await?, secret(board)) {
         (Greeting::Hello(theirs), None) => (None, theirs),
+        (Greeting::ListRevocations, _) if !chain.is_empty() => {
+            let Some(handler) = board.handler() else { return Ok(None) };
+            let entries = handler.revocations().into_iter().map(Greeting::Revoked);
+            let greetings = entries.chain([Greeting::Hello(hello(board, 0, None, None))]);
+            let bytes: Vec<u8> = greetings.flat_map(|greeting| greeting.encode()).collect();
+            write_and_close(&mut io, &bytes, patience).await;
+            return Ok(None);
+        }
         (Greeting::Challenge(connector), Some(secret)) => {
             let challenges = Challenges { secret, connector, listener: nonce()? };
             say(&mut io, &Greeting::Challenge(challenges.listener)).await?;
@@ -228,7 +264,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
             );
             Err(Refused::us(Reason::Host, text))
         }
-        _ => check(board, &theirs, None, chain.first()),
+        _ => admit(board, &theirs, None, chain.first()).await,
     };
     let checked = checked.and_then(|peer| match board.room_for(peer.identity.host, theirs.incarnation) {
         Ok(()) => Ok(peer),
@@ -257,14 +293,14 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Greet
         }
         other => return Err(unexpected(other)),
     }
-    Ok(Greeted {
+    Ok(Some(Greeted {
         io,
         first: Bytes::new(),
         peer,
         incarnation: theirs.incarnation,
         number: theirs.number,
         chain,
-    })
+    }))
 }
 
 /// Converts an unexpected greeting into a handshake failure.
@@ -421,7 +457,24 @@ fn hello(board: &Connections, number: u64, expected: Option<HostId>, known: Opti
     }
 }
 
-/// Validates a peer's hello and decides whether to admit the peer.
+/// Decides whether to admit a peer, according to the handler and the other peers' revocation lists.
+async fn admit(
+    board: &Connections,
+    theirs: &Hello,
+    expected: Option<HostId>,
+    certificate: Option<&CertificateDer<'static>>,
+) -> Result<PeerInfo, Refused> {
+    let peer = check(board, theirs, expected, certificate)?;
+    let Some(source) = board.revoked_according_to(&peer).await else { return Ok(peer) };
+    let text = format!(
+        "host {source} reports that host {} or its certificate was revoked: create a new ticket with \
+         skein tickets --new-id, and start that host with an empty directory",
+        peer.identity.host
+    );
+    Err(Refused::us(Reason::Admission, text))
+}
+
+/// Validates a peer's hello, and checks that the handler accepts the peer.
 fn check(
     board: &Connections,
     theirs: &Hello,

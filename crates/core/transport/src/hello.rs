@@ -17,12 +17,15 @@
 //! refusal: | reason: u8 | len of text: u16 le | text |
 //! challenge: | nonce: 16 bytes |
 //! proof:   | HMAC-SHA256: 32 bytes |
+//! list revocations: empty
+//! revoked host: | host: u64 le |
+//! revoked key:  | key: 16 bytes |
 //! ```
 
-use crate::api::{Identity, Mark};
+use crate::api::{Identity, Mark, Revocation};
 use crate::refusal::Reason;
 use crate::secret::{Nonce, Proof};
-use skein_model::{CellId, HostId, StoreId};
+use skein_model::{CellId, HostId, PeerKey, StoreId};
 use std::net::{IpAddr, SocketAddr};
 
 /// The maximum length of the build string, in bytes.
@@ -42,6 +45,9 @@ const READY: u8 = 2;
 const REFUSAL: u8 = 3;
 const CHALLENGE: u8 = 4;
 const PROOF: u8 = 5;
+const LIST_REVOCATIONS: u8 = 6;
+const REVOKED_HOST: u8 = 7;
+const REVOKED_KEY: u8 = 8;
 
 /// The message with which one end identifies itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,6 +98,11 @@ pub enum Greeting {
     Challenge(Nonce),
     /// Proves that the sender knows the secret. Followed by the sender's hello.
     Proof(Proof),
+    /// Sent over TLS instead of a hello. The listener responds with one [`Greeting::Revoked`] per
+    /// entry and then its hello, and closes the connection.
+    ListRevocations,
+    /// An entry in the sender's revocation list.
+    Revoked(Revocation),
 }
 
 /// An error that occurred while decoding a greeting.
@@ -156,6 +167,9 @@ impl Greeting {
             Greeting::Refusal { reason, text } => (REFUSAL, encode_refusal(*reason, text)),
             Greeting::Challenge(nonce) => (CHALLENGE, nonce.to_vec()),
             Greeting::Proof(proof) => (PROOF, proof.to_vec()),
+            Greeting::ListRevocations => (LIST_REVOCATIONS, Vec::new()),
+            Greeting::Revoked(Revocation::Host(host)) => (REVOKED_HOST, host.0.to_le_bytes().to_vec()),
+            Greeting::Revoked(Revocation::Key(key)) => (REVOKED_KEY, key.0.to_vec()),
         };
         let mut bytes = Vec::with_capacity(HEAD_BYTES + body.len());
         bytes.extend_from_slice(&MAGIC);
@@ -183,6 +197,12 @@ impl Greeting {
             }
             CHALLENGE => Ok(Greeting::Challenge(HelloFields(body).take("nonce")?)),
             PROOF => Ok(Greeting::Proof(HelloFields(body).take("proof")?)),
+            LIST_REVOCATIONS => Ok(Greeting::ListRevocations),
+            REVOKED_HOST => {
+                let host = HostId(u64::from_le_bytes(HelloFields(body).take("host")?));
+                Ok(Greeting::Revoked(Revocation::Host(host)))
+            }
+            REVOKED_KEY => Ok(Greeting::Revoked(Revocation::Key(PeerKey(HelloFields(body).take("key")?)))),
             _ => Err(GreetingError::Malformed("its type is unknown")),
         }
     }

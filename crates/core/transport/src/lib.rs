@@ -26,6 +26,7 @@ pub mod memory;
 mod network;
 mod options;
 mod refusal;
+mod revocations;
 mod secret;
 mod send_queues;
 mod serve;
@@ -35,7 +36,8 @@ mod transport;
 pub mod wire;
 
 pub use api::{
-    CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, PeerInfo, SendError, Unreachable,
+    CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, PeerInfo, Revocation, SendError,
+    Unreachable,
 };
 pub use https::{ClientCertificate, HANDSHAKE_BYTE, Https};
 pub use network::{Io, Listener, Network, Tcp};

@@ -46,6 +46,11 @@ impl PeerKeys {
         self.revoked.contains(&host)
     }
 
+    /// All revoked host IDs and all barred keys.
+    pub fn revocations(&self) -> (&BTreeSet<HostId>, &BTreeSet<PeerKey>) {
+        (&self.revoked, &self.barred)
+    }
+
     /// Whether the host may have a certificate whose key the cell has never seen.
     pub(crate) fn is_unseen(&self, host: HostId) -> bool {
         !self.hosts.is_empty() && !self.hosts.contains_key(&host) && !self.forgotten.contains(&host)

@@ -22,7 +22,6 @@ use crate::peer::routing::router::Router;
 use crate::peer::routing::routes::Routes;
 use crate::peer::server::PeerServer;
 use crate::peer::state::PeerState;
-use crate::tasks::hail_file::HailFile;
 use crate::tasks::runner::OnStop;
 use crate::tasks::{self, advertised_addr};
 use futures_util::future::BoxFuture;
@@ -234,9 +233,7 @@ impl Cell {
                     );
                     self.start_job(advertised_addr::ResolveOwnAddress);
                 }
-                let hailed = options.hail.iter().map(|(_, name)| name).chain(&options.hail_names);
-                let mut hailed: Vec<String> = hailed.cloned().collect();
-                hailed.extend(HailFile::read(options.hail_file.as_deref()).await.names);
+                let hailed = options.seeds().await;
                 let finds = options.multicast().is_some();
                 let guess = match listen.ip().is_unspecified() {
                     true => Some(advertised_addr::choose(listen.ip(), &hailed, finds).await),

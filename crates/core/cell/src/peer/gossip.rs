@@ -38,6 +38,7 @@ mod view;
 pub(crate) use crate::rules::facts::fact;
 pub(crate) use hail::ADDRS_MAX as HAIL_ADDRS_MAX;
 pub(crate) use memory::fuzz as fuzz_memory;
+pub(crate) use memory::saved_addrs;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
 // Gossip messages have no version of their own. The connection handshake determines it.

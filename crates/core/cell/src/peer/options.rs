@@ -149,6 +149,12 @@ impl CellOptions {
         !self.hail_names.is_empty() || self.hail_file.is_some()
     }
 
+    /// All seed addresses, including those that the seed file currently contains.
+    pub(crate) async fn seeds(&self) -> Vec<String> {
+        let file = super::hail_file::HailFile::read(self.hail_file.as_deref()).await;
+        self.hail.iter().map(|(_, name)| name).chain(&self.hail_names).cloned().chain(file.names).collect()
+    }
+
     /// The secret and the TTL, if this peer looks for others by multicast.
     pub(crate) fn multicast(&self) -> Option<(&Secret, u8)> {
         self.secret.as_ref().zip(self.find_ttl)

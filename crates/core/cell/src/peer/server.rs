@@ -1,7 +1,7 @@
 //! The RPC server, which receives messages from other peers and dispatches each to its service.
 
 use crate::peer::clocks::Clocks;
-use crate::peer::gossip::Gossip;
+use crate::peer::gossip::{Gossip, saved_addrs};
 use crate::peer::marks::Marks;
 use crate::peer::registry::{PeerRequest, PeerResponse};
 use crate::peer::services::{refused, stopping};
@@ -9,13 +9,17 @@ use crate::peer::state::PeerState;
 use crate::rules::wire::{self, Envelope, Service};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use skein_gossip::Peer;
 use skein_model::{HostId, RaftGroupId, StoreId};
 use skein_raft::ReplicaAddr;
-use skein_transport::{Chunks, ClockReading, Failure, Handler, Mark, PeerInfo, Unreachable};
+use skein_transport::{Chunks, ClockReading, Failure, Handler, Mark, PeerInfo, Revocation, Unreachable};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use tokio::time::Instant;
+
+/// The maximum number of seeds, and of saved addresses, that are asked for revocations.
+const SOURCES_MAX: usize = 32;
 
 /// Receives messages from the transport.
 pub(crate) struct PeerServer {
@@ -68,6 +72,26 @@ impl Handler for PeerServer {
 
     fn is_revoked(&self, other: &PeerInfo) -> bool {
         self.peer().is_ok_and(|peer| peer.catalog_state().peer_keys.rejects(other.identity.host, other.key))
+    }
+
+    fn revocations(&self) -> Vec<Revocation> {
+        let Ok(state) = self.peer().map(|peer| peer.catalog_state()) else { return Vec::new() };
+        let (hosts, keys) = state.peer_keys.revocations();
+        hosts.iter().copied().map(Revocation::Host).chain(keys.iter().copied().map(Revocation::Key)).collect()
+    }
+
+    fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
+        let peer = self.peer();
+        Box::pin(async move {
+            let Ok(peer) = peer else { return Vec::new() };
+            let mut sources = peer.options.seeds().await;
+            sources.truncate(SOURCES_MAX);
+            let saved = saved_addrs(peer.drives.small_files()).await;
+            sources.extend(saved.iter().take(SOURCES_MAX).map(SocketAddr::to_string));
+            sources.sort();
+            sources.dedup();
+            sources
+        })
     }
 
     fn catalog(&self) -> u64 {

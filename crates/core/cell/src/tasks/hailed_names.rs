@@ -6,10 +6,10 @@
 //! responded once is left to gossip.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
+use crate::peer::hail_file::HailFile;
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
 use crate::peer::state::PeerState;
-use crate::tasks::hail_file::HailFile;
 use crate::tasks::runner::{Job, JobResult, Next};
 use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};

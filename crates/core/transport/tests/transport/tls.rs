@@ -10,7 +10,9 @@ use skein_model::HostId;
 use skein_transport::cert::{Pem, make_ca, make_peer};
 use skein_transport::hello::{Greeting, Head, Hello};
 use skein_transport::memory::MemoryNetwork;
-use skein_transport::{CallError, Io, Network, Options, Reason, StartError, Tcp, Tls, Transport, host_name};
+use skein_transport::{
+    CallError, Io, Network, Options, Reason, Revocation, StartError, Tcp, Tls, Transport, host_name,
+};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -180,4 +182,42 @@ async fn it_all_works_over_tcp() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_all_works_over_tcp_with_tls() {
     over_tcp(Some(&make_ca().unwrap())).await;
+}
+
+/// Starts three peers. The first fetches revocation lists from the others, and from a dead host.
+async fn newcomer_and_two_sources() -> [Peer; 3] {
+    let (network, ca) = (MemoryNetwork::new(), make_ca().unwrap());
+    let start = |host| Peer::start(with(options(&network, host), tls(&ca, &ca, host)));
+    let peers = [start(1).await, start(2).await, start(3).await];
+    peers[0].notes.sources.lock().unwrap().extend([2, 3, 4].map(addr));
+    for other in &peers[1..] {
+        peers[0].knows(other);
+        other.knows(&peers[0]);
+    }
+    peers
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_newcomer_rejects_a_host_or_a_key_that_another_peer_has_revoked() {
+    for by_key in [false, true] {
+        let [new, honest, stolen] = newcomer_and_two_sources().await;
+        let key = Revocation::Key(stolen.transport.own_key().unwrap());
+        honest.notes.revoked.lock().unwrap().push(if by_key { key } else { Revocation::Host(stolen.host) });
+        assert!(stolen.ask(&new, ECHO, "").await.unwrap_err().to_string().contains("revoked"));
+        new.ask(&honest, ECHO, "").await.unwrap();
+        assert!(new.ask(&stolen, ECHO, "").await.unwrap_err().to_string().contains("revoked"));
+        assert_eq!(new.notes.events(), [Event::Up(honest.host)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stolen_host_gains_no_access_by_accusing_others_and_is_ignored_once_it_is_known() {
+    for is_known in [false, true] {
+        let [new, honest, stolen] = newcomer_and_two_sources().await;
+        honest.notes.revoked.lock().unwrap().push(Revocation::Host(stolen.host));
+        stolen.notes.revoked.lock().unwrap().push(Revocation::Host(honest.host));
+        new.notes.unwanted.lock().unwrap().extend(is_known.then_some(stolen.host));
+        assert!(stolen.ask(&new, ECHO, "").await.is_err());
+        assert_eq!(new.ask(&honest, ECHO, "").await.is_ok(), is_known);
+    }
 }

@@ -26,6 +26,15 @@ fn join(ticket: &Path, ip: &str, dir: &Path) -> Server {
         .unwrap_or_else(|refused| panic!("{refused:?}"))
 }
 
+/// Runs a command as the initial administrator. Returns whether it succeeded, and its output.
+fn as_admin(tickets: &Path, args: &[&str]) -> (bool, String) {
+    let env = std::fs::read_to_string(tickets.join("admin.env")).unwrap();
+    let variables = env.lines().filter_map(|line| line.strip_prefix("export ")?.split_once('='));
+    let variables = variables.map(|(name, value)| (name, value.trim_matches('\'')));
+    let output = skein().envs(variables).args(args).output().unwrap();
+    (output.status.success(), said(&output))
+}
+
 fn join_flags(ticket: &Path, ip: &str) -> [String; 8] {
     [
         "--join".to_owned(),
@@ -86,16 +95,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     std::fs::create_dir_all(dir(b).join("tls")).unwrap();
     std::fs::write(dir(b).join("tls/host.pem"), "half").unwrap();
     let servers = [a, b, c].map(|ip| join(&ticket(ip), ip, &dir(ip)));
-    let env = std::fs::read_to_string(acme.join("admin.env")).unwrap();
-    let admin = |args: &[&str]| {
-        let mut command = skein();
-        for line in env.lines().filter_map(|line| line.strip_prefix("export ")) {
-            let (name, value) = line.split_once('=').unwrap();
-            command.env(name, value.trim_matches('\''));
-        }
-        let output = command.args(args).output().unwrap();
-        (output.status.success(), said(&output))
-    };
+    let admin = |args: &[&str]| as_admin(&acme, args);
     // Until there is an atlas, the administrator's token is known from the tickets.
     within(|| {
         let status = admin(&["status", "--json"]).1;
@@ -174,4 +174,38 @@ async fn three_commands_make_a_locked_cell_with_tls() {
         let up = status["peers"].as_array()?.iter().filter(|peer| peer["connected"] == true).count();
         (up == 3).then_some(())
     });
+}
+
+#[test]
+fn new_and_restarted_peers_never_connect_to_a_host_that_was_revoked_in_their_absence() {
+    let ground = Ground::new();
+    let acme = ground.path("acme");
+    let [first, stale, stolen, new] = [(); 4].map(|()| own_loopback());
+    let ticket = |ip: &str| acme.join(format!("{ip}.ticket"));
+    let start = |ip: &str| {
+        ends(0, &["tickets", acme.to_str().unwrap(), ip]);
+        let fields: serde_json::Value = serde_json::from_slice(&std::fs::read(ticket(ip)).unwrap()).unwrap();
+        (join(&ticket(ip), ip, &ground.path(ip)), fields["host"].as_str().unwrap().to_owned())
+    };
+    let admin = |args: &[&str]| within(|| as_admin(&acme, args).0.then_some(()));
+    let has_connected = |server: &Server, host: &str| {
+        server.complaints().lines().any(|line| line.contains("connected to a peer") && line.contains(host))
+    };
+    let (_first, first_id) = start(&first);
+    admin(&["atlas", "apply", "--hosts", &first_id, "--yes"]);
+    // Later tickets list the stolen host as a seed. It is stopped during the revocation, so that
+    // it still considers itself a member.
+    let (thief, stolen_id) = start(&stolen);
+    let (before, _) = start(&stale);
+    within(|| has_connected(&before, &stolen_id).then_some(()));
+    before.stop();
+    thief.stop();
+    admin(&["forget", &stolen_id, "--revoke", "--yes"]);
+    let _thief = join(&ticket(&stolen), &stolen, &ground.path(&stolen));
+    for server in [join(&ticket(&stale), &stale, &ground.path(&stale)), start(&new).0] {
+        within(|| {
+            (has_connected(&server, &first_id) && server.complaints().contains("revoked")).then_some(())
+        });
+        assert!(!has_connected(&server, &stolen_id), "{}", server.complaints());
+    }
 }

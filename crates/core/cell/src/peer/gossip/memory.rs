@@ -26,6 +26,15 @@ pub(super) struct Memory {
     pub(super) book: Vec<(HostId, SocketAddr, Option<String>)>,
 }
 
+/// Reads the saved addresses of other peers. Works before gossip has started.
+pub(crate) async fn saved_addrs(disk: std::sync::Arc<dyn Disk>) -> Vec<SocketAddr> {
+    // A read error also prevents gossip from starting, and is reported there.
+    let Ok(Ok(memory)) = skein_storage::blocking(move || Memory::load(&*disk)).await else {
+        return Vec::new();
+    };
+    memory.book.iter().map(|(_, addr, _)| *addr).chain(memory.addrs).collect()
+}
+
 impl Memory {
     /// Loads the state, which is empty if the file is missing. A corrupt file is logged and treated
     /// as missing, because this peer can relearn its contents.

@@ -7,8 +7,8 @@ use futures_util::{StreamExt, stream};
 use skein_model::{CellId, HostId, StoreId};
 use skein_transport::memory::MemoryNetwork;
 use skein_transport::{
-    CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, Options, PeerInfo, Transport,
-    Unreachable,
+    CallError, Chunks, ClockReading, Failure, Handler, Identity, Mark, Options, PeerInfo, Revocation,
+    Transport, Unreachable,
 };
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,6 +47,9 @@ pub struct Notes {
     pub events: Mutex<Vec<Event>>,
     /// The hosts that are not admitted.
     pub unwanted: Mutex<Vec<HostId>>,
+    /// This peer's revocation list, and the peers whose lists it fetches.
+    pub revoked: Mutex<Vec<Revocation>>,
+    pub sources: Mutex<Vec<SocketAddr>>,
     /// The newest mark on this peer's disk, and the marks recorded for other peers.
     pub last_mark: Mutex<Option<Mark>>,
     pub known_marks: Mutex<Vec<(HostId, Mark)>>,
@@ -97,6 +100,14 @@ impl Handler for Recorder {
             return Err("its store is not the one we know".into());
         }
         Ok(())
+    }
+
+    fn revocations(&self) -> Vec<Revocation> {
+        self.0.revoked.lock().unwrap().clone()
+    }
+
+    fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
+        Box::pin(std::future::ready(self.0.sources.lock().unwrap().iter().map(ToString::to_string).collect()))
     }
 
     fn mark(&self) -> Option<Mark> {

@@ -77,6 +77,15 @@ fn room_for(keyspace: Keyspace, garbage: Reclaimable, disk_bytes: u64) -> u64 {
     (disk_bytes as f64 * (garbage.kept as f64 / all as f64)) as u64
 }
 
+/// The pause before a store of this size is reclaimed again, which limits the duty cycle to 10 %.
+///
+/// A reclaim runs at low priority, so on a busy machine it mostly waits for a CPU. To avoid
+/// multiplying that wait, its duration is capped at the time that a slow disk would need.
+fn rest_after(took: Duration, bytes: u64) -> Duration {
+    const SLOW_DISK_BYTES_PER_SECOND: u64 = 16 << 20;
+    took.min(Duration::from_secs(1 + bytes / SLOW_DISK_BYTES_PER_SECOND)) * 10
+}
+
 /// The state of one replica between two rounds.
 #[derive(Default)]
 struct Store {
@@ -167,7 +176,8 @@ impl Job for ReclaimSpace {
             // Resharding takes priority for disk access, and also reads the history.
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
                 if asked {
-                    let why = "its rows are moving to other cohorts; repeat the command when `skein status` shows them settled";
+                    let why = "the cohort's rows are moving to other cohorts; retry when `skein status` \
+                         shows that the cohorts are settled";
                     peer.reclaims.change(group, |it| (it.asked, it.trouble) = (None, Some(why.into())));
                 }
                 continue;
@@ -190,11 +200,11 @@ impl Job for ReclaimSpace {
                 break;
             }
             report.progress(format_args!("compacting group {} to free {} bytes", due.group, due.freed));
-            let began = Instant::now();
+            let (bytes, began) = (disk_bytes(&stats(&due.cohort).await), Instant::now());
             let has_room = peer.reclaim(&due).await;
             let took = began.elapsed();
             if let Some(store) = self.stores.get_mut(&due.group) {
-                let rest = if has_room { pause.max(took * 10) } else { ROOM_PAUSE };
+                let rest = if has_room { pause.max(rest_after(took, bytes)) } else { ROOM_PAUSE };
                 *store = Store { not_before: Some(Instant::now() + rest), ..Store::default() };
                 store.lacked_room = !has_room;
             }
@@ -254,9 +264,9 @@ impl PeerState {
         let after = stats(cohort).await;
         let freed = disk_bytes(&before).saturating_sub(disk_bytes(&after));
         if let Err(error) = &done {
-            tracing::warn!(%group, error, "cannot reclaim the space of deleted data; retrying later");
+            tracing::warn!(%group, error, "cannot reclaim space from deleted data; retrying later");
         } else if freed != 0 {
-            tracing::debug!(%group, freed, "reclaimed the space of deleted data");
+            tracing::debug!(%group, freed, "reclaimed space from deleted data");
         }
         self.reclaims.change(*group, |it| {
             it.running = false;
@@ -277,8 +287,8 @@ fn with_room(due: &Due, stats: &EngineStats, space: &DiskSpace) -> (Vec<Keyspace
         due.keyspaces.iter().partition(|keyspace| space.has_room_to_free(needed(**keyspace)));
     let trouble = large.into_iter().map(needed).min().map(|needed| {
         format!(
-            "deleted data still takes disk space, because freeing it takes {needed} bytes for a while, and only {} are free; \
-             free some space on the drive",
+            "deleted data still takes disk space, because compaction temporarily needs {needed} bytes \
+             and only {} are free; free some space on the drive",
             space.free_bytes().unwrap_or(0)
         )
     });
@@ -338,5 +348,12 @@ mod tests {
         assert_eq!(room_for(Keyspace::Past, garbage(75, 25), 1000), 250);
         assert_eq!(room_for(Keyspace::Past, Reclaimable { counted: false, ..garbage(75, 25) }, 1000), 1000);
         assert_eq!(room_for(Keyspace::Head, garbage(75, 25), 1000), 1000);
+    }
+
+    #[test]
+    fn waiting_for_a_cpu_does_not_postpone_the_next_reclaim() {
+        let minute = Duration::from_secs(60);
+        assert!(rest_after(minute, 20 << 20) < minute);
+        assert_eq!(rest_after(minute, 20 << 30), 10 * minute);
     }
 }

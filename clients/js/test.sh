@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the JavaScript client against the binary in $SKEIN. Arguments name single test files.
+# Tests the JavaScript client against the binary in $SKEIN. Arguments select individual test files.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 SKEIN=$(realpath "${SKEIN:-$here/../../target/debug/skein}")

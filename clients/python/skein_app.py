@@ -49,7 +49,7 @@ _Message = dict[str, Any]
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])
 
 _PAUSE_SECONDS = 1.0
-# A peer answers a request for work after 30 s at the latest.
+# A peer responds to a poll for work within 30 s.
 _TIMEOUT_SECONDS = 90.0
 
 _log = logging.getLogger("skein_app")
@@ -57,18 +57,18 @@ _in_step = contextvars.ContextVar("skein_app.in_step", default=False)
 
 
 class Refused(Exception):
-    """Raise this to write nothing. The caller gets the status, from 400 to 499, and the detail."""
+    """Raise this to reject a call without writing. The caller gets the 4xx status and detail."""
 
     def __init__(self, status: int, detail: str = "") -> None:
         if not 400 <= status <= 499:
-            raise ValueError(f"a refusal needs a status from 400 to 499, not {status}")
+            raise ValueError(f"Refused requires a status from 400 to 499, not {status}")
         super().__init__(detail)
         self.status = status
         self.detail = detail
 
 
 class Error(Exception):
-    """The peer has answered with an error. `status` is its HTTP status, if it has one."""
+    """An error returned by the peer. `status` is the HTTP status, if any."""
 
     def __init__(self, detail: str, status: int | None = None) -> None:
         super().__init__(detail)
@@ -91,7 +91,7 @@ class Bytes(bytes):
 
 
 class Row(NamedTuple):
-    """A row that a scan has found."""
+    """A row returned by a scan."""
 
     key: str | bytes
     value: Any
@@ -99,7 +99,7 @@ class Row(NamedTuple):
 
 @dataclass(frozen=True)
 class Response:
-    """The answer to `Flow.fetch`. If a step returns it, the workflow gets it as a `dict`."""
+    """The response to `Flow.fetch`. If a step returns it, the workflow gets it as a `dict`."""
 
     status: int
     headers: dict[str, str]
@@ -162,7 +162,7 @@ def _addressed(name: str, data: object, key: Key | None, content_type: str | Non
     return {"name": name, **({} if key is None else _pack_key(key)), **_pack(data, content_type)}
 
 
-class _Answer(NamedTuple):
+class _HttpResponse(NamedTuple):
     status: int
     headers: http.client.HTTPMessage
     body: bytes
@@ -188,7 +188,7 @@ class _Connection:
         elif parts.scheme == "http":
             self._http = http.client.HTTPConnection(parts.netloc, timeout=_TIMEOUT_SECONDS)
         else:
-            raise ValueError(f"{url} starts with neither http:// nor https://")
+            raise ValueError(f"{url} must start with http:// or https://")
         self._url = url
         self._path = f"{parts.path.rstrip('/')}/admin"
         self._app = urllib.parse.quote(app, safe="")
@@ -197,30 +197,30 @@ class _Connection:
             self._headers["Authorization"] = f"Bearer {token}"
         self._used = time.monotonic()
 
-    def request(self, method: str, route: str, body: str, call: str | None = None) -> _Answer:
+    def request(self, method: str, route: str, body: str, call: str | None = None) -> _HttpResponse:
         """Raises `OSError` if a later attempt may succeed, and `Error` if none will."""
         headers = self._headers if call is None else {**self._headers, "Call": call}
         try:
             self._drop_if_closed()
             self._http.request(method, f"{self._path}/{route}/{self._app}", body.encode(), headers)
-            response = self._http.getresponse()
-            answer = _Answer(response.status, response.headers, response.read())
+            raw = self._http.getresponse()
+            response = _HttpResponse(raw.status, raw.headers, raw.read())
         except ssl.SSLCertVerificationError as error:
-            raise Error(f"{self._url}: {error}; name the cell's ca.pem in SKEIN_CA") from None
+            raise Error(f"{self._url}: {error}; set SKEIN_CA to the cell's ca.pem") from None
         except (OSError, http.client.HTTPException) as error:
             self._http.close()
-            raise OSError(f"{self._url} does not answer: {error!r}") from None
+            raise OSError(f"{self._url} is not responding: {error!r}") from None
         self._used = time.monotonic()
-        if answer.status >= 500 or answer.status == 429:
-            raise OSError(f"{self._url} answers {answer.problem()}")
-        # These three concern only one attempt.
-        if answer.status >= 300 and not (call and answer.status in (400, 410, 413)):
+        if response.status >= 500 or response.status == 429:
+            raise OSError(f"{self._url} returned {response.problem()}")
+        # 400, 410 and 413 affect only the current attempt.
+        if response.status >= 300 and not (call and response.status in (400, 410, 413)):
             advice = {
                 401: "; pass a token, or set SKEIN_TOKEN",
                 404: "; check that this is the admin port, and that the app still exists",
-            }.get(answer.status, "")
-            raise Error(f"{self._url} answers {answer.problem()}{advice}", answer.status)
-        return answer
+            }.get(response.status, "")
+            raise Error(f"{self._url} returned {response.problem()}{advice}", response.status)
+        return response
 
     def _drop_if_closed(self) -> None:
         # The peer may close an idle connection during a long step. No report is sent twice, so
@@ -233,7 +233,7 @@ class _Connection:
                 self._http.close()
 
     def interrupt(self) -> None:
-        """Wakes the thread that waits for an answer."""
+        """Wakes the thread that waits for a response."""
         if sock := self._http.sock:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
@@ -243,9 +243,9 @@ class _Connection:
 
 
 class _Attempt:
-    """One attempt at a call: the lists that wait for a report, and how it has ended."""
+    """One attempt at a call, with its buffered effects and its outcome."""
 
-    def __init__(self, connection: _Connection, call: _Answer) -> None:
+    def __init__(self, connection: _Connection, call: _HttpResponse) -> None:
         self.id: str = call.headers["Call"]
         self.time = int(call.headers["Call-Time"])
         self.seed: str = call.headers["Call-Seed"]
@@ -254,20 +254,20 @@ class _Attempt:
             self.key = raw = urllib.parse.unquote_to_bytes(key)
             with contextlib.suppress(UnicodeDecodeError):
                 self.key = raw.decode()
-        # The members of the last report, once the attempt has ended.
+        # The fields of the last report, once the attempt has ended.
         self.outcome: _Message | None = None
-        # The peer wants no last report.
+        # Whether the peer has dropped the call and expects no final report.
         self.dropped = False
         self._connection = connection
         self._lists: dict[str, list[str]] = {}
 
     def check(self) -> None:
         if self.outcome is not None:
-            raise _Over("the attempt of this db or flow has ended")
+            raise _Over("this db or flow belongs to an attempt that has ended")
 
     def add(self, name: str, item: object) -> None:
         self.check()
-        # As text, because the handler may still change the object.
+        # Serialise now, because the handler may modify the object later.
         text = _json(item)
         self._lists.setdefault(name, []).append(text)
 
@@ -282,14 +282,14 @@ class _Attempt:
         report = self.report({name: question})
         message: _Message = {"stop": True}
         try:
-            answer = self._connection.request("POST", "work", report, self.id)
-            if answer.status == 200:
-                message = json.loads(answer.body)
+            response = self._connection.request("POST", "work", report, self.id)
+            if response.status == 200:
+                message = json.loads(response.body)
             else:
-                _log.warning("The peer drops a call with %s", answer.problem())
+                _log.warning("The peer dropped a call with status %s", response.problem())
         except (OSError, Error) as error:
-            # If the cause lasts, the next request for work meets it again.
-            _log.warning("The worker drops a call: %s", error)
+            # A persistent error will recur on the next poll for work.
+            _log.warning("The worker dropped a call: %s", error)
         if message.get("stop"):
             self.outcome, self.dropped = {}, True
             raise _Over
@@ -321,7 +321,7 @@ class Db:
     """A transaction. It sees its own writes, and runs again if rows that it has read change.
 
     Attributes:
-        time: The time of the call in microseconds since 1970; the same in every repetition.
+        time: The time of the call in microseconds since 1970; the same in every retry.
         key: The key of the call or event, or None.
     """
 
@@ -335,7 +335,7 @@ class Db:
     @property
     def _attempt(self) -> _Attempt:
         if self._open is None:
-            raise RuntimeError("a db works only until its transaction returns")
+            raise RuntimeError("db cannot be used after its transaction has returned")
         return self._open
 
     def _run(self, function: Callable[[Db], Any]) -> Any:
@@ -346,7 +346,7 @@ class Db:
         if inspect.isawaitable(result):
             if inspect.iscoroutine(result):
                 result.close()
-            raise TypeError("a transaction cannot wait; use an `async def` handler and flow.step")
+            raise TypeError("a transaction cannot await; use an `async def` handler and flow.step")
         return result
 
     def get(self, table: str, key: Key) -> Any:
@@ -362,7 +362,7 @@ class Db:
         expires_in: str | None = None,
         content_type: str | None = None,
     ) -> None:
-        """Writes a row. `expires_in` is a time such as "30m"."""
+        """Writes a row. `expires_in` is a TTL such as "30m"."""
         self._write("put", table, key, _pack(value, content_type), expires_in)
 
     def create(
@@ -417,7 +417,7 @@ class Db:
     ) -> None:
         """Sends an event if the transaction commits.
 
-        `delay` is a time such as "10m". `at` is a datetime, or microseconds since 1970.
+        `delay` is a duration such as "10m". `at` is a datetime, or microseconds since 1970.
         """
         if isinstance(at, datetime):
             at = round(at.timestamp() * 1_000_000)
@@ -425,7 +425,7 @@ class Db:
         self._attempt.add("emit", _addressed(name, data, key, content_type) | when)
 
     def reply(self, data: object, *, content_type: str | None = None) -> None:
-        """Adds a part to the answer. The handler's result is the last part, unless it is None."""
+        """Adds a part to the response. The handler's result is the last part, unless it is None."""
         self._attempt.add("replies", _pack(data, content_type))
 
     def log(self, *values: object) -> None:
@@ -433,7 +433,7 @@ class Db:
         self._attempt.add("log", " ".join(map(str, values)))
 
     def random(self) -> float:
-        """A number from 0 to below 1. The numbers are the same in every repetition."""
+        """Returns a number in [0, 1). The sequence is the same on every retry."""
         self._random = self._random or random.Random(self._seed)
         return self._random.random()
 
@@ -456,8 +456,8 @@ def _fingerprint(function: Any) -> str:
 class Flow:
     """A workflow. Each attempt must await the same operations in the same order.
 
-    Operations run one at a time, also under `asyncio.gather`. An exception within a step ends the
-    call, even if the workflow catches it. `time` and `key` are those of `Db`.
+    Operations run one at a time, even under `asyncio.gather`. An exception within a step ends the
+    call, even if the workflow catches it. `time` and `key` are as in `Db`.
     """
 
     def __init__(self, attempt: _Attempt) -> None:
@@ -481,23 +481,23 @@ class Flow:
         if _in_step.get():
             raise RuntimeError("within a step, a workflow can only use flow.fetch and flow.log")
         async with self._lock:
-            # A skipped step must let other tasks queue up, as a step that waits does. Otherwise
-            # the branches of a `gather` would ask in another order when the workflow is repeated.
+            # A skipped step must let other tasks queue up, as a step that waits does. Otherwise the
+            # branches of a `gather` would run in a different order when the workflow is replayed.
             await asyncio.sleep(0)
             yield
 
     async def step(self, name: str, function: Callable[[], Any]) -> Any:
         """Runs `function`, which may be async, until it succeeds once.
 
-        The result is stored as JSON or bytes, and has that form the first time, too.
+        The result is stored as JSON or bytes, and is returned in that form even on the first run.
         """
         async with self._turn():
             self._steps += 1
             outside = _in_step.set(True)
             try:
-                answer = self._attempt.ask("step", name)
-                if answer.get("done"):
-                    return _unpack(answer)
+                response = self._attempt.ask("step", name)
+                if response.get("done"):
+                    return _unpack(response)
                 result = function()
                 if inspect.isawaitable(result):
                     result = await result
@@ -511,10 +511,10 @@ class Flow:
                 _in_step.reset(outside)
 
     async def transaction(self, function: Callable[[Db], Any], *, name: str | None = None) -> Any:
-        """A step in which `function` gets a `Db`.
+        """Runs `function` as a transactional step, passing it a `Db`.
 
-        Without a `name`, the names and strings in the function's code identify the step. A workflow
-        that has passed it fails if they change.
+        Without a `name`, the names and strings in the function's code identify the step. Changing
+        them fails workflows that have already completed the step.
         """
         name = name or f"transaction {_fingerprint(function)}"
         return await self.step(name, lambda: Db(self._attempt, self._steps)._run(function))
@@ -527,7 +527,7 @@ class Flow:
         headers: Mapping[str, str] | None = None,
         body: object = None,
     ) -> Response:
-        """Lets the peer send a request, within a step. The method is POST if there is a body."""
+        """Sends an HTTP request via the peer, within a step. Defaults to POST if given a body."""
         if not _in_step.get():
             raise RuntimeError("flow.fetch works only within flow.step")
         method = method or ("GET" if body is None else "POST")
@@ -536,9 +536,9 @@ class Flow:
             named = {name.lower(): value for name, value in (headers or {}).items()}
             plain = "text/plain; charset=utf-8" if isinstance(body, str) else None
             question |= _pack(body, named.get("content-type", plain))
-        answer = self._attempt.ask("fetch", question)
-        content = answer["text"] if "text" in answer else _unpack(answer)
-        return Response(answer["status"], answer.get("headers", {}), content)
+        response = self._attempt.ask("fetch", question)
+        content = response["text"] if "text" in response else _unpack(response)
+        return Response(response["status"], response.get("headers", {}), content)
 
     async def call(
         self,
@@ -553,17 +553,17 @@ class Flow:
         Raises `Error` with a `status` if that call fails.
         """
         async with self._turn():
-            answer = self._attempt.ask("call", _addressed(name, data, key, content_type))
-        replies = [_unpack(reply) for reply in answer["replies"]]
+            response = self._attempt.ask("call", _addressed(name, data, key, content_type))
+        replies = [_unpack(reply) for reply in response["replies"]]
         return replies if len(replies) > 1 else next(iter(replies), None)
 
     async def sleep(self, duration: str) -> None:
-        """Waits for a time such as "3d", without holding a worker."""
+        """Sleeps for a duration such as "3d", without holding a worker."""
         async with self._turn():
             self._attempt.ask("sleep", duration)
 
     async def finish(self, reply: object = None, *, content_type: str | None = None) -> None:
-        """Answers the caller, while the workflow goes on."""
+        """Responds to the caller while the workflow continues."""
         async with self._turn():
             if reply is not None:
                 self._attempt.add("replies", _pack(reply, content_type))
@@ -579,9 +579,9 @@ class App:
 
     Args:
         name: The name of the app.
-        table: The table whose rows the keys of calls name.
+        table: The table that call keys refer to.
         allow: What the app may use, such as `{"fetch": ["api.post.example"]}`.
-        limits: Limits other than the default ones.
+        limits: Overrides for the default limits.
     """
 
     def __init__(
@@ -601,7 +601,7 @@ class App:
     @overload
     def handler(self, /, *, on: str | Sequence[str] = ()) -> Callable[[_Handler], _Handler]: ...
     def handler(self, function: Any = None, /, *, on: str | Sequence[str] = ()) -> Any:
-        """Makes a function a handler. `on` names what it listens to, such as "table orders"."""
+        """Registers a handler. `on` lists its event sources, such as "table orders"."""
 
         def add(function: _Handler) -> _Handler:
             if function.__name__ in self._handlers:
@@ -613,7 +613,7 @@ class App:
         return add if function is None else add(function)
 
     def serve(self, admin_url: str, token: str | None = None, threads: int = 4) -> None:
-        """Uploads the manifest, and runs calls until Ctrl-C. Waits for a peer that is away.
+        """Deploys the manifest and handles calls until Ctrl-C. Retries while the peer is down.
 
         Args:
             admin_url: The admin port of a peer. For https, `SKEIN_CA` may name the cell's CA.
@@ -621,7 +621,7 @@ class App:
             threads: The number of calls that run at the same time.
 
         Raises:
-            Error: The peer refuses the manifest or the token, or no longer knows the app.
+            Error: The peer rejects the manifest or the token, or no longer knows the app.
         """
         if threads < 1:
             raise ValueError("a worker needs at least one thread")
@@ -661,32 +661,32 @@ class App:
                 connection.request("PUT", "apps", manifest)
                 return
             except OSError as error:
-                _log.warning("%s; the worker tries again", error)
+                _log.warning("%s; retrying", error)
                 time.sleep(_PAUSE_SECONDS)
 
     def _work(self, connection: _Connection, ended: threading.Event) -> None:
         call, report, away = None, "", False
         while not ended.is_set():
             try:
-                answer = connection.request("POST", "work", report, call)
+                response = connection.request("POST", "work", report, call)
             except OSError as error:
                 if not away and not ended.is_set():
-                    _log.warning("%s; the worker tries again", error)
+                    _log.warning("%s; retrying", error)
                 call, report, away = None, "", True
                 ended.wait(_PAUSE_SECONDS)
                 continue
             call, report, away = None, "", False
-            if answer.status == 200:
-                if "Call" not in answer.headers:
-                    raise Error("the answer is no call; check that this is the admin port")
-                attempt = _Attempt(connection, answer)
-                self._run(attempt, answer)
+            if response.status == 200:
+                if "Call" not in response.headers:
+                    raise Error("the response is not a call; check that this is the admin port")
+                attempt = _Attempt(connection, response)
+                self._run(attempt, response)
                 if not attempt.dropped:
                     call, report = attempt.id, attempt.report(attempt.outcome or {})
-            elif answer.status != 204:
-                _log.warning("The peer drops a call with %s", answer.problem())
+            elif response.status != 204:
+                _log.warning("The peer dropped a call with status %s", response.problem())
 
-    def _run(self, attempt: _Attempt, call: _Answer) -> None:
+    def _run(self, attempt: _Attempt, call: _HttpResponse) -> None:
         try:
             handler = self._handlers.get(call.headers["Handler"])
             if handler is None:
@@ -700,7 +700,7 @@ class App:
             attempt.fail(error)
 
 
-def _data(call: _Answer) -> Any:
+def _data(call: _HttpResponse) -> Any:
     content_type = call.headers["Content-Type"]
     is_json = call.headers.get_content_type().endswith(("/json", "+json"))
     if not call.body and (is_json or content_type is None):

@@ -6,8 +6,8 @@
 #   test.sh --versions   Python 3.10 to 3.14 from conda-forge, with only the wheel and pytest
 #   test.sh --measure    a million rows into polars, against curl; use a release build
 #
-# Further arguments go to pytest. SKEIN_BANK_SECONDS=300 makes the bank run longer.
-# SKEIN_PYTHONS=3.12 chooses the versions.
+# Additional arguments are passed to pytest. SKEIN_BANK_SECONDS=300 lengthens the bank test.
+# SKEIN_PYTHONS=3.12 selects the Python versions.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 SKEIN=$(realpath "${SKEIN:-$here/../../target/debug/skein}")

@@ -27,12 +27,12 @@ const BYTES_MAX = 32 << 20;
 function encode({ op, table, key, content, expires, create, sum }) {
   /** @type {Record<string, unknown>} */
   const members = { ...rowMembers(table.name, key), op, expiresIn: expires?.toString(), create };
-  // These members are JSON text already.
+  // These fields are JSON text already.
   let raw = "";
   if (content instanceof Binary) {
     Object.assign(members, { base64: toBase64(content.bytes), contentType: content.contentType });
   } else if (content?.text.trim() !== content?.text && (op === "create" || op === "update")) {
-    // The JSON of the batch would lose the white space around the value.
+    // The JSON of the batch would lose the whitespace around the value.
     const base64 = toBase64(utf8(content?.text ?? ""));
     Object.assign(members, { base64, contentType: "application/json" });
   } else if (content) {
@@ -69,7 +69,7 @@ export async function commit(router, ops, condition, limit, id) {
   return written;
 }
 
-/** Operations on different rows of any tables. The methods work like those of `Table`. */
+/** Atomic operations on distinct rows in any tables. The methods mirror those of `Table`. */
 export class Batch {
   #router;
   /** @type {Op[]} */
@@ -149,8 +149,7 @@ export class Batch {
   }
 
   /**
-   * Writes all operations at one time, or none. `unchanged` applies to all rows that are put,
-   * deleted or held.
+   * Commits atomically. `unchanged` applies to all rows that are put, deleted or held.
    * @param {CallOptions & Conditions} [options]
    */
   async commit(options = {}) {
@@ -165,7 +164,7 @@ export class Batch {
   }
 }
 
-/** Catches a name where a table belongs. @param {TableName} table */
+/** Rejects a table name passed instead of a `Table`. @param {TableName} table */
 export function checkTable(table) {
   if (typeof table?.path === "string") return table;
   throw new Invalid(`${String(table)} is not a table; pass the result of db.table(name)`);

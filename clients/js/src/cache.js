@@ -1,5 +1,4 @@
-// A cache of rows, each with the span of time over which it is known to be valid: from its version
-// to its read time. The least recently used row goes first.
+// An LRU row cache. Each entry is valid from its version's timestamp to its read timestamp.
 
 import { rowName } from "./keys.js";
 import { Binary } from "./values.js";
@@ -10,8 +9,8 @@ import { Binary } from "./values.js";
 const ENTRY_BYTES = 256;
 
 /**
- * The time from which a row is known to be in this state. Without a version, an older one and its
- * deletion may have been forgotten, so only the read time is certain.
+ * The start of a row's validity interval. If the row has no version, a tombstone may have been
+ * purged, so only the read timestamp is certain.
  * @param {Version} version
  */
 export const knownFrom = (version) => version.time || version.readTime;
@@ -57,7 +56,7 @@ export class Cache {
   }
 
   /**
-   * Notes a write of this client, except for bytes: the server has the last word on their type.
+   * Caches a write, unless it is binary: the server may normalise the media type.
    * @param {string} table @param {Uint8Array} key @param {Content | undefined} content
    * @param {number} time
    */

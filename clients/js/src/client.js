@@ -28,12 +28,12 @@ import { checkOptions, checkReadOptions } from "./values.js";
  * @property {boolean} [routing] Whether the client finds all peers and sends each request to its
  *   leader. Turn it off behind a load balancer. It is always off in a browser.
  * @property {string} [cell] The ID of the cell, as in `"0xCE11"`. The default is the cell of the
- *   first peer that answers. It needs `routing`.
+ *   first peer that responds. Requires `routing`.
  * @property {number} [timeout] Milliseconds for all attempts of a call; 20,000 by default.
  * @property {number} [attemptTimeout] Milliseconds until another peer is tried; 7,000 by default.
- * @property {number} [requestsMax] Most concurrent requests; 64 by default. Further ones wait.
- * @property {number} [cacheBytes] The size of the cache of rows; 0 by default.
- * @property {typeof fetch} [fetch] Sends all requests. It must not repeat them.
+ * @property {number} [requestsMax] Maximum concurrent requests; 64 by default. Others wait.
+ * @property {number} [cacheBytes] The row cache size; 0 by default.
+ * @property {typeof fetch} [fetch] A custom `fetch`, which must not retry.
  * @property {AbortSignal} [signal] Cancels `connect` itself.
  */
 
@@ -41,9 +41,9 @@ import { checkOptions, checkReadOptions } from "./values.js";
 function addressesOf(contacts, protocol) {
   const addresses = [contacts ?? []].flat().map((contact) => {
     const address = parseAddress(String(contact), protocol);
-    if (!address) throw new Invalid(`"${contact}" is no address; write it like localhost:7070`);
+    if (!address) throw new Invalid(`"${contact}" is not an address such as localhost:7070`);
     if (inBrowser && new URL(address).origin !== location.origin) {
-      throw new Invalid(`Skein has no CORS, so a page reaches only its origin, not ${address}`);
+      throw new Invalid(`Skein does not support CORS, so this page cannot connect to ${address}`);
     }
     return address;
   });
@@ -88,7 +88,7 @@ export class Client {
     this.#router = router;
   }
 
-  /** Everything that this client has read or written is at or before this time. */
+  /** The highest timestamp that this client has read or written. */
   get seen() {
     return this.#router.seen;
   }
@@ -108,7 +108,7 @@ export class Client {
   }
 
   /**
-   * Reads rows of any tables at one time.
+   * Reads rows of any tables from one snapshot.
    * @param {[Table, Key][]} rows @param {ReadOptions} [options] @returns {Promise<Row[]>}
    */
   async getMany(rows, options = {}) {
@@ -119,9 +119,8 @@ export class Client {
   }
 
   /**
-   * Runs `body`, and commits its writes if none of the rows that it read has changed. Otherwise it
-   * runs `body` again, so `body` should have no other effects. An error of `body` ends the
-   * transaction, and so does `OutcomeUnknown`.
+   * Runs `body`, and commits if no row that it read has changed. On conflict, `body` is retried, so
+   * it should have no side effects. Errors from `body` and `OutcomeUnknown` are not retried.
    * @template R
    * @param {(tx: Transaction) => R | Promise<R>} body @param {TransactOptions} [options]
    * @returns {Promise<R>}
@@ -131,17 +130,17 @@ export class Client {
   }
 
   /**
-   * The time at which a transaction was written, or null if it was not and never will be. The
-   * question aborts an undecided transaction.
+   * Returns a transaction's commit timestamp, or null if it will never commit. This call aborts an
+   * undecided transaction.
    * @param {string} id @param {CallOptions} [options] @returns {Promise<number | null>}
    */
   async outcome(id, options = {}) {
     checkOptions(options, "signal", "timeout");
     const call = { method: "GET", path: "/tx-status", headers: { "transaction-id": checkId(id) } };
-    const answer = await this.#router.ask(call, anchorOf(id), this.#router.limit(options));
-    if (answer.status === 200) return answer.time("value-txclock");
-    if (answer.refusal().kind === "transaction-aborted") return null;
-    throw answer.error();
+    const response = await this.#router.ask(call, anchorOf(id), this.#router.limit(options));
+    if (response.status === 200) return response.time("value-txclock");
+    if (response.refusal().kind === "transaction-aborted") return null;
+    throw response.error();
   }
 
   /** Cancels all calls and closes all connections. An idle client never keeps a process alive. */

@@ -1,4 +1,4 @@
-// Errors. After `OutcomeUnknown` a write may have happened. After any other, it has not.
+// Errors. Only after `OutcomeUnknown` can a write have committed.
 
 /** The base of all errors of this client. */
 export class SkeinError extends Error {
@@ -15,19 +15,19 @@ export class Unavailable extends SkeinError {
   name = "Unavailable";
 }
 
-/** The write may have happened, or may still happen. `db.outcome(error.id)` settles it. */
+/** The write may have committed, or may yet commit. Check with `db.outcome(error.id)`. */
 export class OutcomeUnknown extends SkeinError {
   name = "OutcomeUnknown";
 
   /** @param {string} id @param {string} why */
   constructor(id, why) {
-    super(`the outcome of transaction ${id} is unknown: ${why}; db.outcome(error.id) settles it`);
+    super(`the outcome of transaction ${id} is unknown: ${why}; check db.outcome(error.id)`);
     /** The transaction's ID. */
     this.id = id;
   }
 }
 
-/** Conflicting writes interrupted every run of a transaction. Nothing was written. */
+/** Every attempt at a transaction conflicted. Nothing was written. */
 export class Contention extends SkeinError {
   name = "Contention";
 
@@ -39,12 +39,12 @@ export class Contention extends SkeinError {
   }
 }
 
-/** All peers that answered belong to another cell. They received no rows. */
+/** All peers that responded belong to another cell. They received no rows. */
 export class WrongCell extends SkeinError {
   name = "WrongCell";
 }
 
-/** A peer sent an invalid answer to a read. */
+/** A peer sent an invalid response to a read. */
 export class Unusable extends SkeinError {
   name = "Unusable";
 }
@@ -54,7 +54,7 @@ export class Decode extends SkeinError {
   name = "Decode";
 }
 
-/** The changes between two closed times do not fit in the buffer of a watch. */
+/** The changes between two closed timestamps exceed the watch buffer. */
 export class WatchCut extends SkeinError {
   name = "WatchCut";
 
@@ -62,9 +62,9 @@ export class WatchCut extends SkeinError {
   constructor(since, bytes) {
     super(
       `the changes after ${since} exceed ${bytes} bytes; raise bufferBytes, ` +
-        "or scan the table and watch from the scan's time",
+        "or scan the table and watch from the scan's timestamp",
     );
-    /** The time from which another watch can continue. */
+    /** The timestamp to resume from. */
     this.since = since;
   }
 }
@@ -85,9 +85,9 @@ export class ProblemError extends SkeinError {
     super(`${status}${kind && " "}${kind}: ${detail}`);
     /** The HTTP status. */
     this.status = status;
-    /** The last part of the problem's type, such as `forbidden`; empty if a proxy answered. */
+    /** The last part of the problem's type, such as `forbidden`; empty if a proxy responded. */
     this.kind = kind;
-    /** For people: what is wrong, and what to do. */
+    /** A human-readable explanation. */
     this.detail = detail;
     /** The ID of the request in the peer's log. */
     this.requestId = requestId;
@@ -96,26 +96,26 @@ export class ProblemError extends SkeinError {
   }
 }
 
-/** The cell refuses the request, and would refuse it again. */
+/** The cell rejected the request. Retrying will not help. */
 export class Refused extends ProblemError {
   name = "Refused";
 }
 
-/** A row to create already has a value. */
+/** The row being created already exists. */
 export class Collision extends ProblemError {
   name = "Collision";
 }
 
-/** The value does not allow the change: a bound, a missing member, a failed test, another type. */
+/** A change failed: bound exceeded, missing field, failed test or wrong type. */
 export class ChangeRefused extends ProblemError {
   name = "ChangeRefused";
 }
 
-/** The time is older than the table's history. */
+/** The timestamp is beyond the table's retention. */
 export class HistoryGone extends ProblemError {
   name = "HistoryGone";
 
-  /** The oldest time that can be read, if the cell named it. @type {number | undefined} */
+  /** The oldest readable timestamp, if reported. @type {number | undefined} */
   oldest = Number(this.problem.oldest) || undefined;
 }
 
@@ -131,7 +131,7 @@ export class Stale extends ProblemError {
   }
 }
 
-/** The transaction was aborted for good. Send it again under another ID. */
+/** The transaction was aborted. Retry it with a new ID. */
 export class Aborted extends ProblemError {
   name = "Aborted";
 

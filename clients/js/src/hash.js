@@ -49,7 +49,8 @@ export function anchorOf(id) {
   return finish(all.reduce(mix, 0), 4 * all.length);
 }
 
-/** The ID with other last four bytes, and this anchor. @param {string} id @param {number} anchor */
+/** Changes the ID's last four bytes so that it hashes to `anchor`.
+ * @param {string} id @param {number} anchor */
 export function withAnchor(id, anchor) {
   const all = words(id);
   let h = divide(anchor ^ (anchor >>> 16), F2);
@@ -67,8 +68,8 @@ export function randomHex(bytes) {
 }
 
 /**
- * A new transaction ID. It begins with the time, from which the cell can tell that it has forgotten
- * the outcome. With a row's hash as its anchor, a write of that row involves only one cohort.
+ * Generates a transaction ID. Its timestamp prefix lets the cell detect expired outcomes. With a
+ * row's hash as `anchor`, a write to that row involves only one cohort.
  * @param {number} [anchor]
  */
 export function randomId(anchor) {

@@ -1,6 +1,6 @@
-// The JavaScript client of Skein, over the public HTTP interface (docs/http/).
+// The JavaScript client for Skein, over the public HTTP interface (docs/http/).
 //
-// Read in this order: client, table, router (routing and repeats), pool (connections), batch,
+// Read in this order: client, table, router (routing and retries), pool (connections), batch,
 // transaction, cache, scan, watch, query, large.
 
 export { Batch } from "./batch.js";

@@ -1,4 +1,4 @@
-// Keys are bytes. Applications mostly spell them as strings, which stand for their UTF-8.
+// Keys are bytes. String keys are encoded as UTF-8.
 
 import { Invalid } from "./errors.js";
 
@@ -8,7 +8,7 @@ import { Invalid } from "./errors.js";
  * @typedef {object} Range
  * @property {Key} [from] The first key.
  * @property {Key} [to] The range ends before this key.
- * @property {Key} [prefix] Only keys with this beginning.
+ * @property {Key} [prefix] Only keys with this prefix.
  */
 
 const KEY_BYTES_MAX = 16 << 10;
@@ -32,10 +32,10 @@ export const textOf = (bytes) => lenient.decode(bytes);
 /** Checks a key, and returns a copy of its bytes. @param {Key} key @returns {Uint8Array} */
 export function keyBytes(key) {
   if (typeof key !== "string" && !(key instanceof Uint8Array)) {
-    throw new Invalid(`a key must be a string or a Uint8Array, but this one is ${typeof key}`);
+    throw new Invalid(`a key must be a string or a Uint8Array, but got ${typeof key}`);
   }
   if (typeof key === "string" && /\p{Surrogate}/u.test(key)) {
-    throw new Invalid("the key has half of a surrogate pair, so it has no UTF-8; use a Uint8Array");
+    throw new Invalid("the key contains an unpaired surrogate; use a Uint8Array");
   }
   const bytes = typeof key === "string" ? utf8(key) : new Uint8Array(key);
   if (bytes.length > KEY_BYTES_MAX) {
@@ -60,7 +60,7 @@ export function spell(bytes) {
   return text;
 }
 
-/** The members that name a row in a batch. @param {string} table @param {Uint8Array} bytes */
+/** The fields that name a row in a batch. @param {string} table @param {Uint8Array} bytes */
 export function rowMembers(table, bytes) {
   const key = keyOf(bytes);
   return typeof key === "string" ? { table, key } : { table, keyBase64: toBase64(bytes) };
@@ -77,7 +77,7 @@ export function compare(a, b) {
   return a.length - b.length;
 }
 
-/** The first key after all with this prefix, if there is one. @param {Uint8Array} prefix */
+/** The exclusive upper bound of a prefix, if any. @param {Uint8Array} prefix */
 function afterPrefix(prefix) {
   const end = prefix.slice(0, prefix.findLastIndex((byte) => byte !== 0xff) + 1);
   if (end.length === 0) return undefined;
@@ -103,7 +103,7 @@ export function bounds({ from = "", to, prefix = "" }) {
 }
 
 /**
- * A query with these parameters, except those that are undefined.
+ * Builds a query string, omitting undefined parameters.
  * @param {Record<string, Key | number | bigint | undefined>} params
  */
 export function query(params) {

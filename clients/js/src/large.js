@@ -1,4 +1,4 @@
-// Values of any size, in pieces. Both directions continue through another peer if one fails.
+// Chunked uploads and downloads, which resume on another peer after a failure.
 
 import { Invalid, Unusable } from "./errors.js";
 import { randomId } from "./hash.js";
@@ -6,7 +6,7 @@ import { spell } from "./keys.js";
 import { checkOptions, conditionOf, headerValue, whole } from "./values.js";
 import { Backoff, sleep } from "./waiting.js";
 
-/** @import { Answer } from "./answer.js" */
+/** @import { HttpResponse } from "./response.js" */
 /** @import { Router, TableName } from "./router.js" */
 /** @import { ReadOptions, WriteOptions } from "./table.js" */
 
@@ -21,7 +21,7 @@ import { Backoff, sleep } from "./waiting.js";
  * @typedef {Omit<WriteOptions, "id"> & {contentType?: string, create?: boolean}} UploadOptions
  */
 
-/** The most bytes of one request. */
+/** The maximum bytes per request. */
 const CHUNK_BYTES = 4 << 20;
 
 /** Not all browsers can iterate over a stream. @param {ReadableStream} stream */
@@ -34,7 +34,7 @@ async function* piecesOf(stream) {
   }
 }
 
-/** Cuts a source into requests. @param {any} source */
+/** Splits a source into chunks. @param {any} source */
 async function* chunksOf(source) {
   if (source instanceof Blob) source = source.stream();
   if (source instanceof ReadableStream) source = piecesOf(source);
@@ -75,7 +75,7 @@ export async function upload(router, table, key, source, options) {
   if (begun.number("upload-offset") === undefined) throw begun.error();
 
   let offset = 0;
-  /** @param {Uint8Array} [body] Without it, the request writes the row. */
+  /** @param {Uint8Array} [body] Omit to commit the upload. */
   const patch = (body) => ({
     method: "PATCH",
     path: `${path}&upload=${id}`,
@@ -89,10 +89,10 @@ export async function upload(router, table, key, source, options) {
   for await (const chunk of chunksOf(source)) {
     const [start, end, limit] = [offset, offset + chunk.length, router.limit(options)];
     for (const backoff = new Backoff(); offset < end; ) {
-      const answer = await router.ask(patch(chunk.subarray(offset - start)), hash, limit);
-      const stored = answer.number("upload-offset");
+      const response = await router.ask(patch(chunk.subarray(offset - start)), hash, limit);
+      const stored = response.number("upload-offset");
       if (stored === undefined) {
-        if (answer.refusal().kind !== "upload-offset") throw answer.error();
+        if (response.refusal().kind !== "upload-offset") throw response.error();
         // An earlier attempt of this request is still storing parts.
         await sleep(backoff.next(), limit.signal);
       } else if (stored < start || stored > end) {
@@ -105,10 +105,10 @@ export async function upload(router, table, key, source, options) {
   return (await router.write(patch(), hash, router.limit(options), id)).written;
 }
 
-/** @typedef {(at: number | undefined, from?: number) => Promise<Answer>} Ask */
+/** @typedef {(at: number | undefined, from?: number) => Promise<HttpResponse>} Ask */
 
 /**
- * The first range tells the size. A HEAD would not, if `fetch` asks for compression.
+ * Gets the size from the first range, since HEAD omits it if `fetch` requests compression.
  * @param {Router} router @param {TableName} table @param {Uint8Array} key
  * @param {ReadOptions} options
  */
@@ -120,22 +120,22 @@ export async function download(router, table, key, options) {
     const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
     return router.ask(call, router.hashOf(table, key), router.limit(options));
   };
-  let answer = await ask(options.at, 0);
+  let response = await ask(options.at, 0);
   // An empty value has no range.
-  if (answer.status === 416) answer = await ask(options.at);
-  if (answer.status === 200 || answer.status === 206) return new Download(ask, answer);
-  if (answer.refusal().kind === "row-not-found") return undefined;
-  throw answer.error();
+  if (response.status === 416) response = await ask(options.at);
+  if (response.status === 200 || response.status === 206) return new Download(ask, response);
+  if (response.refusal().kind === "row-not-found") return undefined;
+  throw response.error();
 }
 
-/** One version of a value. `for await` yields its bytes, and another loop starts again. */
+/** One version of a value. Each `for await` loop yields its bytes from the start. */
 export class Download {
   #ask;
-  /** @type {Answer | undefined} */
+  /** @type {HttpResponse | undefined} */
   #first;
   #isPast = false;
 
-  /** Use `table.download`. @param {Ask} ask @param {Answer} first */
+  /** Use `table.download`. @param {Ask} ask @param {HttpResponse} first */
   constructor(ask, first) {
     this.#ask = ask;
     this.#first = first;
@@ -145,31 +145,31 @@ export class Download {
     this.size = size ? Number(size) : first.body.length;
     /** @readonly */
     this.contentType = first.header("content-type") ?? "";
-    /** The time of the version. @readonly */
+    /** The timestamp of the version. @readonly */
     this.time = first.time("value-txclock");
-    /** The row is known to have this version up to this time. */
+    /** The row is known to have this version up to this timestamp. */
     this.readTime = first.time("read-txclock");
   }
 
   /** @returns {AsyncGenerator<Uint8Array, void>} */
   async *[Symbol.asyncIterator]() {
     for (let offset = 0; offset < this.size; ) {
-      // The present needs no history, and mostly still has this version.
+      // Prefer a current read, which needs no history and usually finds this version.
       const at = this.#isPast ? this.readTime : undefined;
-      let answer = this.#first ?? (await this.#ask(at, offset));
+      let response = this.#first ?? (await this.#ask(at, offset));
       this.#first = undefined;
-      const isSame = () => answer.number("value-txclock") === this.time;
+      const isSame = () => response.number("value-txclock") === this.time;
       if (isSame()) {
-        this.readTime = answer.number("read-txclock") ?? this.readTime;
+        this.readTime = response.number("read-txclock") ?? this.readTime;
       } else if (!this.#isPast) {
         this.#isPast = true;
-        answer = await this.#ask(this.readTime, offset);
+        response = await this.#ask(this.readTime, offset);
       }
-      const { status, body } = answer;
-      if (status !== 200 && status !== 206) throw answer.error();
+      const { status, body } = response;
+      if (status !== 200 && status !== 206) throw response.error();
       const wanted = Math.min(status === 206 ? CHUNK_BYTES : Infinity, this.size - offset);
       if (!isSame() || body.length !== wanted) {
-        throw new Unusable("a peer sent other bytes than the requested range");
+        throw new Unusable("a peer's response does not match the requested range");
       }
       offset += body.length;
       yield body;

@@ -1,6 +1,6 @@
-// Single attempts at single peers: timeouts, the token, the check of the cell, recent failures.
+// Individual request attempts: timeouts, authentication, cell ID checks and failure tracking.
 
-import { Answer, Fault } from "./answer.js";
+import { HttpResponse, Fault } from "./response.js";
 import { Invalid, WrongCell, describe } from "./errors.js";
 import { randomHex } from "./hash.js";
 import { concat, textOf, utf8 } from "./keys.js";
@@ -10,7 +10,7 @@ import { TIMER_MAX, now, onAbort } from "./waiting.js";
 
 /** @import { Call, Greet, Head, Transport } from "./transport.js" */
 
-/** How long an address is avoided after its first failure. It doubles with each further one. */
+/** How long to avoid a failed address. The delay doubles with each failure. */
 const REST_MIN = 100;
 const REST_MAX = 10_000;
 /** Longest path and query that a server accepts. */
@@ -21,20 +21,22 @@ const LINE_BYTES_MAX = 32 << 20;
 const VALUE_BYTES_MAX = 16 << 20;
 const TOO_LARGE = JSON.stringify({
   type: "urn:skein:problem:too-large",
-  detail: `The value has more than ${VALUE_BYTES_MAX} bytes, so read it with \`download\`.`,
+  detail: `The value exceeds ${VALUE_BYTES_MAX} bytes. Read it with \`download\`.`,
 });
 
-/** Reads an answer to its end. A refusal takes the place of a large value. @param {Head} head */
+/** Reads a whole response. A large value becomes a 413 error. @param {Head} head */
 async function complete({ status, header, read }) {
   const chunks = [];
   const bytesMax = status === 200 && header("value-txclock") ? VALUE_BYTES_MAX : Infinity;
-  // A compressed answer may have no length, so the bytes are counted, too.
+  // A compressed response may have no length, so the bytes are counted, too.
   const announced = Number(header("content-length")) || 0;
   for (let chunk, bytes = 0; (chunk = await read()); chunks.push(chunk)) {
     bytes += chunk.length;
-    if (Math.max(bytes, announced) > bytesMax) return new Answer(413, header, utf8(TOO_LARGE));
+    if (Math.max(bytes, announced) > bytesMax) {
+      return new HttpResponse(413, header, utf8(TOO_LARGE));
+    }
   }
-  return new Answer(status, header, concat(chunks));
+  return new HttpResponse(status, header, concat(chunks));
 }
 
 export class Pool {
@@ -73,29 +75,29 @@ export class Pool {
     this.#transport.close();
   }
 
-  /** Throws if the work must end. @param {AbortSignal} [signal] */
+  /** Throws if cancelled or closed. @param {AbortSignal} [signal] */
   check(signal) {
     signal?.throwIfAborted();
     if (this.#closed) throw new Invalid("the client is closed; connect again");
   }
 
-  /** The topology in an answer of `/flock`. @param {string} address @param {Answer} answer */
-  topologyIn(address, answer) {
-    if (answer.status !== 200) {
-      const error = answer.error();
-      throw new Fault(error.message, false, answer.verdict() === "final" ? error : undefined);
+  /** Parses a `/flock` response. @param {string} address @param {HttpResponse} response */
+  topologyIn(address, response) {
+    if (response.status !== 200) {
+      const error = response.error();
+      throw new Fault(error.message, false, response.verdict() === "final" ? error : undefined);
     }
-    const topology = Topology.parse(answer.json(), new URL(address).protocol);
-    if (!topology) throw new Fault("it does not answer like a peer of Skein", false);
+    const topology = Topology.parse(response.json(), new URL(address).protocol);
+    if (!topology) throw new Fault("the response is not from a Skein peer", false);
     this.cell ??= topology.cell;
     if (this.cell === topology.cell) return topology;
     const [found, wanted] = [topology.cell, this.cell].map((cell) => `0x${cell.toString(16)}`);
-    const why = `belongs to cell ${found}, but this client to cell ${wanted}`;
+    const why = `belongs to cell ${found}, but this client expects cell ${wanted}`;
     throw new Fault(`it ${why}`, false, new WrongCell(`${address} ${why}`));
   }
 
   /**
-   * Sends a request and reads the whole answer. Throws a `Fault` if there is none.
+   * Sends a request and reads the whole response. Throws a `Fault` if there is none.
    * @param {string} address @param {Call} call @param {number} millis @param {AbortSignal} [signal]
    */
   async fetch(address, call, millis, signal) {
@@ -108,12 +110,12 @@ export class Pool {
   }
 
   /**
-   * Sends a request and yields the lines of the answer as they arrive. Returns its `Link`.
+   * Sends a request and yields the lines of the response as they arrive. Returns its `Link`.
    * Throws a `Fault` if another attempt may help.
    * @param {string} address @param {Call} call
-   * @param {number} millis How long the peer may be silent.
+   * @param {number} millis The idle timeout.
    * @param {AbortSignal} [signal]
-   * @param {(id: string | undefined) => void} [onTable] Gets the `Table-ID` of the answer.
+   * @param {(id: string | undefined) => void} [onTable] Gets the `Table-ID` of the response.
    * @returns {AsyncGenerator<string[], string | undefined>}
    */
   async *lines(address, call, millis, signal, onTable) {
@@ -121,9 +123,9 @@ export class Pool {
     try {
       const head = await attempt.within(millis, attempt.send);
       if (head.status !== 200) {
-        const answer = await attempt.within(millis, () => complete(head));
-        if (["settled", "final"].includes(answer.verdict())) throw answer.error();
-        throw new Fault(`${address}: ${answer.error().message}`, true);
+        const response = await attempt.within(millis, () => complete(head));
+        if (["settled", "final"].includes(response.verdict())) throw response.error();
+        throw new Fault(`${address}: ${response.error().message}`, true);
       }
       onTable?.(head.header("table-id") ?? undefined);
       /** The beginning of the next line. @type {Uint8Array[]} */
@@ -137,9 +139,9 @@ export class Pool {
         }
         rest.push(chunk.subarray(end + 1));
         bytes += chunk.length - end - 1;
-        if (bytes > LINE_BYTES_MAX) throw new Fault(`${address} sent too long a row`, true);
+        if (bytes > LINE_BYTES_MAX) throw new Fault(`${address} sent an oversized row`, true);
       }
-      if (bytes > 0) throw new Fault(`${address} ended its answer in the middle of a row`, true);
+      if (bytes > 0) throw new Fault(`${address} ended its response within a row`, true);
       return head.header("link");
     } finally {
       attempt.end();
@@ -151,7 +153,7 @@ export class Pool {
     this.check(signal);
     if (call.path.length > PATH_BYTES_MAX) {
       const size = `${call.path.length} bytes; the limit is ${PATH_BYTES_MAX}`;
-      throw new Invalid(`percent-encoded, the keys have ${size}`);
+      throw new Invalid(`the percent-encoded keys have ${size}`);
     }
     const token = (typeof this.#token === "function" ? this.#token() : this.#token)?.trim();
     const common = {
@@ -189,7 +191,7 @@ export class Pool {
       },
       /** @template T @param {number} millis @param {() => Promise<T>} step */
       within: async (millis, step) => {
-        const giveUp = () => controller.abort("it did not answer in time");
+        const giveUp = () => controller.abort("the request timed out");
         const timer = setTimeout(giveUp, Math.min(millis, TIMER_MAX));
         try {
           return await step();
@@ -205,7 +207,7 @@ export class Pool {
       end: () => {
         forget();
         this.#attempts.delete(controller);
-        if (!isWhole) controller.abort("the answer is no longer needed");
+        if (!isWhole) controller.abort("the response is no longer needed");
       },
     };
   }

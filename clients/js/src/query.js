@@ -1,4 +1,4 @@
-// Queries by index. The pages of a query are one snapshot, and any peer serves each of them.
+// Index queries. All pages come from one snapshot, and any peer can serve them.
 
 import { Invalid, Unusable, describe } from "./errors.js";
 import { query, textOf } from "./keys.js";
@@ -13,11 +13,11 @@ import { parseRow, whole } from "./values.js";
 
 /**
  * @typedef {object} Terms
- * @property {Term | Term[]} [is] Only rows with this value. An array has to have all of several.
- * @property {Term} [from] Only values from this one on.
- * @property {Term} [to] Only values below this one.
+ * @property {Term | Term[]} [is] The value to match. An array field must contain all those given.
+ * @property {Term} [from] Inclusive lower bound.
+ * @property {Term} [to] Exclusive upper bound.
  * @property {boolean} [reverse] The highest value comes first.
- * @property {number} [limit] Most rows.
+ * @property {number} [limit] Maximum row count.
  */
 
 /** In a query, `timeout` applies to each page. @typedef {Terms & ReadOptions} QueryOptions */
@@ -28,7 +28,7 @@ const PAGE_ROWS = 500;
 function term(value) {
   if (typeof value === "string") return JSON.stringify(value);
   if (Number.isFinite(value) || ["bigint", "boolean"].includes(typeof value)) return String(value);
-  throw new Invalid(`an index has strings, numbers and booleans, but not ${String(value)}`);
+  throw new Invalid(`an index key must be a string, number or boolean, but got ${String(value)}`);
 }
 
 /**
@@ -50,7 +50,7 @@ export class Query {
     const { is, from, to, reverse, at, limit = PAGE_ROWS } = options;
     // An `is` that is undefined or empty by mistake must not select all rows.
     const equal = "is" in options ? [is].flat().map((it) => query({ is: term(it) })) : [];
-    if (Array.isArray(is) && is.length === 0) throw new Invalid("is needs at least one value");
+    if (Array.isArray(is) && is.length === 0) throw new Invalid("`is` must not be empty");
     const others = query({
       by: index,
       from: from === undefined ? undefined : term(from),
@@ -79,15 +79,15 @@ export class Query {
     let left = options.limit ?? Infinity;
     for (let /** @type {string | undefined} */ page = this.#params; page; ) {
       const call = { method: "GET", path: `${this.#table.path}?${page}`, headers };
-      const answer = await router.ask(call, undefined, router.limit(options));
-      if (answer.status !== 200) throw answer.error();
-      const readTime = answer.time("read-txclock");
-      for (const line of textOf(answer.body).split("\n").filter(Boolean)) {
+      const response = await router.ask(call, undefined, router.limit(options));
+      if (response.status !== 200) throw response.error();
+      const readTime = response.time("read-txclock");
+      for (const line of textOf(response.body).split("\n").filter(Boolean)) {
         options.signal?.throwIfAborted();
         yield rowIn(line, readTime);
         if (--left === 0) return;
       }
-      page = answer.header("link")?.match(/\?([^>]*)>; *rel="next"/)?.[1];
+      page = response.header("link")?.match(/\?([^>]*)>; *rel="next"/)?.[1];
     }
   }
 }

@@ -6,19 +6,19 @@ import { query, rowMembers, spell, textOf, utf8 } from "./keys.js";
 import { afterSeen } from "./router.js";
 import { Binary, RawJson, parseRow, partsOf, rowOf, whole } from "./values.js";
 
-/** @import { Answer } from "./answer.js" */
+/** @import { HttpResponse } from "./response.js" */
 /** @import { Limit, Router, TableName } from "./router.js" */
 /** @import { Row, Version } from "./values.js" */
 
-/** @param {Answer} answer */
-function contentIn(answer) {
-  const type = answer.header("content-type") ?? "application/json";
-  if (type === "application/json") return new RawJson(textOf(answer.body));
-  return new Binary(answer.body, type);
+/** @param {HttpResponse} response */
+function contentIn(response) {
+  const type = response.header("content-type") ?? "application/json";
+  if (type === "application/json") return new RawJson(textOf(response.body));
+  return new Binary(response.body, type);
 }
 
 /**
- * Reads a row now, or at a time.
+ * Reads a row, optionally at a timestamp.
  * @param {Router} router @param {TableName} table @param {Uint8Array} key
  * @param {number | undefined} at @param {Limit} limit
  * @returns {Promise<Version & {expiresIn?: number}>}
@@ -32,22 +32,22 @@ export async function read(router, table, key, at, limit) {
   for (;;) {
     const headers = { "read-txclock": whole("at", at), "condition-txclock": known?.time };
     const call = { method: "GET", path: `${table.path}?key=${spell(key)}`, headers };
-    const answer = await router.ask(call, router.hashOf(table, key), limit);
+    const response = await router.ask(call, router.hashOf(table, key), limit);
     let content;
-    if (answer.status === 200) {
-      content = contentIn(answer);
-    } else if (answer.status === 304 && known) {
+    if (response.status === 200) {
+      content = contentIn(response);
+    } else if (response.status === 304 && known) {
       content = known.content;
-      if (answer.number("value-txclock") !== known.time) {
+      if (response.number("value-txclock") !== known.time) {
         // The cached version is newer than the peer's.
         known = undefined;
         continue;
       }
-    } else if (answer.status !== 404 || answer.refusal().kind !== "row-not-found") {
-      throw answer.error();
+    } else if (response.status !== 404 || response.refusal().kind !== "row-not-found") {
+      throw response.error();
     }
-    const [time, readTime] = [answer.time("value-txclock"), answer.time("read-txclock")];
-    const [author, expiresIn] = [answer.header("value-by"), answer.number("expires-in")];
+    const [time, readTime] = [response.time("value-txclock"), response.time("read-txclock")];
+    const [author, expiresIn] = [response.header("value-by"), response.number("expires-in")];
     const version = { content, time, readTime, ...(author && { author }) };
     router.cache.put(table.name, key, version);
     return expiresIn === undefined ? version : { ...version, expiresIn };
@@ -82,7 +82,7 @@ export async function readLatest(router, table, key, limit) {
 }
 
 /**
- * Reads several rows at one time.
+ * Reads several rows from one snapshot.
  * @param {Router} router @param {[TableName, Uint8Array][]} rows
  * @param {number | undefined} at @param {Limit} limit
  * @returns {Promise<Row[]>}
@@ -92,12 +92,12 @@ export async function readMany(router, rows, at, limit) {
   const body = utf8(JSON.stringify(rows.map(([table, key]) => rowMembers(table.name, key))));
   const headers = { "content-type": "application/json", "read-txclock": whole("at", at) };
   const call = { method: "POST", path: "/batch-read", headers, body };
-  const answer = await router.ask(call, router.hashOf(...rows[0]), limit);
-  if (answer.status !== 200) throw answer.error();
-  const readTime = answer.time("read-txclock");
+  const response = await router.ask(call, router.hashOf(...rows[0]), limit);
+  if (response.status !== 200) throw response.error();
+  const readTime = response.time("read-txclock");
   try {
-    const parts = partsOf(textOf(answer.body));
-    if (parts.length !== rows.length) throw new Error("it has another number of rows");
+    const parts = partsOf(textOf(response.body));
+    if (parts.length !== rows.length) throw new Error("wrong number of rows");
     return parts.map((part, index) => {
       const found = JSON.parse(part);
       if (found !== null) return parseRow(part, found, readTime);
@@ -109,8 +109,8 @@ export async function readMany(router, rows, at, limit) {
 }
 
 /**
- * A time at which all cohorts can be read. It includes every write that was acknowledged before,
- * and everything that this client has seen.
+ * A timestamp at which all cohorts can be read, covering every acknowledged write and everything
+ * that this client has seen.
  * @param {Router} router @param {TableName} table
  * @param {Uint8Array} near A key that the user may read.
  * @param {Limit} limit @param {number} [since]
@@ -120,7 +120,7 @@ export async function settledTime(router, table, near, limit, since) {
   // The range is empty, because even the first row of a large table can take long to find.
   const key = near.length > 0 ? near : "x";
   const path = `${table.path}?${query({ limit: 0, since, key, end: key })}`;
-  const answer = await router.ask({ method: "GET", path }, undefined, limit);
-  if (answer.status !== 200) throw answer.error();
-  return afterSeen(answer.time("read-txclock"), seen);
+  const response = await router.ask({ method: "GET", path }, undefined, limit);
+  if (response.status !== 200) throw response.error();
+  return afterSeen(response.time("read-txclock"), seen);
 }

@@ -1,19 +1,19 @@
-// Routing and repeats of requests.
+// Request routing and retries.
 //
 // The client tries the leader of the row's cohort, then the cohort's other hosts, then all other
 // peers. Peers that failed recently come last. If all fail, it pauses and starts again.
 //
-// A write that may have happened is repeated under the same transaction ID. From then on only an
-// answer that is conclusive for the ID counts. An overload says nothing about an earlier attempt.
+// A write that may have committed is retried with the same transaction ID until a response is
+// conclusive for that ID. An overload error says nothing about earlier attempts.
 
-import { Fault } from "./answer.js";
+import { Fault } from "./response.js";
 import { Cache } from "./cache.js";
 import { Aborted, Invalid, OutcomeUnknown, Unavailable, describe } from "./errors.js";
 import { randomId, rowHash } from "./hash.js";
 import { Topology } from "./topology.js";
 import { Backoff, Semaphore, now, sleep } from "./waiting.js";
 
-/** @import { Answer } from "./answer.js" */
+/** @import { HttpResponse } from "./response.js" */
 /** @import { Pool } from "./pool.js" */
 /** @import { Call } from "./transport.js" */
 
@@ -27,25 +27,25 @@ import { Backoff, Semaphore, now, sleep } from "./waiting.js";
 /**
  * A successful write.
  * @typedef {object} Written
- * @property {number} time The time of the new versions.
+ * @property {number} time The commit timestamp.
  * @property {string} id The transaction's ID.
  */
 
 /** @typedef {{deadline: number, signal: AbortSignal | undefined}} Limit */
 /** @typedef {{name: string, id: bigint | undefined, path: string}} TableName */
 
-/** How old the topology may be, and how old after a failure, in milliseconds. */
+/** The topology refresh intervals in ms: normally, and after a failure. */
 const REFRESH = 10_000;
 const REFRESH_MIN = 200;
-/** Most addresses that are remembered from earlier topologies. */
+/** How many addresses to keep from earlier topologies. */
 const SPARE_MAX = 64;
-/** How far clocks may differ, in microseconds. */
+/** Maximum clock skew, in microseconds. */
 const SKEW_MAX = 300_000_000;
 
 /** @param {string} what @param {number} number */
 export function positive(what, number) {
   if (typeof number === "number" && number > 0) return number;
-  throw new Invalid(`${what} must be a number greater than zero, but is ${String(number)}`);
+  throw new Invalid(`${what} must be a number greater than zero, but got ${String(number)}`);
 }
 
 /** @param {string} id */
@@ -55,18 +55,17 @@ export function checkId(id) {
 }
 
 /**
- * The later of a time from one peer and the latest that the client has seen. A time that is further
- * ahead than clocks may differ is wrong, and no peer would read there.
+ * Returns the later timestamp, unless `seen` is so far ahead that peers would reject it.
  * @param {number} received @param {number} seen
  */
 export function afterSeen(received, seen) {
   return seen - received < SKEW_MAX / 2 ? Math.max(received, seen) : received;
 }
 
-/** What all tables, scans and transactions of a client share. */
+/** State shared by a client's tables, scans and transactions. */
 export class Router {
   topology = new Topology();
-  /** The latest time of a row or a read in any answer. */
+  /** The highest version or read timestamp received. */
   seen = 0;
   #contacts;
   #permits;
@@ -101,7 +100,7 @@ export class Router {
     return this.#clock.time + 1000 * (now() - this.#clock.at);
   }
 
-  /** Needs the table's ID. @param {TableName} table @param {Uint8Array} key */
+  /** Undefined if the table ID is unknown. @param {TableName} table @param {Uint8Array} key */
   hashOf(table, key) {
     const id = table.id ?? this.topology.tables.get(table.name);
     return id === undefined ? undefined : rowHash(id, key);
@@ -114,10 +113,10 @@ export class Router {
 
   /** Fetches the topology. @param {Limit} limit */
   async discover(limit) {
-    const answer = await this.ask({ method: "GET", path: "/flock" }, undefined, limit);
+    const response = await this.ask({ method: "GET", path: "/flock" }, undefined, limit);
     let found;
     try {
-      found = this.pool.topologyIn(this.#contacts[0], answer);
+      found = this.pool.topologyIn(this.#contacts[0], response);
     } catch (fault) {
       throw Object(fault).lasting ?? new Unavailable(`no topology: ${describe(fault)}`);
     }
@@ -142,7 +141,7 @@ export class Router {
   }
 
   /**
-   * Repeats a request that writes nothing, until it has a final answer.
+   * Retries a read-only request until it gets a final response.
    * @param {Call} call @param {number | undefined} hash @param {Limit} limit
    */
   ask(call, hash, limit) {
@@ -159,14 +158,14 @@ export class Router {
     for (const backoff = new Backoff(); ; ) {
       const id = given === undefined ? randomId(hash) : checkId(given);
       // The caller may have sent its own ID before.
-      const answer = await this.#writeOnce(call, hash, limit, id, given !== undefined);
-      if (answer.status >= 200 && answer.status < 300) {
-        const time = answer.number("value-txclock");
-        if (time === undefined) throw new OutcomeUnknown(id, "the answer has no Value-TxClock");
-        return { written: { time, id }, body: answer.body };
+      const response = await this.#writeOnce(call, hash, limit, id, given !== undefined);
+      if (response.status >= 200 && response.status < 300) {
+        const time = response.number("value-txclock");
+        if (time === undefined) throw new OutcomeUnknown(id, "the response has no Value-TxClock");
+        return { written: { time, id }, body: response.body };
       }
-      const [error, pause] = [answer.error(id), backoff.next()];
-      // An aborted ID can never be written. No other client knows this one, so a new one is safe.
+      const [error, pause] = [response.error(id), backoff.next()];
+      // An aborted ID never commits, and only we know it, so retrying with a new ID is safe.
       const again = error instanceof Aborted && given === undefined;
       if (!again || now() + pause >= limit.deadline) throw error;
       await sleep(pause, limit.signal);
@@ -182,14 +181,14 @@ export class Router {
     const named = { "transaction-id": id };
     try {
       const write = { ...call, headers: { ...call.headers, ...named } };
-      const answer = await this.#run(write, hash, limit, progress);
-      if (!progress.ambiguous || answer.verdict() === "settled") return answer;
-      // The question aborts an undecided write, so after it the refusal is final.
+      const response = await this.#run(write, hash, limit, progress);
+      if (!progress.ambiguous || response.verdict() === "settled") return response;
+      // The status query aborts an undecided write, which makes the rejection final.
       const question = { method: "GET", path: "/tx-status", headers: named };
       const status = await this.ask(question, hash, limit);
       if (status.status === 200) return status;
-      if (status.refusal().kind === "transaction-aborted") return answer;
-      throw answer.error();
+      if (status.refusal().kind === "transaction-aborted") return response;
+      throw response.error();
     } catch (error) {
       throw progress.ambiguous ? new OutcomeUnknown(id, describe(error)) : error;
     }
@@ -205,7 +204,7 @@ export class Router {
       throw new Unavailable("the client has too many requests in progress; raise requestsMax");
     }
     try {
-      let [tried, last] = [0, "the time was over before the first"];
+      let [tried, last] = [0, "timed out before the first attempt"];
       for (const backoff = new Backoff(); ; ) {
         let pause = backoff.next();
         const lasting = [];
@@ -215,13 +214,13 @@ export class Router {
           if (millis <= 0) break;
           tried++;
           try {
-            const answer = await this.pool.fetch(address, call, millis, signal);
-            this.#saw(answer);
-            const verdict = answer.verdict();
-            if (verdict === "settled" || verdict === "final") return answer;
+            const response = await this.pool.fetch(address, call, millis, signal);
+            this.#saw(response);
+            const verdict = response.verdict();
+            if (verdict === "settled" || verdict === "final") return response;
             progress.ambiguous ||= verdict === "ambiguous";
-            pause = Math.max(pause, answer.pause());
-            last = `${address}: ${answer.error().message}`;
+            pause = Math.max(pause, response.pause());
+            last = `${address}: ${response.error().message}`;
           } catch (fault) {
             if (!(fault instanceof Fault)) throw fault;
             progress.ambiguous ||= fault.sent;
@@ -242,9 +241,9 @@ export class Router {
     }
   }
 
-  /** @param {Answer} answer */
-  #saw(answer) {
-    const time = (/** @type {string} */ name) => answer.number(`${name}-txclock`) ?? 0;
+  /** @param {HttpResponse} response */
+  #saw(response) {
+    const time = (/** @type {string} */ name) => response.number(`${name}-txclock`) ?? 0;
     this.seen = Math.max(this.seen, time("value"), time("read"));
     if (time("server") > this.#clock.time) this.#clock = { time: time("server"), at: now() };
   }

@@ -1,7 +1,7 @@
 // Scans: one snapshot of a table, streamed in parallel slices. After a broken connection each slice
 // resumes at its last row.
 
-import { Fault } from "./answer.js";
+import { Fault } from "./response.js";
 import { Invalid, Unavailable, describe } from "./errors.js";
 import { bounds, compare, keyBytes, query } from "./keys.js";
 import { settledTime } from "./reads.js";
@@ -15,16 +15,16 @@ import { Backoff, now, onAbort, sleep } from "./waiting.js";
 
 /**
  * @typedef {object} Selection
- * @property {number} [at] The time of the snapshot; by default now.
- * @property {number} [since] Only versions after this time.
+ * @property {number} [at] The timestamp of the snapshot; by default now.
+ * @property {number} [since] Only versions after this timestamp.
  * @property {"latest" | "between" | "through"} [pick] `between` returns all versions and deletions
  *   after `since`. `through` adds the version of each row at `since`.
  * @property {boolean} [reverse] The highest key comes first. Only for `latest`.
  * @property {number} [slices] How many streams to read in parallel: a power of two up to 1024. Keys
  *   are in order only within each slice.
- * @property {number} [limit] Most rows.
+ * @property {number} [limit] Maximum row count.
  * @property {boolean} [keysOnly] Leaves out the values. Only for `latest`.
- * @property {Record<string, string | number>} [params] Further parameters of the HTTP interface.
+ * @property {Record<string, string | number>} [params] Additional query parameters.
  */
 
 /**
@@ -81,18 +81,18 @@ export class Scan {
   constructor(router, table, options) {
     const { slices = 1, limit = 1, pick = "latest" } = options;
     if (!Number.isInteger(Math.log2(slices)) || slices < 1 || slices > SLICES_MAX) {
-      throw new Invalid(`slices must be a power of two from 1 to ${SLICES_MAX}, but is ${slices}`);
+      throw new Invalid(`slices must be a power of two from 1 to ${SLICES_MAX}, not ${slices}`);
     }
     positive("limit", whole("limit", limit));
     this.#latest = pick === "latest";
     if (!this.#latest && (options.keysOnly || options.reverse)) {
-      throw new Invalid(`keysOnly and reverse do not work with the pick ${pick}`);
+      throw new Invalid(`keysOnly and reverse cannot be used with pick: ${pick}`);
     }
     this.#router = router;
     this.#table = table;
     this.#options = { ...options, since: whole("since", options.since) };
     this.#range = bounds(options);
-    /** The time of the snapshot, once the loop has begun. @type {number | undefined} */
+    /** The timestamp of the snapshot, once the loop has begun. @type {number | undefined} */
     this.time = whole("at", options.at);
   }
 
@@ -167,7 +167,7 @@ export class Scan {
           left -= rows.length;
           yield rows;
           if (left <= 0) return;
-          // The time that the reader takes does not count.
+          // Time spent in the consumer does not count.
           [tried, backoff, deadline] = [0, new Backoff(), now() + timeout];
         }
         page = step.value?.match(/\?([^>]*)>; *rel="next"/)?.[1];
@@ -179,7 +179,7 @@ export class Scan {
         router.suspect();
         const pause = backoff.next();
         if (now() + pause >= deadline) {
-          throw new Unavailable(`no peer continued the scan in time; last: ${fault.message}`);
+          throw new Unavailable(`no peer resumed the scan in time; last error: ${fault.message}`);
         }
         await sleep(pause, signal);
       } finally {

@@ -21,16 +21,16 @@ import { Watch } from "./watch.js";
 
 /**
  * @typedef {object} Conditions
- * @property {{readTime: number} | number} [unchanged] A row that was read, or a time. If the row
- *   has changed since, the write throws `Stale`.
- * @property {string} [id] A transaction ID of your own, such as a UUID. The write takes effect
- *   once, however often and from wherever it is sent.
+ * @property {{readTime: number} | number} [unchanged] A row that was read, or a timestamp. If the
+ *   row has changed since, the write throws `Stale`.
+ * @property {string} [id] Your own transaction ID, such as a UUID. It makes the write idempotent,
+ *   even across clients.
  */
 
 /**
  * @typedef {object} Expiry
- * @property {string | number} [expires] How long the value lasts: seconds, or a span such as
- *   `"30m"`, `"30m idle"` or `"never"`.
+ * @property {string | number} [expires] The TTL: seconds, or a string such as `"30m"`, `"30m idle"`
+ *   or `"never"`.
  */
 
 /**
@@ -42,8 +42,7 @@ import { Watch } from "./watch.js";
 
 /**
  * @typedef {object} Creation
- * @property {boolean} [create] A missing row counts as `{}`. Otherwise a change of one of its
- *   fields throws `Refused`.
+ * @property {boolean} [create] Treat a missing row as `{}` instead of throwing `Refused`.
  */
 
 /** @typedef {CallOptions & Conditions & Expiry} WriteOptions */
@@ -58,7 +57,7 @@ function idOf(name) {
   if (isNumber && /^(0|[1-9]\d*|0x[\da-f]+)$/i.test(String(name)) && BigInt(name) < 2n ** 64n) {
     return BigInt(name);
   }
-  throw new Invalid(`"${name}" is no table; use a name such as "stock", or an ID such as 0x20`);
+  throw new Invalid(`invalid table "${name}"; use a name such as "stock", or an ID such as 0x20`);
 }
 
 /**
@@ -80,7 +79,7 @@ export class Table {
   }
 
   /**
-   * Reads a row as it is now, or as it was at the time `at`. A missing row is no error.
+   * Reads a row, optionally at the timestamp `at`. A missing row is not an error.
    * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Row<T>>}
    */
   async get(key, options = {}) {
@@ -90,7 +89,7 @@ export class Table {
   }
 
   /**
-   * Asks all cells of the row's group for up to 3 s, and returns the newest version.
+   * Returns the newest version in the row's replication group, waiting up to 3 s.
    * @param {Key} key @param {CallOptions} [options] @returns {Promise<Latest<T>>}
    */
   async latest(key, options = {}) {
@@ -99,7 +98,7 @@ export class Table {
   }
 
   /**
-   * Reads several rows at one time, and returns them in the order of the keys.
+   * Reads several rows from one snapshot, and returns them in the order of the keys.
    * @param {Key[]} keys @param {ReadOptions} [options] @returns {Promise<Row<T>[]>}
    */
   async getMany(keys, options = {}) {
@@ -110,7 +109,7 @@ export class Table {
   }
 
   /**
-   * Writes a row, whether or not it has a value.
+   * Creates or replaces a row.
    * @param {Key} key @param {T | RawJson} value @param {WriteOptions} [options]
    */
   async put(key, value, options = {}) {
@@ -118,7 +117,7 @@ export class Table {
   }
 
   /**
-   * Writes a row that has no value, or throws `Collision`.
+   * Creates a row, or throws `Collision` if it exists.
    * @param {Key} key @param {T | RawJson} value @param {Omit<WriteOptions, "unchanged">} [options]
    */
   async create(key, value, options = {}) {
@@ -126,7 +125,7 @@ export class Table {
   }
 
   /**
-   * Deletes a row, whether or not it has a value.
+   * Deletes a row. A missing row is not an error.
    * @param {Key} key @param {CallOptions & Conditions} [options]
    */
   async delete(key, options = {}) {
@@ -134,8 +133,8 @@ export class Table {
   }
 
   /**
-   * Adds to a whole number without conflicts, and returns the new one. A missing row counts as 0.
-   * Pass a bigint to get a bigint, which is exact beyond 53 bits.
+   * Atomically adds to an integer, and returns the sum. A missing row counts as 0. Pass a bigint to
+   * get a bigint, which is exact beyond 53 bits.
    * @template {number | bigint} N
    * @param {Key} key @param {N} by @param {WriteOptions & AddOptions & Creation} [options]
    * @returns {Promise<N extends bigint ? bigint : number>}
@@ -147,15 +146,15 @@ export class Table {
     const { written, body } = await this.#write("PATCH", keyBytes(key), params, options);
     const text = textOf(body).trim();
     if (!/^-?\d+$/.test(text)) {
-      // The answer to a repeat may lack the number. Any other error would deny the write.
-      const why = `the addition happened at ${written.time}, but the answer lacks the new number`;
+      // A retry may not return the sum. Any other error would imply that nothing was written.
+      const why = `the addition committed at ${written.time}, but the response lacks the sum`;
       throw new OutcomeUnknown(written.id, why);
     }
     return /** @type {any} */ (typeof by === "bigint" ? BigInt(text) : Number(text));
   }
 
   /**
-   * Replaces the members that the patch names, and removes those that are null (RFC 7396).
+   * Replaces the fields that the patch names, and removes those that are null (RFC 7396).
    * @param {Key} key @param {object} patch @param {WriteOptions & Creation} [options]
    */
   async patch(key, patch, options = {}) {
@@ -191,8 +190,8 @@ export class Table {
   }
 
   /**
-   * Opens a value of any size; undefined if the row has none. If the row changes meanwhile, the
-   * table's history has to keep this version until the end. `timeout` applies to each 4 MiB.
+   * Opens a value of any size, or returns undefined if there is none. If the row is overwritten,
+   * the version must stay in the history until it has been read. `timeout` applies per 4 MiB.
    * @param {Key} key @param {ReadOptions} [options] @returns {Promise<Download | undefined>}
    */
   async download(key, options = {}) {
@@ -201,7 +200,7 @@ export class Table {
   }
 
   /**
-   * The rows that an index finds, in its order. While it is being built, the query waits.
+   * Returns matching rows in index order. Waits if the index is being built.
    * @param {string} index @param {QueryOptions} [options] @returns {Query<T>}
    */
   query(index, options = {}) {
@@ -231,20 +230,20 @@ export class Table {
     const { start, end } = bounds(options);
     const params = query({ count: "", key: start, end, until: whole("at", options.at) });
     const call = { method: "GET", path: `${this.path}?${params}` };
-    const answer = await this.#router.ask(call, undefined, this.#router.limit(options));
-    if (answer.status !== 200) throw answer.error();
-    const count = answer.json()?.count;
-    if (typeof count !== "number") throw new Unusable("a peer sent an answer without a count");
+    const response = await this.#router.ask(call, undefined, this.#router.limit(options));
+    if (response.status !== 200) throw response.error();
+    const count = response.json()?.count;
+    if (typeof count !== "number") throw new Unusable("a peer sent a response without a count");
     return count;
   }
 
-  /** A time that includes every acknowledged write. @param {CallOptions} [options] */
+  /** A timestamp that includes every acknowledged write. @param {CallOptions} [options] */
   async now(options = {}) {
     checkOptions(options, "signal", "timeout");
     return settledTime(this.#router, this, new Uint8Array(), this.#router.limit(options));
   }
 
-  /** Follows all changes, each once. @param {WatchOptions} [options] @returns {Watch<T>} */
+  /** Streams every change exactly once. @param {WatchOptions} [options] @returns {Watch<T>} */
   watch(options = {}) {
     const following = ["since", "onBreak", "bufferBytes", "params"];
     checkOptions(options, ...RANGE, ...following, "signal", "timeout");

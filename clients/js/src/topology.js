@@ -3,7 +3,7 @@
 
 /**
  * Reads `host:port`, `:port` or a URL, and returns a URL without a slash at its end.
- * @param {string} text @param {string} protocol For a text that names none.
+ * @param {string} text @param {string} protocol The default scheme.
  */
 export function parseAddress(text, protocol) {
   const named = text.startsWith(":") ? `localhost${text}` : text;
@@ -25,7 +25,7 @@ export class Topology {
   /** @type {Map<string, bigint>} */
   tables = new Map();
 
-  /** Reads the answer to `GET /flock`. @param {any} flock @param {string} protocol */
+  /** Reads the response to `GET /flock`. @param {any} flock @param {string} protocol */
   static parse(flock, protocol) {
     try {
       const topology = new Topology();

@@ -1,12 +1,11 @@
 // Optimistic transactions: read one snapshot, decide, and write if none of the rows has changed.
 //
-// All rows that a run has read were valid together over a span of time: from the latest of their
-// versions to the earliest of their read times. The write is conditional on the end of that span,
-// and holds every row that was only read.
+// An attempt's reads are all valid from their latest version to their earliest read timestamp. The
+// commit is conditional on the end of that interval, and holds every row that was only read.
 //
-// A run that writes nothing must include all that was acknowledged before it began. A second look
-// at its rows proves that. If they have changed, the next run reads at a time that the cell settles
-// for all cohorts, and needs no proof.
+// A read-only attempt must see all writes acknowledged before it began, which it validates by
+// rereading its rows. If they have changed, the next attempt reads at a timestamp that covers all
+// cohorts, and needs no validation.
 
 import { checkTable, commit } from "./batch.js";
 import { knownFrom } from "./cache.js";
@@ -25,18 +24,18 @@ import { Backoff, now, sleep } from "./waiting.js";
 
 /**
  * @typedef {object} RunOptions
- * @property {number} [tries] Most runs; 16 by default. A transaction that only reads may need one
- *   more, which then succeeds.
- * @property {number} [maxAge] The first run may use cached rows of this age in milliseconds. A
- *   transaction that writes stays correct. One that only reads may return a state of this age.
+ * @property {number} [tries] Maximum attempts; 16 by default. A read-only transaction may take one
+ *   more, which succeeds.
+ * @property {number} [maxAge] The maximum age in ms of cached rows in the first attempt. Writes
+ *   remain correct, but a read-only transaction may return data this stale.
  */
 
 /** @typedef {CallOptions & RunOptions} TransactOptions */
 
-/** How many rows the second look reads concurrently. */
+/** The concurrency of read validation. */
 const LOOKS_AT_ONCE = 16;
 
-/** One run of a transaction. */
+/** One attempt at a transaction. */
 export class Run {
   #router;
   #limit;
@@ -44,14 +43,14 @@ export class Run {
   #settled;
   /** Both ends are inclusive. @type {{from: number, to: number} | undefined} */
   #span;
-  /** The first read, which sets the time of all others. @type {Promise<unknown> | undefined} */
+  /** The first read, which fixes the snapshot. @type {Promise<unknown> | undefined} */
   #first;
   /** @type {Map<string, {table: TableName, key: Uint8Array, version: Version}>} */
   #reads = new Map();
   /** @type {Map<string, Op>} */
   #writes = new Map();
   #createUndone = false;
-  /** The history no longer has a row at the time of the snapshot. */
+  /** The history no longer has a row at the timestamp of the snapshot. */
   overtaken = false;
   done = false;
 
@@ -109,7 +108,7 @@ export class Run {
       return;
     }
     const relative = /^\s*(?:keep|(.+)\sif-new)\s*$/.exec(String(write.expires));
-    // These refer to this transaction's earlier write, which the cell will not see.
+    // These TTL modes refer to this transaction's earlier write, which is never sent.
     if (before && relative) {
       write.expires = before === "delete" ? relative[1] : this.#writes.get(name)?.expires;
     }
@@ -185,7 +184,7 @@ export class Run {
     return version;
   }
 
-  /** The second look. The clock of another cohort may be ahead of the first row's. */
+  /** Validates the reads, since another cohort's clock may be ahead of the first row's. */
   async #isCurrent() {
     if (this.#settled || this.#maxAge > 0 || this.#reads.size < 2) return true;
     const left = [...this.#reads.values()];
@@ -193,7 +192,7 @@ export class Run {
     const look = async () => {
       for (let row; current && (row = left.pop()); ) {
         const found = await read(this.#router, row.table, row.key, undefined, this.#limit);
-        // A deletion may be forgotten already, and then has no time.
+        // A purged tombstone has no timestamp.
         const isGone = row.version.content && !found.content;
         if (found.time > row.version.time || isGone) current = false;
       }
@@ -203,7 +202,7 @@ export class Run {
   }
 }
 
-/** What the function of `db.transact` reads and writes through. */
+/** The handle passed to the `db.transact` callback. */
 export class Transaction {
   #run;
 
@@ -213,7 +212,7 @@ export class Transaction {
   }
 
   /**
-   * Reads a row. One that this transaction has written has the time 0.
+   * Reads a row. The transaction's own writes have timestamp 0.
    * @template T
    * @param {Table<T>} table @param {Key} key @returns {Promise<Row<T>>}
    */
@@ -272,7 +271,7 @@ export async function transact(router, body, options) {
     try {
       returned = { value: await body(new Transaction(run)) };
     } catch (error) {
-      // An error that follows from rows which were never valid together is meaningless.
+      // Ignore an error caused by an inconsistent snapshot.
       if (!run.torn && !(run.overtaken && number < tries)) throw error;
     } finally {
       run.done = true;

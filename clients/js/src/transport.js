@@ -1,10 +1,10 @@
 // Two ways to send a request: `fetch` everywhere, and `node:http` in Node.
 //
-// The address of a peer may belong to another cell by now, so a greeting asks for the cell first.
-// `fetch` hides its connections, and greets an address once and after each failure. `node:http`
-// greets each connection, knows whether a request has left, and can trust a private CA.
+// An address may have been reused by another cell, so a handshake (`greet`) checks the cell ID.
+// `fetch` hides its connections, so it checks each address once and after failures. `node:http`
+// checks each connection, knows whether a request was sent, and supports a private CA.
 
-import { Fault } from "./answer.js";
+import { Fault } from "./response.js";
 import { Invalid, describe } from "./errors.js";
 import { onAbort } from "./waiting.js";
 
@@ -18,7 +18,7 @@ import { onAbort } from "./waiting.js";
  */
 
 /**
- * An answer whose body is still to come.
+ * A response whose body is still to come.
  * @typedef {object} Head
  * @property {number} status
  * @property {(name: string) => string | undefined} header
@@ -31,11 +31,11 @@ import { onAbort } from "./waiting.js";
  * @typedef {object} Transport
  * @property {(address: string, call: Call, signal: AbortSignal, greet: Greet) => Promise<Head>}
  *   send Throws a `Fault`.
- * @property {(address: string) => void} forget Drops what is known of an address that has failed.
+ * @property {(address: string) => void} forget Discards the state of a failed address.
  * @property {() => void} close
  */
 
-/** How long it may take to open a connection, in milliseconds. */
+/** The connection timeout, in milliseconds. */
 const CONNECT_TIMEOUT = 2000;
 /** A `Link` contains keys, so headers can be longer than Node expects. */
 const HEADER_BYTES_MAX = 128 << 10;
@@ -48,7 +48,7 @@ export const inNode =
   typeof globalThis.process?.getBuiltinModule === "function" &&
   (globalThis.navigator?.userAgent ?? "Node.js").startsWith("Node.js");
 
-/** A variable of the environment, where there is one. @param {string} name */
+/** Reads an environment variable, if available. @param {string} name */
 export function environment(name) {
   try {
     return globalThis.process?.env?.[name] || undefined;
@@ -129,7 +129,7 @@ export function nodeTransport(tls, ca) {
 
   /**
    * @param {Line} line @param {string} address @param {Call} call @param {AbortSignal} signal
-   * @param {() => void} [done] Called after the whole answer.
+   * @param {() => void} [done] Called after the whole response.
    * @returns {Promise<Head>}
    */
   function exchange(line, address, call, signal, done) {
@@ -156,8 +156,8 @@ export function nodeTransport(tls, ca) {
       const forget = onAbort(signal, () => fail(signal.reason));
       request.on("socket", (socket) => {
         if (request.destroyed) return;
-        // The agent replaces a closed connection by itself, but the new one had no greeting.
-        if (line.socket && line.socket !== socket) return fail("it closed the connection");
+        // The agent reconnects automatically, which bypasses the handshake.
+        if (line.socket && line.socket !== socket) return fail("connection closed by peer");
         const send = () => {
           clearTimeout(timer);
           line.socket = socket;
@@ -165,7 +165,7 @@ export function nodeTransport(tls, ca) {
           request.end(call.body);
         };
         if (line.socket) return send();
-        timer = setTimeout(fail, CONNECT_TIMEOUT, "it accepts no connection");
+        timer = setTimeout(fail, CONNECT_TIMEOUT, "the connection timed out");
         socket.once(tls ? "secureConnect" : "connect", send);
       });
       request.on("response", (response) => {
@@ -176,7 +176,7 @@ export function nodeTransport(tls, ca) {
           async read() {
             const { value } = await chunks.next();
             if (value) return value;
-            if (!response.complete) throw new Error("the answer ended early");
+            if (!response.complete) throw new Error("the response was truncated");
             forget();
             done?.();
           },

@@ -1,4 +1,4 @@
-// Values and rows, and their forms on the wire.
+// Values, rows and their wire formats.
 
 import { Decode, Invalid, describe } from "./errors.js";
 import { fromBase64, keyOf } from "./keys.js";
@@ -6,7 +6,7 @@ import { fromBase64, keyOf } from "./keys.js";
 /** @import { Key } from "./keys.js" */
 
 /**
- * The state of a row at one time.
+ * The state of a row at a timestamp.
  * @template [T=any]
  * @typedef {object} Row
  * @property {Key} key A string if the key is UTF-8, else its bytes.
@@ -15,11 +15,11 @@ import { fromBase64, keyOf } from "./keys.js";
  *   of rows, a value above 16 MiB is a `Large`.
  * @property {string | undefined} text The JSON as it is stored, with all digits of its numbers.
  * @property {number} time When the value was written or deleted, in µs since 1970; else 0.
- * @property {number} readTime The row is known to be in this state up to this time.
+ * @property {number} readTime The row is known to be in this state up to this timestamp.
  * @property {string} [author] The user that wrote this version, if the cell has users.
- * @property {number} [expiresIn] After `get`: the seconds that the value still lasts.
+ * @property {number} [expiresIn] After `get`: the remaining TTL in seconds.
  * @property {number} [expires] In a list of rows: the expiry timestamp, in µs since 1970.
- * @property {number} [idle] In a list of rows: the seconds of a sliding TTL.
+ * @property {number} [idle] In a list of rows: the sliding TTL in seconds.
  * @property {number} [clipped] The full size of a value that the parameter `clip` has shortened.
  */
 
@@ -43,7 +43,7 @@ export class RawJson {
   }
 }
 
-/** A value with another media type than JSON. */
+/** A value whose media type is not JSON. */
 export class Binary {
   /** @param {Uint8Array} bytes @param {string} [contentType] */
   constructor(bytes, contentType = "application/octet-stream") {
@@ -54,7 +54,7 @@ export class Binary {
   }
 }
 
-/** Takes the place of a value above 16 MiB in a list of rows. `download` reads its bytes. */
+/** A placeholder for a value above 16 MiB in a list of rows. `download` reads its bytes. */
 export class Large {
   /** @param {number} size @param {string} contentType */
   constructor(size, contentType) {
@@ -65,7 +65,7 @@ export class Large {
   }
 }
 
-/** Refuses what `JSON.stringify` would silently damage. @param {string} _ @param {unknown} part */
+/** Rejects what `JSON.stringify` would silently corrupt. @param {string} _ @param {unknown} part */
 function faithful(_, part) {
   if (typeof part === "number" && !Number.isFinite(part)) throw new Error(`it contains ${part}`);
   if (typeof part === "bigint") throw new Error("it contains a bigint; write it as RawJson");
@@ -79,7 +79,7 @@ function faithful(_, part) {
 
 /** Checks and copies a value that is to be written. @param {unknown} value @returns {Content} */
 export function contentOf(value) {
-  if (value instanceof Large) throw new Invalid("a Large has no bytes; download and upload it");
+  if (value instanceof Large) throw new Invalid("cannot write a Large; use download and upload");
   if (value instanceof Uint8Array) return new Binary(new Uint8Array(value));
   if (value instanceof Binary) {
     if (!(value.bytes instanceof Uint8Array)) throw new Invalid("a Binary needs a Uint8Array");
@@ -88,9 +88,9 @@ export function contentOf(value) {
   if (typeof value === "bigint") return new RawJson(String(value));
   try {
     if (value instanceof RawJson) {
-      // The text becomes part of a batch, where it could otherwise add an operation.
+      // Validate the text, or it could inject an operation into a batch.
       JSON.parse(value.text);
-      if (/\p{Surrogate}/u.test(value.text)) throw new Error("it has half of a surrogate pair");
+      if (/\p{Surrogate}/u.test(value.text)) throw new Error("it has an unpaired surrogate");
       return new RawJson(String(value.text));
     }
     const text = JSON.stringify(value, faithful);
@@ -101,21 +101,21 @@ export function contentOf(value) {
   }
 }
 
-/** As `contentOf`, for JSON only. @param {unknown} patch */
+/** Like `contentOf`, for JSON only. @param {unknown} patch */
 export function patchOf(patch) {
   const content = contentOf(patch);
   if (content instanceof Binary) throw new Invalid("a patch must be JSON; append adds bytes");
   return content;
 }
 
-/** As `patchOf`, for objects only: anything else would replace the row. @param {unknown} patch */
+/** Like `patchOf`, for objects only: anything else would replace the row. @param {unknown} patch */
 export function mergePatchOf(patch) {
   const content = patchOf(patch);
   if (content.text.trimStart().startsWith("{")) return content;
   throw new Invalid("patch takes an object; jsonPatch takes a list of operations");
 }
 
-/** As `contentOf`, for bytes only. @param {unknown} bytes */
+/** Like `contentOf`, for bytes only. @param {unknown} bytes */
 export function suffixOf(bytes) {
   const content = contentOf(bytes);
   if (content instanceof RawJson) throw new Invalid("append takes a Uint8Array or a Binary");
@@ -135,19 +135,19 @@ export function headerValue(what, value) {
 export function whole(what, number) {
   if (number === undefined || typeof number === "bigint") return number;
   if (Number.isSafeInteger(number)) return number;
-  throw new Invalid(`${what} must be a whole number, but is ${String(number)}`);
+  throw new Invalid(`${what} must be an integer, but got ${String(number)}`);
 }
 
 /**
- * The time in the condition of a write. It is the row's read time, because a forgotten deletion has
- * no version.
+ * The timestamp for a conditional write. This is the row's read timestamp, because a purged
+ * tombstone has no version.
  * @param {{unchanged?: {readTime: number} | number}} options
  */
 export function conditionOf({ unchanged }) {
   if (unchanged === undefined) return undefined;
   const time = typeof unchanged === "number" ? unchanged : unchanged?.readTime;
   if (Number.isSafeInteger(time)) return time;
-  throw new Invalid("unchanged must be a row that was read, or a time");
+  throw new Invalid("unchanged must be a row that was read, or a timestamp");
 }
 
 /** @param {Uint8Array} key @param {Version} version @returns {Row} */
@@ -164,7 +164,7 @@ export function rowOf(key, { content, ...rest }) {
   }
 }
 
-/** The texts of the elements or members of a valid JSON array or object. @param {string} json */
+/** Splits a valid JSON array or object into raw elements or fields. @param {string} json */
 export function partsOf(json) {
   const parts = [];
   let [depth, start] = [0, 0];
@@ -186,7 +186,7 @@ export function partsOf(json) {
  * Reads a row of a scan, a watch or a batch.
  * @param {string} line
  * @param {any} found The parsed line.
- * @param {number} [readTime] The time of the snapshot. Without it the line is one of several
+ * @param {number} [readTime] The timestamp of the snapshot. Without it the line is one of several
  *   versions, which may be deletions.
  * @param {boolean} [keysOnly]
  * @returns {Row}
@@ -196,7 +196,7 @@ export function parseRow(line, found, readTime, keysOnly = false) {
   const key = typeof found.keyBase64 === "string" ? fromBase64(found.keyBase64) : found.key;
   const hasKey = typeof key === "string" || key instanceof Uint8Array;
   if (!hasKey || typeof time !== "number" || (found.value === undefined && !keysOnly)) {
-    throw new Error("a row lacks its key, time or value");
+    throw new Error("a row lacks its key, timestamp or value");
   }
   const exists = found.value !== null || found.exists === true || readTime !== undefined;
   /** @type {Row} */
@@ -227,8 +227,8 @@ export function checkOptions(options, ...names) {
   const hint =
     name === "unchanged"
       ? "a batch has one condition for all rows, so pass unchanged to commit"
-      : `it takes ${names.join(", ") || "none"}`;
-  throw new Invalid(`this call has no option ${name}; ${hint}`);
+      : `valid options: ${names.join(", ") || "none"}`;
+  throw new Invalid(`unknown option ${name}; ${hint}`);
 }
 
 /**

@@ -9,8 +9,8 @@ export const now = () => performance.now();
 const listeners = new WeakMap();
 
 /**
- * Calls `listener` when the signal aborts, and returns the function that ends this. A signal gets
- * one real listener, because Node warns of more than ten.
+ * Calls `listener` on abort, and returns an unsubscribe function. Each signal gets one native
+ * listener, because Node warns about more than ten.
  * @param {AbortSignal | undefined} signal @param {() => void} listener @returns {() => void}
  */
 export function onAbort(signal, listener) {
@@ -26,7 +26,7 @@ export function onAbort(signal, listener) {
 }
 
 /**
- * Waits until the time has passed, or until `begin`'s callback is called, which yields true.
+ * Sleeps. Resolves to true if woken early by the callback passed to `begin`.
  * @param {number} millis @param {AbortSignal} [signal] @param {(wake: () => void) => void} [begin]
  * @returns {Promise<boolean>}
  */
@@ -44,7 +44,7 @@ export function sleep(millis, signal, begin) {
   });
 }
 
-/** Pauses that double up to a limit. Each lasts between half of its length and all of it. */
+/** Capped exponential backoff, with up to 50% jitter. */
 export class Backoff {
   #pause;
   #max;
@@ -61,7 +61,7 @@ export class Backoff {
   }
 }
 
-/** A limit on concurrent work. Waiters get their turn in order. */
+/** A FIFO semaphore. */
 export class Semaphore {
   #free;
   /** @type {Set<() => void>} */

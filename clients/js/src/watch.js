@@ -1,7 +1,7 @@
-// Watches: the changes of a table, without end. Rows are held back until a `closed` line covers
-// them. After a break the watch drops the others and continues from that line, through any peer.
+// Change feeds. Rows are buffered until a `closed` line covers them. After a disconnect, the watch
+// discards its buffer and resumes from the last such line on any peer.
 
-import { Fault } from "./answer.js";
+import { Fault } from "./response.js";
 import { WatchCut, describe } from "./errors.js";
 import { bounds, query } from "./keys.js";
 import { settledTime } from "./reads.js";
@@ -14,16 +14,16 @@ import { Backoff, sleep } from "./waiting.js";
 
 /**
  * @typedef {object} Following
- * @property {number} [since] Only changes after this time. With 0 the watch begins with all rows.
+ * @property {number} [since] Only changes after this timestamp. With 0, existing rows come first.
  *   The default is the moment at which the loop begins.
  * @property {(why: string) => void} [onBreak] Called each time the watch has to reconnect.
- * @property {number} [bufferBytes] Most text of changes that wait for their closed time; 256 MiB by
- *   default. Beyond it the watch throws `WatchCut`.
- * @property {Record<string, string | number>} [params] Further parameters of the HTTP interface.
+ * @property {number} [bufferBytes] The buffer limit for changes awaiting a closed timestamp; 256
+ *   MiB by default. Exceeding it throws `WatchCut`.
+ * @property {Record<string, string | number>} [params] Additional query parameters.
  */
 
 /**
- * A watch reconnects for ever. `timeout` applies only to finding the time at which it begins.
+ * A watch reconnects indefinitely. `timeout` applies only to finding its start timestamp.
  * @typedef {Range & Following & CallOptions} WatchOptions
  */
 
@@ -37,7 +37,7 @@ import { Backoff, sleep } from "./waiting.js";
 /** A peer sends a line every second, unless a cohort has no leader. */
 const SILENCE = 15_000;
 
-/** @param {string} line @returns {Row | number} A change or a closed time. */
+/** @param {string} line @returns {Row | number} A change or a closed timestamp. */
 function parseLine(line) {
   try {
     const found = JSON.parse(line);
@@ -80,8 +80,8 @@ export class Watch {
   }
 
   /**
-   * All changes after `since` up to `closed`, group by group. A group never divides a transaction.
-   * Empty groups arrive about once a second.
+   * Yields batches of changes after `since` and up to `closed`, never splitting a transaction.
+   * Empty batches arrive about once a second.
    * @returns {AsyncGenerator<{since: number, closed: number, rows: Row<T>[]}, void>}
    */
   async *batches() {
@@ -102,8 +102,8 @@ export class Watch {
         /** @type {Row[]} */
         let rows = [];
         let bytes = 0;
-        const answer = router.pool.lines(address, { method: "GET", path }, SILENCE, signal, bind);
-        for await (const lines of answer) {
+        const response = router.pool.lines(address, { method: "GET", path }, SILENCE, signal, bind);
+        for await (const lines of response) {
           for (const line of lines) {
             const found = parseLine(line);
             if (typeof found === "number") {

@@ -61,8 +61,8 @@ export const cases = {
     same([row.value, row.expiresIn > 3000], [{ n: 1 }, true]);
   },
 
-  async "answers that fetch gets compressed are whole"({ t }) {
-    // The server keeps the length of the first answer, and streams the second one.
+  async "compressed responses are read completely"({ t }) {
+    // The server keeps the length of the first response, and streams the second one.
     for (const text of ["ab".repeat(1000), "cd".repeat(100_000)]) {
       await t.put("a", text);
       const rows = [await t.get("a"), await t.get("a"), ...(await t.getMany(["a"]))];
@@ -73,7 +73,7 @@ export const cases = {
     }
   },
 
-  async "rows have conditions and a past"({ db, t }) {
+  async "rows support conditional writes and time-travel reads"({ db, t }) {
     const missing = await t.get("a");
     same([missing.exists, missing.value, missing.time], [false, undefined, 0]);
     const first = await t.put("a", { n: 1 }, { unchanged: missing });
@@ -229,7 +229,7 @@ export const cases = {
     same(found, [["a1", true], ["a1", false]]);
   },
 
-  async "watches that were left free their connections"({ t }) {
+  async "abandoned watches release their connections"({ t }) {
     await t.put("a", 1);
     // A browser opens six connections to a server.
     for (let round = 0; round < 8; round++) for await (const _ of t.watch({ since: 0 })) break;

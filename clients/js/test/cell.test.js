@@ -83,7 +83,7 @@ test("a bank keeps its sum, and each transfer happens once", async (t) => {
   assert.ok(Object.values(tally).every((count) => count > 0), JSON.stringify(tally));
 });
 
-test("a watch has no gap and no repeat through restarts and a resharding", async (t) => {
+test("a watch has no gaps or duplicates through restarts and a resharding", async (t) => {
   const peers = await cell(t);
   const db = await connect(peers[0].http, { timeout: 60_000 });
   t.after(() => db.close());
@@ -113,7 +113,7 @@ test("a watch has no gap and no repeat through restarts and a resharding", async
   };
   const finish = async () => {
     await during(disturb, write, write);
-    // Changes from the history come by key, so the end must lie in a later group than all others.
+    // Historical changes arrive in key order, so the end marker must be in a later batch.
     for (let round = 0; round < 600 && seen.length < written.length; round++) await sleep(50);
     await table.put("end", 0);
   };

@@ -1,11 +1,11 @@
-// Indexes, and large values while answers are lost and peers are killed.
+// Indexes, and large values while responses are lost and peers are killed.
 
 import assert from "node:assert/strict";
 import { randomBytes } from "node:crypto";
 import { Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { test } from "node:test";
-import { Answer } from "../src/answer.js";
+import { HttpResponse } from "../src/response.js";
 import { connect } from "../src/index.js";
 import { cell, solo } from "./peers.js";
 
@@ -37,7 +37,7 @@ test("a query follows the pages of one snapshot", async (t) => {
   }
 });
 
-test("only an index that is being built is asked again", () => {
+test("a query is retried only while its index is being built", () => {
   for (const [status, kind, verdict] of [
     [409, "duplicate", "settled"],
     [409, "upload-offset", "settled"],
@@ -47,11 +47,11 @@ test("only an index that is being built is asked again", () => {
     [503, "index-building", "not-done"],
   ]) {
     const body = Buffer.from(JSON.stringify({ type: `urn:skein:problem:${kind}` }));
-    assert.equal(new Answer(status, () => undefined, body).verdict(), verdict, kind);
+    assert.equal(new HttpResponse(status, () => undefined, body).verdict(), verdict, kind);
   }
 });
 
-test("an upload survives lost answers and a request that is cut", async (t) => {
+test("an upload survives lost responses and a request that is cut", async (t) => {
   const peer = await solo(t);
   const lost = new Set();
   const losing = async (url, init) => {
@@ -60,7 +60,7 @@ test("an upload survives lost answers and a request that is cut", async (t) => {
     const kind = isCut ? "cut" : response.status;
     if (init.method === "GET" || !response.ok || lost.has(kind)) return response;
     lost.add(kind);
-    throw new Error("the answer is lost");
+    throw new Error("the response is lost");
   };
   const table = (await connect(peer.http, { fetch: losing })).table(1);
   const { time } = await table.upload("film", Readable.from([FILM]));
@@ -74,7 +74,7 @@ test("uploads and downloads continue while each peer in turn is killed", async (
   const table = (await connect(peers[0].http, { timeout: 90_000 })).table(1);
   async function* pieces() {
     for (const [index, peer] of peers.entries()) {
-      // The peer dies while the next request is under way.
+      // The peer dies while the next request is in progress.
       const killed = new Promise((done) => setTimeout(done, 30)).then(() => peer.kill());
       yield FILM.subarray(4 * index * MIB, 4 * (index + 1) * MIB);
       await killed;

@@ -54,7 +54,7 @@ class Peer {
     if (this.#child.kill(signal)) await once(this.#child, "exit");
   }
 
-  /** Runs a command of `skein` against this peer, with all rights. */
+  /** Runs a command of `skein` against this peer, with all permissions. */
   command(...args) {
     const env = { SKEIN_ADMIN_URL: `http://${this.admin}`, SKEIN_DIR: `${this.folder}/db` };
     return command(args, env);
@@ -73,7 +73,7 @@ export async function cell(t) {
       await first.command("atlas", "apply", "--spread", "1,2,3", "--cohorts", "2", "--yes");
       return [first, ...others];
     } catch (error) {
-      // The first peer refuses the atlas until it has heard of the others.
+      // The first peer rejects the atlas until it has heard of the others.
       if (round > 100) throw error;
       await sleep(200);
     }

@@ -22,8 +22,8 @@ test("the common cases in Node", async (t) => {
 test("rows name their authors, and a revoked token leaves an outcome unknown", async (t) => {
   const peer = await solo(t);
   await peer.command("table", "create", "stock");
-  const token = await peer.command("user", "add", "root", "--may", "all");
-  const ann = await peer.command("user", "add", "ann", "--may", "read stock; write stock");
+  const token = await peer.command("user", "add", "root", "--grant", "all");
+  const ann = await peer.command("user", "add", "ann", "--grant", "read stock; write stock");
   await assert.rejects(skein.connect(peer.http), { name: "Refused", status: 401 });
   const stock = (await skein.connect(peer.http, { token })).table("stock");
 
@@ -33,7 +33,7 @@ test("rows name their authors, and a revoked token leaves an outcome unknown", a
       const response = await fetch(url, init);
       if (init.method !== "PUT" || !response.ok) return response;
       await peer.command("user", "revoke", "ann");
-      throw new Error("the answer is lost");
+      throw new Error("the response is lost");
     };
     const db = await skein.connect(peer.http, { token: own, fetch: losing, routing });
     await assert.rejects(db.table("stock").put("a", routing), { name: "OutcomeUnknown" });

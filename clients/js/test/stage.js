@@ -1,4 +1,4 @@
-// A peer that the test plays: a function returns the answer to each request, in the format of
+// A mock peer: a function returns the response to each request, in the format of
 // clients/vectors/README.md. With `broken`, the connection closes after the body's last byte.
 
 import { once } from "node:events";
@@ -15,12 +15,12 @@ export async function stage(t, play) {
     const { pathname: path, searchParams: query } = new URL(url, "http://stage");
     const asked = { method, url, path, query, headers, body };
     peer.asked.push(asked);
-    const answer = await play(asked);
-    if (answer === "lost") return request.socket.destroy();
-    const problem = { type: `urn:skein:problem:${answer.problem}`, detail: "on stage" };
-    const sent = answer.problem ? JSON.stringify(problem) : (answer.body ?? "");
-    response.writeHead(answer.status, answer.headers);
-    if (answer.broken) response.write(sent, () => request.socket.end());
+    const reply = await play(asked);
+    if (reply === "lost") return request.socket.destroy();
+    const problem = { type: `urn:skein:problem:${reply.problem}`, detail: "on stage" };
+    const sent = reply.problem ? JSON.stringify(problem) : (reply.body ?? "");
+    response.writeHead(reply.status, reply.headers);
+    if (reply.broken) response.write(sent, () => request.socket.end());
     else response.end(sent);
   });
   await once(server.listen(0, "127.0.0.1"), "listening");

@@ -1,4 +1,4 @@
-// The client against peers that fail, lie or break off.
+// The client against peers that fail, send invalid responses or disconnect.
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -62,7 +62,7 @@ test("a write that reached no peer is not done", async () => {
   }
 });
 
-test("a silent peer is left for the next one", async (t) => {
+test("the client fails over from an unresponsive peer", async (t) => {
   const peers = [await stage(t, never), await stage(t, () => written)];
   const db = await connect(peers.map((it) => it.address), { routing: false, attemptTimeout: 500 });
   const { id } = await db.table("t").put("a", 1);
@@ -132,7 +132,7 @@ test("a change names a time to resume from, and a watch bounds its memory", asyn
   assert.deepEqual(closed, [5, 7]);
 });
 
-test("the cache answers within a row's span, and is confirmed outside of it", async (t) => {
+test("the cache serves reads within a row's validity interval, and revalidates others", async (t) => {
   const answers = [row(3, 9), row(3, 20, 304), row(2, 21, 304), row(2, 21)];
   const peer = await stage(t, () => answers.shift());
   const db = await connect(peer.address, { cacheBytes: 1000 });

@@ -1,4 +1,4 @@
-"""Client of Skein, a distributed transactional key-value database.
+"""Client for Skein, a distributed transactional key-value database.
 
 `skeindb.connect` returns a blocking client. `skeindb.aio.connect` returns one for asyncio.
 """

@@ -1,4 +1,4 @@
-"""Errors. After `OutcomeUnknown` a write may have happened. After all others it has not."""
+"""Errors. A write may have committed after `OutcomeUnknown`, but not after any other error."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class Error(Exception):
 
 
 class OutcomeUnknown(Error):
-    """The write may have happened, or may still happen. `Client.outcome(id)` settles it."""
+    """The write may have committed, or may yet commit. Check with `Client.outcome(id)`."""
 
     def __init__(self, id: str, last: str) -> None:
         super().__init__(
-            f"the outcome of transaction {id} is unknown, and outcome(id) settles it: {last}"
+            f"the outcome of transaction {id} is unknown (check it with outcome(id)): {last}"
         )
         self.id = id
 
@@ -36,7 +36,7 @@ class Unavailable(Error):
 
 
 class Stale(Error):
-    """A row has changed since it was read. `latest` is the time of its newest version."""
+    """A row has changed since it was read. `latest` is the timestamp of its newest version."""
 
     def __init__(self, latest: int) -> None:
         super().__init__(f"a row changed at {latest}, after it was read; read it again")
@@ -44,7 +44,7 @@ class Stale(Error):
 
 
 class Refused(Error):
-    """The cell refused the request. `kind` is the last part of the problem's type."""
+    """The cell rejected the request. `kind` is the last part of the problem's type."""
 
     index: str | None = None
     """The name of the unique index that has rejected a write."""
@@ -58,29 +58,29 @@ class Refused(Error):
 
 
 class Collision(Refused):
-    """A row to create already has a value."""
+    """The row being created already exists."""
 
 
 class ChangeRefused(Refused):
-    """The value does not allow the change: a bound, a missing member, a test or another type."""
+    """A change failed: bound exceeded, missing field, failed test or wrong type."""
 
 
 class HistoryGone(Refused):
-    """The time is older than the table's history. `oldest` is the oldest readable time."""
+    """The timestamp is beyond the table's retention. `oldest` is the oldest readable one."""
 
     oldest: int | None = None
 
 
 class Aborted(Error):
-    """The transaction was aborted for good. Send it again under another ID."""
+    """The transaction was aborted. Retry it with a new ID."""
 
     def __init__(self, id: str) -> None:
-        super().__init__(f"transaction {id} was aborted; send it again under another ID")
+        super().__init__(f"transaction {id} was aborted; retry it with a new ID")
         self.id = id
 
 
 class Contention(Error):
-    """Conflicting writes interrupted every run of the transaction."""
+    """Every attempt at the transaction conflicted with another write."""
 
     def __init__(self, tries: int) -> None:
         super().__init__(f"conflicting writes interrupted the transaction {tries} times")
@@ -88,11 +88,11 @@ class Contention(Error):
 
 
 class WrongCell(Error):
-    """All peers that answered belong to another cell."""
+    """All peers that responded belong to another cell."""
 
     def __init__(self, address: str, found: int, wanted: int) -> None:
         super().__init__(
-            f"{address} belongs to cell 0x{found:X}, but this client to cell 0x{wanted:X}"
+            f"{address} belongs to cell 0x{found:X}, but this client expects cell 0x{wanted:X}"
         )
         self.address = address
         self.found = found
@@ -100,8 +100,8 @@ class WrongCell(Error):
 
 
 class Unusable(Error):
-    """A peer sent an invalid answer to a read."""
+    """A peer sent an invalid response to a read."""
 
 
 class Decode(Error):
-    """Values do not have the requested form."""
+    """Values cannot be decoded as requested."""

@@ -1,13 +1,13 @@
-"""Scans as frames of Arrow, polars, pandas and Dask. Arrow parses the server's NDJSON itself.
+"""Converts scans to Arrow, polars, pandas and Dask data frames, using Arrow's NDJSON parser.
 
 A frame has the columns `key` and `time`; `author` in a cell with users; and `deleted` if the scan
-shows deletions. Values that are objects get a column for each member, and other values the column
-`value`. A member whose name is taken becomes `value.NAME`. The argument `values` changes that:
+shows deletions. Values that are objects get a column for each field, and other values the column
+`value`. A field whose name is taken becomes `value.NAME`. The argument `values` changes that:
 
 | `values` | columns |
 | --- | --- |
 | `None` | inferred from all rows; for Dask and Spark, from the first rows |
-| a `pyarrow.Schema` | these members; others are left out |
+| a `pyarrow.Schema` | these fields; others are left out |
 | a `pyarrow.DataType` | `value`, of this type |
 | `"json"` | `value` with the JSON text, for values that have no common type |
 | `"bytes"` | `value` with the stored bytes, and `content_type` |
@@ -28,7 +28,7 @@ try:
     import pyarrow.compute
     import pyarrow.json
 except ImportError as why:
-    raise ImportError("frames need pyarrow: pip install 'skeindb[arrow]'") from why
+    raise ImportError("data frames require pyarrow: pip install 'skeindb[arrow]'") from why
 
 from .core import streams
 from .core.rows import value_text
@@ -56,7 +56,7 @@ _ADVICE = 'pass their types as `values`, or read them with values="json" or valu
 
 
 def _without_times(type: pa.DataType) -> pa.DataType:
-    """Arrow takes text that looks like a date for one, and would drop its time zone."""
+    """Keeps date-like strings as strings, because Arrow would drop their time zones."""
     if pa.types.is_timestamp(type):
         return pa.string()
     if pa.types.is_struct(type):
@@ -104,7 +104,7 @@ class Layout:
         if isinstance(values, pa.DataType):
             return Layout(deletions, type=values)
         if values not in (None, "json", "bytes"):
-            raise Decode(f"{values!r} is no form of values; {_ADVICE}")
+            raise Decode(f"invalid `values` argument {values!r}; {_ADVICE}")
         return Layout(deletions, text=values)
 
     def parse(self, lines: bytes) -> pa.Table:
@@ -155,7 +155,7 @@ class Layout:
         return table.append_column("content_type", pa.array(types, pa.string()))
 
     def join(self, tables: list[pa.Table]) -> pa.Table:
-        """Joins parsed blocks, and spreads the members of their values."""
+        """Concatenates parsed blocks, and flattens the fields of their values into columns."""
         tables = tables or [self.parse(b"")]
         if self.sampled is not None:
             tables = [self.sampled.empty_table(), *tables]
@@ -166,7 +166,7 @@ class Layout:
         shown = table.schema if self.sampled is None else self.sampled
         if not table.schema.equals(shown):
             found = table.schema.to_string(show_schema_metadata=False)
-            raise Decode(f"later rows have other types than the first ones; {_ADVICE}\n{found}")
+            raise Decode(f"later rows differ in type from the first ones; {_ADVICE}\n{found}")
         columns = {"key": table["key"], "time": table["time"]}
         if self.sampled is not None or table["author"].null_count < len(table):
             columns["author"] = table["author"]
@@ -217,7 +217,7 @@ def to_polars(table: pa.Table) -> Any:
 def to_pandas(table: pa.Table) -> Any:
     import pandas
 
-    # With NumPy's types, one missing member would turn a column of integers into floats.
+    # With NumPy's types, one missing field would turn a column of integers into floats.
     return table.to_pandas(types_mapper=pandas.ArrowDtype)
 
 

@@ -5,7 +5,7 @@
 
 The options are `table`, `contacts`, `token`, `ca`, `slices` (by default 16), `prefix`, `at`, and
 `values` (`json` or `bytes`). Without `at`, each action reads a new snapshot or reuses an earlier
-one, as Spark plans it. A schema may name `key`, `time`, `author`, and `value` or its members.
+one, as Spark plans it. A schema may name `key`, `time`, `author`, and `value` or its fields.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class SkeinDataSource(DataSource):
     def _scan(self) -> Scan[Any]:
         options = self.options
         if "table" not in options or set(options) - _OPTIONS:
-            raise Invalid("options", f"`table` is required, and these exist: {sorted(_OPTIONS)}")
+            raise Invalid("options", f"`table` is required; valid options: {sorted(_OPTIONS)}")
         contacts = options.get("contacts", "localhost:7070")
         client = connect(contacts, token=options.get("token"), ca=options.get("ca"))
         return client.table(options["table"]).scan(

@@ -126,12 +126,12 @@ def connect(
     """Connects to a cell.
 
     Args:
-        contacts: Addresses of peers, as a list or with commas. One that answers is enough.
+        contacts: Addresses of peers, as a list or comma-separated. One that responds is enough.
             With `https://`, the connections to all peers use TLS.
         token: The token of a user; by default the variable `SKEIN_TOKEN`.
         ca: The PEM file of the cell's CA; by default `SKEIN_CA`, or else the system's CAs.
-        cell: The ID of the cell; by default that of the first peer that answers.
-        timeout: Seconds for a call, including all repeats.
+        cell: The ID of the cell; by default that of the first peer that responds.
+        timeout: Seconds for a call, including all retries.
         attempt_timeout: Seconds to wait for one peer; more than its `--request-timeout`.
         cache_bytes: The size of the row cache.
     """
@@ -164,7 +164,7 @@ class Client:
         return _perform(steps(self._peers, *arguments, self._deadline()))
 
     def within(self, timeout: float) -> Client:
-        """The same client with another timeout, also for the tables that it returns."""
+        """Returns a copy of the client with a different timeout, which its tables inherit."""
         other = copy.copy(self)
         other._timeout = timeout
         return other
@@ -174,13 +174,13 @@ class Client:
         return Table(self, name)
 
     def commit(self, batch: Batch, *, id: str | UUID | None = None) -> Written:
-        """Writes a batch. With your own `id` it takes effect once, however often it is sent."""
+        """Commits a batch atomically. Passing your own `id` makes the call idempotent."""
         return self._do(rows.commit, list(batch._ops), None, id)
 
     def outcome(self, id: str | UUID) -> int | None:
-        """The time of a write, or `None` if it was not written and never will be.
+        """Returns a write's commit timestamp, or `None` if it will never commit.
 
-        The question aborts an undecided write, so the answer never changes.
+        This call aborts an undecided write, so the result is final.
         """
         return self._do(requests.outcome, id)
 
@@ -189,9 +189,9 @@ class Client:
     ) -> T:
         """Runs the function, commits its writes, and returns its result.
 
-        If a row that it read has changed, the function runs again, so it should have no other
-        effects. An exception from it ends the transaction without a write. The first run may use
-        cached rows that are `max_age` seconds old. The timeout covers all runs.
+        If a row that the function read has changed, the function is retried, so it should have no
+        side effects. An exception aborts the transaction. The first attempt may use cached rows up
+        to `max_age` seconds old. The timeout covers all attempts.
         """
         runs = Runs(self._peers, self._deadline(), tries, max_age)
         while True:
@@ -209,7 +209,7 @@ class Client:
 
 
 class Transaction:
-    """One run of a transaction. Its reads see one snapshot and its own writes."""
+    """One attempt at a transaction. Its reads see one snapshot and its own writes."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -233,8 +233,9 @@ class Transaction:
 class Table(TableName, Generic[V]):
     """A table whose values have the type `V`. The type is not checked at run time.
 
-    `unchanged` is a row that was read, or a time: a later write of the row causes `Stale`.
-    `expires` is a number of seconds, a `timedelta`, or text such as `30m` or `30m idle`.
+    `unchanged` is a row that was read, or a timestamp. If the row has changed since, the write
+    raises `Stale`. `expires` is the TTL: a number of seconds, a `timedelta`, or text such as `30m`
+    or `30m idle`.
     """
 
     def __init__(self, client: Client, name: str | int) -> None:
@@ -245,21 +246,21 @@ class Table(TableName, Generic[V]):
         return self._client._do(rows.write, it)
 
     def get(self, key: Key, *, at: int | None = None) -> Row[V]:
-        """Reads the present, which includes every acknowledged write, or the time `at`."""
+        """Reads a row, including every acknowledged write, or as of the timestamp `at`."""
         return Row(*self._client._do(rows.read, self, key_bytes(key), at))
 
     def latest(self, key: Key) -> Latest[V]:
-        """Asks all cells of the row's group for up to 3 s, and returns the newest version."""
+        """Returns the newest version in the row's replication group, waiting up to 3 s."""
         return self._client._do(rows.latest, self, key_bytes(key))
 
     def get_many(self, keys: Iterable[Key], *, at: int | None = None) -> list[Row[V]]:
-        """Reads rows as they are at one time, in the order of the keys."""
+        """Reads rows from one snapshot, and returns them in the order of `keys`."""
         return self._client._do(rows.read_many, self, keys, at)
 
     def put(
         self, key: Key, value: V, *, unchanged: Unchanged = None, expires: Expires = None
     ) -> Written:
-        """Writes a row, whether or not it has a value."""
+        """Creates or replaces a row."""
         return self._write(op(self, key, "update", value, unchanged, expires))
 
     def create(self, key: Key, value: V, *, expires: Expires = None) -> Written:
@@ -267,7 +268,7 @@ class Table(TableName, Generic[V]):
         return self._write(op(self, key, "create", value, None, expires))
 
     def delete(self, key: Key, *, unchanged: Unchanged = None) -> Written:
-        """Deletes a row, whether or not it has a value."""
+        """Deletes a row. A missing row is not an error."""
         return self._write(op(self, key, "delete", None, unchanged))
 
     def add(
@@ -281,7 +282,7 @@ class Table(TableName, Generic[V]):
         create: bool = False,
         expires: Expires = None,
     ) -> int:
-        """Adds to a whole number, or to the member at a JSON Pointer, and returns the sum.
+        """Adds to an integer value, or to the field at JSON Pointer `at`, and returns the sum.
 
         A missing row counts as 0. With `at`, it raises `Refused` unless `create` is set. A sum
         beyond `min` or `max` raises `ChangeRefused`.
@@ -313,7 +314,7 @@ class Table(TableName, Generic[V]):
         unchanged: Unchanged = None,
         expires: Expires = None,
     ) -> Written:
-        """Writes a value of up to 16 GiB from a binary file, or from pieces of bytes.
+        """Writes a value of up to 16 GiB from a binary file, or an iterable of chunks.
 
         The row keeps its old value until the new one is complete. With `create`, a row that has a
         value causes `Collision`. The timeout applies to each 4 MiB.
@@ -325,9 +326,9 @@ class Table(TableName, Generic[V]):
         return _perform(upload.finish())
 
     def download(self, key: Key, *, at: int | None = None) -> Download | None:
-        """Opens a value of any size, as it is now or at the time `at`; `None` if there is none.
+        """Opens a value of any size, optionally as of `at`. Returns `None` if the row is missing.
 
-        If the row changes meanwhile, the table's history has to keep this version until the end.
+        If the row is overwritten, this version must stay in the history until it has been read.
         """
         ranges = large.Ranges(self._client._peers, self, key, self._client._timeout)
         return Download(ranges) if _perform(ranges.begin(at)) else None
@@ -341,10 +342,11 @@ class Table(TableName, Generic[V]):
         reverse: bool = False,
         at: int | None = None,
     ) -> Iterator[Version[V]]:
-        """One snapshot of the rows that an index finds, in the order of their indexed values.
+        """Queries an index, and returns the matching rows of one snapshot in index order.
 
-        These are equal to `equal`, or from `start` on and below `end`. An array has to contain all
-        of `equal`. While the index is being built, the call waits until the timeout.
+        Indexed values must match `equal`, or lie in the range [`start`, `end`). An array must
+        contain every value in `equal`. If the index is being built, the call waits up to the
+        timeout.
         """
         pages = Pages(self, index, equal, start, end, reverse, at)
 
@@ -374,11 +376,11 @@ class Table(TableName, Generic[V]):
         reverse: bool = False,
         slices: int = 1,
     ) -> Scan[V]:
-        """One snapshot of the keys from `start` and before `end`, now or at the time `at`.
+        """Scans one snapshot of the key range [`start`, `end`), optionally as of timestamp `at`.
 
         `since` leaves out versions at or before that time. `pick="between"` returns all versions,
-        with deletions. `slices`, a power of two, are read in parallel; keys are in order only
-        within a slice.
+        with deletions. `slices` is the number of parallel streams, a power of two; keys are in
+        order only within a slice.
         """
         keys = streams.key_range(prefix, start, end)
         query = Query(self, *keys, since, at, pick, reverse, slices)
@@ -392,7 +394,7 @@ class Table(TableName, Generic[V]):
     def watch(
         self, *, since: int | None = None, prefix: Key = "", start: Key = "", end: Key | None = None
     ) -> Watch[V]:
-        """The changes after `since`, by default after this call. With 0, all rows come first."""
+        """Streams changes after `since` (default: now). With 0, existing rows are sent first."""
         if since is None:
             since = self._client._do(rows.settle, self, 0)
         query = Query(self, *streams.key_range(prefix, start, end), since)
@@ -421,23 +423,23 @@ class _RawDownload(io.RawIOBase):
 
 
 class Download(io.BufferedReader):
-    """One version of a value, as a binary file. It holds 4 MiB, and no connection."""
+    """One version of a value, as a binary file. It buffers 4 MiB and holds no connection."""
 
     def __init__(self, ranges: large.Ranges) -> None:
         super().__init__(_RawDownload(ranges))
         self.size: int = ranges.size
         self.content_type: str = ranges.content_type
         self.time: int = ranges.time
-        """The time of the version."""
+        """The timestamp of the version."""
 
 
 class Scan(Generic[V]):
-    """A snapshot. Each iteration or conversion reads it anew, and resumes after breaks."""
+    """A snapshot, reread on each iteration or conversion. Reads resume after a disconnect."""
 
     def __init__(self, client: Client, query: Query, slices: range | None = None) -> None:
         assert query.until is not None
         self.time: int = query.until
-        """The time of the snapshot. A watch can continue from here."""
+        """The timestamp of the snapshot. A watch can continue from here."""
         self._client = client
         self._query = query
         self._slices = slices or range(query.slices)
@@ -454,7 +456,7 @@ class Scan(Generic[V]):
             yield from streams.versions(lines, self._query)
 
     def to_arrow(self, values: Values = None) -> pyarrow.Table:
-        """The columns `key` and `time`, and one for each member of the values; see `frames`."""
+        """The columns `key` and `time`, and one for each field of the values; see `frames`."""
         from . import frames
 
         with closing(frames.Collector(self._query, values)) as collector:
@@ -505,7 +507,7 @@ def _parts(peers: Peers, timeout: float, query: Query, slices: range) -> list[Pa
 
 
 class Watch(Generic[V]):
-    """The changes of a table, without end. It reconnects by itself, without gaps or repeats."""
+    """A table's change feed. It reconnects automatically, without gaps or duplicates."""
 
     def __init__(self, watcher: streams.Watcher) -> None:
         self._watcher = watcher
@@ -527,6 +529,6 @@ class Watch(Generic[V]):
         return _perform(self._watcher.change())
 
     def batches(self) -> Iterator[Changes[V | None]]:
-        """Whole transactions. An empty batch comes about once a second while nothing changes."""
+        """Yields batches of whole transactions, or an empty batch about once a second if idle."""
         while True:
             yield _perform(self._watcher.batch())

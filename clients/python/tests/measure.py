@@ -1,4 +1,4 @@
-"""Measures a scan into polars against curl, in turns."""
+"""Benchmarks a scan into polars against curl, in alternating runs."""
 
 import statistics
 import subprocess

@@ -1,4 +1,4 @@
-"""Runs the same test with both shells, and a proxy that breaks connections."""
+"""Helpers to run a test with both clients, and a proxy that breaks connections."""
 
 import asyncio
 import inspect
@@ -9,7 +9,7 @@ import skeindb.aio
 
 
 async def done(result):
-    """Awaits what the asynchronous shell returns."""
+    """Awaits the result if it comes from the asyncio client."""
     return await result if inspect.isawaitable(result) else result
 
 
@@ -42,7 +42,7 @@ async def transact(db, function, **options):
 
 
 def in_both(test):
-    """Makes a test of `async def test(connect, ...)`, once for each shell."""
+    """Turns `async def test(connect, ...)` into a test for each of the two clients."""
     import pytest
 
     def run(connect, **fixtures):

@@ -25,8 +25,8 @@ def start(tmp_path):
 @in_both
 async def test_a_token_revoked_between_two_attempts_leaves_the_outcome_unknown(connect, start):
     peer = start()
-    admin = peer.command("user", "add", "boss", "--may", "all")
-    token = peer.command("user", "add", "web", "--may", "read *; write *", token=admin)
+    admin = peer.command("user", "add", "boss", "--grant", "all")
+    token = peer.command("user", "add", "web", "--grant", "read *; write *", token=admin)
 
     def cut(request, _):
         if request.startswith(b"PUT"):
@@ -50,7 +50,7 @@ async def test_tls_needs_the_cells_ca_and_the_right_name(connect, start, tmp_pat
         subprocess.run([SKEIN, "cert", *arguments], cwd=tmp_path, check=True, capture_output=True)
     cert, key = (next(tmp_path.glob(f"peer-*.{it}")) for it in ("pem", "key"))
     peer = start("--http-tls-cert", cert, "--http-tls-key", key)
-    monkeypatch.setenv("SKEIN_TOKEN", peer.command("user", "add", "web", "--may", "all"))
+    monkeypatch.setenv("SKEIN_TOKEN", peer.command("user", "add", "web", "--grant", "all"))
     with pytest.raises(skeindb.Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
         await connect(f"https://{peer.http}", timeout=1)
     monkeypatch.setenv("SKEIN_CA", str(tmp_path / "ca.pem"))

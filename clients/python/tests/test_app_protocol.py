@@ -17,9 +17,9 @@ def call(handler, data, content_type="application/json"):
     return 200, headers | {"Content-Type": content_type}, data
 
 
-def serve(app, *answers):
-    """Gives the answers in turn, then 403. Returns the bodies of all requests."""
-    script = iter([(201, {}, {}), *answers])
+def serve(app, *replies):
+    """Gives the responses in turn, then 403. Returns the bodies of all requests."""
+    script = iter([(201, {}, {}), *replies])
     bodies = []
 
     class Peer(BaseHTTPRequestHandler):
@@ -33,11 +33,11 @@ def serve(app, *answers):
             assert self.headers["Authorization"] == "Bearer t"
             assert ("Call" in self.headers) == (bool(body) and route == "work")
             bodies.append(json.loads(body) if body else None)
-            answer = next(script, (403, {}, {"detail": "no right"}))
-            if answer is HANG_UP:
+            reply = next(script, (403, {}, {"detail": "no right"}))
+            if reply is HANG_UP:
                 self.close_connection = True
                 return
-            status, headers, data = answer if isinstance(answer, tuple) else (200, {}, answer)
+            status, headers, data = reply if isinstance(reply, tuple) else (200, {}, reply)
             data = data if isinstance(data, bytes) else json.dumps(data).encode()
             self.send_response(status)
             for name, value in (headers | {"Content-Length": len(data)}).items():

@@ -132,7 +132,7 @@ def test_watches_have_no_gap_and_no_repeat_through_restarts_and_a_resharding(thr
         finally:
             stop.set()
             writer.exception()
-            # The clocks of cohorts differ, so the last write need not have the latest time.
+            # The clocks of cohorts differ, so the last write need not have the latest timestamp.
             last.append(max((at for _, at, _ in written), default=0))
         writer.result()
         assert 10 < len(written)

@@ -10,7 +10,7 @@ from shells import Proxy, done, each, in_both, listed, transact
 
 import skeindb
 from skeindb.core import indexes
-from skeindb.core.http import Answer, Verdict
+from skeindb.core.http import HttpResponse, Verdict
 
 MIB = 1 << 20
 FILM = random.Random(1).randbytes(17 * MIB + 5)
@@ -104,7 +104,7 @@ async def test_an_upload_survives_lost_answers(connect, solo):
     lost = set()
 
     def cut(request, data):
-        # The first answer of each kind: the beginning, a piece, and the end.
+        # The first response of each kind: the beginning, a piece, and the end.
         status = data[9:12]
         if b"upload-offset" in data and status in (b"201", b"204", b"200") and status not in lost:
             lost.add(status)
@@ -182,4 +182,4 @@ async def test_a_query_follows_pages_of_one_snapshot(connect, solo, monkeypatch)
 )
 def test_only_an_index_that_is_being_built_is_asked_again(status, kind, verdict):
     body = b'{"type": "urn:skein:problem:%s"}' % kind.encode()
-    assert Answer(status, {}, body).verdict() is verdict
+    assert HttpResponse(status, {}, body).verdict() is verdict

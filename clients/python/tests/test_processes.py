@@ -17,7 +17,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
 def forked(function):
-    """Runs a function in a child. The result waits for it, and tells whether it succeeded."""
+    """Runs a function in a child process. Returns a callable that waits and reports success."""
     if (child := os.fork()) == 0:
         try:
             function()

@@ -178,15 +178,15 @@ async def test_a_conflict_runs_the_function_again_and_an_error_writes_nothing(co
 
 
 def test_the_cache_saves_bytes_and_is_never_out_of_date(solo, table):
-    answers = []
-    proxy = Proxy(solo.http, lambda _, data: answers.append(data[9:12]))
+    replies = []
+    proxy = Proxy(solo.http, lambda _, data: replies.append(data[9:12]))
     db = skeindb.connect(proxy.http, cache_bytes=4000)
     cached = db.table(table._id)
     table.put("a", [1])
     row = cached.get("a")
     row.value.append("only in this copy")
     assert cached.get("a").value == cached.get("a", at=row.time).value == [1]
-    assert answers == [b"200", b"304"]
+    assert replies == [b"200", b"304"]
     table.put("a", [2])
     assert cached.get("a").value == [2]
     for number in range(20):

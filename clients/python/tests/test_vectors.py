@@ -83,22 +83,22 @@ class PlayedPeer(BaseHTTPRequestHandler):
         server = self.server
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         if self.path == "/flock":
-            answer = {"status": 200, "body": json.dumps(server.flock)}
+            reply = {"status": 200, "body": json.dumps(server.flock)}
         elif server.exchanges and self.matches(server.exchanges[0]["request"], body):
-            answer = server.exchanges.pop(0)["answer"]
+            reply = server.exchanges.pop(0)["answer"]
         elif found := [it for it in server.optional if self.matches(it["request"], body)]:
-            answer = found[0]["answer"]
+            reply = found[0]["answer"]
         else:
             server.unexpected.append(f"{self.requestline} {dict(self.headers)} {body}")
-            answer = {"status": 400}
-        if answer == "lost":
+            reply = {"status": 400}
+        if reply == "lost":
             self.close_connection = True
             return
-        text = answer.get("body", "")
-        if "problem" in answer:
-            text = json.dumps({"type": f"urn:skein:problem:{answer['problem']}", "detail": "why"})
-        self.send_response(answer["status"])
-        for header in {**answer.get("headers", {}), "content-length": len(text.encode())}.items():
+        text = reply.get("body", "")
+        if "problem" in reply:
+            text = json.dumps({"type": f"urn:skein:problem:{reply['problem']}", "detail": "why"})
+        self.send_response(reply["status"])
+        for header in {**reply.get("headers", {}), "content-length": len(text.encode())}.items():
             self.send_header(*header)
         self.end_headers()
         self.wfile.write(text.encode())

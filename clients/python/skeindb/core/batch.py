@@ -60,7 +60,7 @@ class Op(NamedTuple):
     create: bool = False
 
     def call(self) -> Call:
-        """The operation as a request of its own."""
+        """Encodes the operation as a standalone request."""
         path, headers = f"{self.table._path}?key={quote(self.key)}", ""
         if self.numbers:
             for name, number in self.numbers.items():
@@ -91,7 +91,7 @@ class Op(NamedTuple):
         if self.expires is not None:
             members["expiresIn"] = self.expires
         if raw := self.raw:
-            # As a member, a value would lose the white space around it.
+            # Embedding the value as JSON would drop its surrounding whitespace.
             if raw.content_type == JSON and raw.data == raw.data.strip():
                 return b'%s,"value":%s}' % (to_json(members)[:-1].encode(), raw.data)
             members.update(base64=_base64(raw.data), contentType=raw.content_type)
@@ -108,10 +108,10 @@ def op(
 ) -> Op:
     """Checks and encodes the arguments of an operation."""
     if not isinstance(table, TableName):
-        raise Invalid("table", f"{table!r} is no table; get one from the client's method table")
+        raise Invalid("table", f"{table!r} is not a table; pass the result of db.table(name)")
     raw = None if kind in ("delete", "hold", "add") else encode(value)
     if isinstance(value, Blob) and value.content_type == JSON:
-        # A batch includes JSON as it is, so text that is not one value could add operations.
+        # JSON is embedded verbatim in a batch, so invalid text could inject operations.
         try:
             json.loads(bytes(value.data).decode())
         except ValueError as why:
@@ -148,9 +148,9 @@ def body(ops: list[Op]) -> bytes:
 
 
 class Batch:
-    """Operations on different rows of any tables. `Client.commit` writes all of them or none.
+    """Operations on distinct rows in any tables, which `Client.commit` writes atomically.
 
-    The methods take the arguments of those of a table, and return the batch.
+    The methods mirror those of `Table`, and return the batch for chaining.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Rows with the span of time for which each is known. The least recently used one goes first."""
+"""An LRU row cache that tracks the interval in which each row is known to be valid."""
 
 from __future__ import annotations
 

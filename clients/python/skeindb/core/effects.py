@@ -1,6 +1,6 @@
-"""What the core asks of a shell. A shell throws `OSError` into the generator if an effect fails.
+"""The I/O effects that the core yields. On failure, the driver throws `OSError` into the core.
 
-`until` is a time of `time.monotonic`.
+`until` is a deadline on the `time.monotonic` clock.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ if TYPE_CHECKING:
 
 
 class Link(Protocol):
-    """A connection of a shell."""
+    """A connection owned by an I/O driver."""
 
     def is_idle(self) -> bool:
-        """Whether the caller can use the connection, and the peer has neither sent nor closed."""
+        """Whether the connection is usable by the caller, still open, and has no unread data."""
 
     def close(self) -> None:
         """Closes the connection at once. In a forked process, the parent's copy stays intact."""
 
 
 class Connect(NamedTuple):
-    """Results in a `Link`."""
+    """Opens a connection, and returns a `Link`."""
 
     host: str
     port: int
@@ -38,7 +38,7 @@ class Send(NamedTuple):
 
 
 class Receive(NamedTuple):
-    """Results in some bytes, or in none at the end of the connection."""
+    """Receives bytes. The result is empty at the end of the stream."""
 
     link: Any
     until: float

@@ -59,6 +59,6 @@ def with_anchor(id: int, wanted: int) -> int:
 
 
 def new_id(row: int | None = None) -> str:
-    """An ID that shows its age. With the hash of a row, it falls into the cohort of that row."""
+    """Generates a timestamp-prefixed ID. Given a row hash, the ID maps to that row's cohort."""
     id = time.time_ns() // 1_000_000 << 112 | int.from_bytes(os.urandom(14), "big")
     return f"{id if row is None else with_anchor(id, row):040x}"

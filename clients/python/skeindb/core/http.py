@@ -1,4 +1,4 @@
-"""As much of HTTP/1.1 as Skein and proxies in front of it speak, and the meaning of answers."""
+"""A minimal HTTP/1.1 client for Skein and its proxies, and the classification of responses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .values import VALUE_BYTES_MAX
 
 PATH_BYTES_MAX = 65_534
 HEAD_BYTES_MAX = 128 << 10
-ANSWER_BYTES_MAX = 256 << 20
+RESPONSE_BYTES_MAX = 256 << 20
 RETRY_AFTER_MAX = 5
 
 _REFUSALS = {"collision": Collision, "change-refused": ChangeRefused, "history-gone": HistoryGone}
@@ -38,7 +38,7 @@ class Call(NamedTuple):
 
     def message(self, more: str) -> bytes:
         if PATH_BYTES_MAX < len(self.path):
-            why = f"percent-encoded, they have {len(self.path)} bytes"
+            why = f"their percent-encoded length is {len(self.path)} bytes"
             raise Invalid("keys", f"{why}; the limit is {PATH_BYTES_MAX}")
         if self.method != "GET":
             more += f"content-length: {len(self.body)}\r\n"
@@ -53,7 +53,7 @@ class Verdict(Enum):
     AMBIGUOUS = "a write may have been executed"
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     headers: dict[str, str]
     body: bytes = b""
@@ -65,7 +65,7 @@ class Answer(NamedTuple):
     def time(self, name: str) -> int:
         time = self.number(name)
         if time is None:
-            raise Unusable(f"a peer sent an answer without the header {name}")
+            raise Unusable(f"a peer sent a response without the header {name}")
         return time
 
     def pause(self) -> float:
@@ -96,7 +96,7 @@ class Answer(NamedTuple):
 
     def verdict(self) -> Verdict:
         status = self.status
-        # One peer's catalog has decided these. Another peer may have accepted an earlier attempt.
+        # These depend on one peer's catalog. Another peer may have accepted an earlier attempt.
         if status == 409 and self.refusal().kind in ("written-elsewhere", "in-group"):
             return Verdict.FINAL
         if 200 <= status < 300 or status in (304, 409, 412, 422):
@@ -108,27 +108,27 @@ class Answer(NamedTuple):
             return Verdict.NOT_DONE
         if status in (503, 504, 507):
             kind = self.refusal().kind
-            # Without a problem document, the answer is from a proxy that has timed out.
+            # Without a problem document, the response is from a proxy that has timed out.
             if kind in ("", "outcome-unknown"):
                 return Verdict.AMBIGUOUS
             return Verdict.FINAL if kind == "disk-full" else Verdict.NOT_DONE
         return Verdict.AMBIGUOUS if 500 <= status != 501 else Verdict.FINAL
 
 
-def _too_large(head: Answer) -> Answer:
-    """Takes the place of an answer with a large value, whose rest is not read."""
-    detail = f"The value has more than {VALUE_BYTES_MAX} bytes, so read it with `download`."
+def _too_large(head: HttpResponse) -> HttpResponse:
+    """Builds the error that replaces a large value, whose remaining bytes are not read."""
+    detail = f"The value exceeds {VALUE_BYTES_MAX} bytes. Read it with `download`."
     problem = {"type": "urn:skein:problem:too-large", "detail": detail}
-    return Answer(413, head.headers, json.dumps(problem).encode())
+    return HttpResponse(413, head.headers, json.dumps(problem).encode())
 
 
 class Reader:
-    """Reads one answer. An invalid or incomplete one raises `OSError`, as a broken socket does."""
+    """Reads one response. Raises `OSError` if the response is invalid or incomplete."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
         self.reusable = False
-        """Whether the answer has ended, and the connection can carry another request."""
+        """Whether the response has ended, and the connection can carry another request."""
         self._keep_alive = False
         self._buffer = b""
         self._left = 0
@@ -138,42 +138,42 @@ class Reader:
     def _fill(self, until: float) -> Steps[None]:
         data = yield Receive(self.link, until)
         if not data:
-            raise ConnectionError("the connection was closed before the end of the answer")
+            raise ConnectionError("the connection was closed before the end of the response")
         self._buffer += data
 
     def _through(self, mark: bytes, until: float) -> Steps[bytes]:
         while (end := self._buffer.find(mark)) < 0:
             if HEAD_BYTES_MAX < len(self._buffer):
-                raise ConnectionError("the answer is not HTTP")
+                raise ConnectionError("the response is not HTTP")
             yield from self._fill(until)
         found, self._buffer = self._buffer[:end], self._buffer[end + len(mark) :]
         return found
 
-    def head(self, until: float) -> Steps[Answer]:
+    def head(self, until: float) -> Steps[HttpResponse]:
         first, *lines = (
             (yield from self._through(b"\r\n\r\n", until)).decode("latin-1").split("\r\n")
         )
         if not (first.startswith("HTTP/1.") and first[9:12].isdecimal() and "200" <= first[9:12]):
-            raise ConnectionError("the answer is not HTTP")
+            raise ConnectionError("the response is not HTTP")
         headers = {}
         for line in lines:
             name, _, value = line.partition(":")
             headers[name.lower()] = value.strip()
-        answer = Answer(int(first[9:12]), headers)
+        response = HttpResponse(int(first[9:12]), headers)
         self._keep_alive = first[7] == "1" and "close" not in headers.get("connection", "").lower()
-        if answer.status not in (204, 304):
-            length = answer.number("content-length")
+        if response.status not in (204, 304):
+            length = response.number("content-length")
             if headers.get("transfer-encoding", "").lower() == "chunked":
                 self._chunked = True
             elif length is not None:
                 self._left = length
             else:
                 # A broken connection would look like the end of the body.
-                raise ConnectionError(f"the answer {answer.status} does not tell where it ends")
-        return answer
+                raise ConnectionError(f"the {response.status} response does not specify its length")
+        return response
 
     def some(self, until: float) -> Steps[bytes]:
-        """The next bytes of the body; none at its end."""
+        """Returns the next chunk of the body, or empty bytes at the end."""
         if self._chunked and not self._left:
             if self._in_chunks and (yield from self._through(b"\r\n", until)):
                 raise ConnectionError("a chunk is longer than announced")
@@ -195,7 +195,7 @@ class Reader:
         self._left -= len(data)
         return data
 
-    def rest(self, head: Answer, until: float) -> Steps[Answer]:
+    def rest(self, head: HttpResponse, until: float) -> Steps[HttpResponse]:
         parts, size = [], 0
         is_value = head.status == 200 and "value-txclock" in head.headers
         while data := (yield from self.some(until)):
@@ -203,9 +203,9 @@ class Reader:
             size += len(data)
             if is_value and VALUE_BYTES_MAX < size + self._left:
                 return _too_large(head)
-            if ANSWER_BYTES_MAX < size:
-                raise ConnectionError(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
-        return Answer(head.status, head.headers, b"".join(parts))
+            if RESPONSE_BYTES_MAX < size:
+                raise ConnectionError(f"the response is longer than {RESPONSE_BYTES_MAX} bytes")
+        return HttpResponse(head.status, head.headers, b"".join(parts))
 
-    def answer(self, until: float) -> Steps[Answer]:
+    def response(self, until: float) -> Steps[HttpResponse]:
         return (yield from self.rest((yield from self.head(until)), until))

@@ -1,4 +1,4 @@
-"""Queries by index. The pages of a query are one snapshot, and any peer serves each of them."""
+"""Index queries. All pages come from one snapshot, and any peer can serve them."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ PAGE_ROWS = 500
 
 def _term(value: object) -> str:
     if not isinstance(value, str | int | float):
-        raise Invalid("query", f"an index has strings, numbers and booleans, but not {value!r}")
+        raise Invalid("query", f"an index key must be a string, number or boolean, not {value!r}")
     try:
         return quote(to_json(value).encode())
     except ValueError as why:
-        raise Invalid("query", f"{value!r} has no JSON form: {why}") from None
+        raise Invalid("query", f"{value!r} cannot be encoded as JSON: {why}") from None
 
 
 class Pages:
@@ -53,13 +53,13 @@ class Pages:
 
     def read(self, peers: Peers, deadline: float) -> Steps[list[Version[Any]]]:
         call = Call("GET", f"{self._path}?{self.next}", "accept: application/x-ndjson\r\n")
-        answer = yield from requests.run(peers, call, None, deadline)
-        if answer.status != 200:
-            raise answer.error()
+        response = yield from requests.run(peers, call, None, deadline)
+        if response.status != 200:
+            raise response.error()
         try:
-            rows = [version_of(row, False) for row in objects(answer.body)]
+            rows = [version_of(row, False) for row in objects(response.body)]
         except MALFORMED as why:
             raise Unusable(f"a peer sent an invalid row: {why!r}") from None
-        link = re.search(r'\?([^>]*)>; *rel="next"', answer.headers.get("link", ""))
+        link = re.search(r'\?([^>]*)>; *rel="next"', response.headers.get("link", ""))
         self.next = link[1] if link else None
         return rows

@@ -1,4 +1,4 @@
-"""Values of any size, in pieces. Both directions continue through another peer if one fails."""
+"""Chunked uploads and downloads, which resume on another peer after a failure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from . import requests
 from .batch import Unchanged
 from .effects import Sleep, Steps
 from .hashing import new_id
-from .http import Answer, Call
+from .http import Call, HttpResponse
 from .peers import Peers
 from .values import (
     Expires,
@@ -25,11 +25,11 @@ from .values import (
 )
 
 CHUNK_BYTES = 4 << 20
-"""The most bytes of one request."""
+"""The maximum bytes per request."""
 
 
 class Upload:
-    """A resumable upload. The timeout applies to each request with its repeats."""
+    """A resumable upload. The timeout applies to each request with its retries."""
 
     def __init__(self, peers: Peers, table: TableName, key: Key, timeout: float) -> None:
         key = key_bytes(key)
@@ -51,9 +51,9 @@ class Upload:
         if expires is not None:
             headers += f"expires-in: {lifetime(expires)}\r\n"
         call = Call("POST" if create else "PUT", self._path, headers)
-        answer = yield from requests.run(self._peers, call, self._row, self._deadline())
-        if answer.number("upload-offset") is None:
-            raise answer.error()
+        response = yield from requests.run(self._peers, call, self._row, self._deadline())
+        if response.number("upload-offset") is None:
+            raise response.error()
 
     def add(self, piece: object) -> Steps[None]:
         if not isinstance(piece, bytes | bytearray | memoryview):
@@ -68,12 +68,12 @@ class Upload:
 
     def finish(self) -> Steps[Written]:
         yield from self._flush()
-        # The request that writes the row has no body, so it is quick to repeat.
+        # The request that writes the row has no body, so it is cheap to retry.
         call = self._patch("?1", b"")
-        answer = yield from requests.run(self._peers, call, self._row, self._deadline(), self._id)
-        if not 200 <= answer.status < 300:
-            raise answer.error(self._id)
-        return requests.written(answer, self._id)
+        response = yield from requests.run(self._peers, call, self._row, self._deadline(), self._id)
+        if not 200 <= response.status < 300:
+            raise response.error(self._id)
+        return requests.written(response, self._id)
 
     def _deadline(self) -> float:
         return monotonic() + self._timeout
@@ -89,11 +89,11 @@ class Upload:
         backoff = requests.Backoff()
         while self._offset != start + len(chunk):
             call = self._patch("?0", chunk[self._offset - start :])
-            answer = yield from requests.run(self._peers, call, self._row, deadline)
-            stored = answer.number("upload-offset")
+            response = yield from requests.run(self._peers, call, self._row, deadline)
+            stored = response.number("upload-offset")
             if stored is None:
-                if answer.refusal().kind != "upload-offset":
-                    raise answer.error()
+                if response.refusal().kind != "upload-offset":
+                    raise response.error()
                 # An earlier attempt of this request is still storing parts.
                 yield Sleep(backoff.next())
             elif start <= stored <= start + len(chunk):
@@ -117,7 +117,7 @@ class Ranges:
         self._first = b""
         self._is_past = False
 
-    def _ask(self, at: int | None, is_range: bool = True) -> Steps[Answer]:
+    def _ask(self, at: int | None, is_range: bool = True) -> Steps[HttpResponse]:
         headers = "" if at is None else f"read-txclock: {whole('at', at)}\r\n"
         if is_range:
             headers += f"range: bytes={self._offset}-{self._offset + CHUNK_BYTES - 1}\r\n"
@@ -126,42 +126,44 @@ class Ranges:
 
     def begin(self, at: int | None) -> Steps[bool]:
         """Reads the first range. Returns whether the row has a value."""
-        answer = yield from self._ask(at)
-        if answer.status == 416:
+        response = yield from self._ask(at)
+        if response.status == 416:
             # An empty value has no range.
-            answer = yield from self._ask(at, is_range=False)
-        if answer.status == 404 and answer.refusal().kind == "row-not-found":
+            response = yield from self._ask(at, is_range=False)
+        if response.status == 404 and response.refusal().kind == "row-not-found":
             return False
-        if answer.status == 200:
-            self.size, self._first = len(answer.body), answer.body
+        if response.status == 200:
+            self.size, self._first = len(response.body), response.body
         else:
-            size = answer.headers.get("content-range", "").rpartition("/")[2]
+            size = response.headers.get("content-range", "").rpartition("/")[2]
             self.size = int(size) if size.isdecimal() else -1
-            self._first = self._range_in(answer)
-        self.time, self._read_time = answer.time("value-txclock"), answer.time("read-txclock")
-        self.content_type = answer.headers.get("content-type", "")
+            self._first = self._range_in(response)
+        self.time, self._read_time = response.time("value-txclock"), response.time("read-txclock")
+        self.content_type = response.headers.get("content-type", "")
         return True
 
     def read(self) -> Steps[bytes]:
-        """The next bytes; none at the end. After an error it can be called again."""
+        """Returns the next chunk, or empty bytes at the end. Can be retried after an error."""
         data, self._first = self._first, b""
         if not data and self._offset < self.size:
-            # The present needs no history, and mostly still has this version.
-            answer = yield from self._ask(self._read_time if self._is_past else None)
-            if answer.number("value-txclock") == self.time:
-                self._read_time = answer.number("read-txclock") or self._read_time
+            # Prefer a current read, which needs no history and usually finds this version.
+            response = yield from self._ask(self._read_time if self._is_past else None)
+            if response.number("value-txclock") == self.time:
+                self._read_time = response.number("read-txclock") or self._read_time
             elif not self._is_past:
                 self._is_past = True
-                answer = yield from self._ask(self._read_time)
-            data = self._range_in(answer)
-            if answer.number("value-txclock") != self.time:
-                raise Unusable("a peer sent a range of another version")
+                response = yield from self._ask(self._read_time)
+            data = self._range_in(response)
+            if response.number("value-txclock") != self.time:
+                raise Unusable("a peer sent a range from a different version")
         self._offset += len(data)
         return data
 
-    def _range_in(self, answer: Answer) -> bytes:
-        if answer.status not in (200, 206):
-            raise answer.error()
-        if answer.status == 200 or len(answer.body) != min(CHUNK_BYTES, self.size - self._offset):
-            raise Unusable("a peer sent other bytes than the requested range")
-        return answer.body
+    def _range_in(self, response: HttpResponse) -> bytes:
+        if response.status not in (200, 206):
+            raise response.error()
+        if response.status == 200 or len(response.body) != min(
+            CHUNK_BYTES, self.size - self._offset
+        ):
+            raise Unusable("a peer's response does not match the requested range")
+        return response.body

@@ -18,7 +18,7 @@ from ..errors import Refused, WrongCell
 from .cache import Cache
 from .effects import Connect, Link, Send, Steps
 from .hashing import row_hash
-from .http import Answer, Call, Reader, Verdict
+from .http import Call, HttpResponse, Reader, Verdict
 from .settings import Settings, parse_address
 from .values import MALFORMED, TableName
 
@@ -34,7 +34,7 @@ _FLOCK = Call("GET", "/flock")
 
 
 class Fault(Exception):
-    """An attempt without an answer."""
+    """An attempt without a response."""
 
     def __init__(self, why: str, sent: bool, refusal: Refused | WrongCell | None = None) -> None:
         super().__init__(why)
@@ -63,14 +63,14 @@ class Topology:
 
 
 class Peers:
-    """What all threads or tasks of one client share."""
+    """State shared by all threads or tasks of one client."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.cell = settings.cell
         self.topology = Topology({"peers": [], "cohorts": []})
         self.seen = 0
-        """The latest time of any read or write of this client."""
+        """The latest timestamp of any read or write of this client."""
         self._tls = settings.tls()
         self._headers = "user-agent: skeindb-python\r\n"
         if settings.token:
@@ -96,9 +96,9 @@ class Peers:
     def close(self) -> None:
         _close(self._idle)
 
-    def saw(self, answer: Answer) -> None:
-        time = max(answer.number("value-txclock") or 0, answer.number("read-txclock") or 0)
-        clock = answer.number("server-txclock") or 0
+    def saw(self, response: HttpResponse) -> None:
+        time = max(response.number("value-txclock") or 0, response.number("read-txclock") or 0)
+        clock = response.number("server-txclock") or 0
         with self._lock:
             self.seen = max(self.seen, time)
             if self._clock[0] < clock:
@@ -138,7 +138,7 @@ class Peers:
         self._refresh_at = self._refreshed + REFRESH_SECONDS_MIN
 
     def refresh(self, deadline: float) -> Steps[None]:
-        """Fetches the topology if that is due. Requests do this, so the client needs no thread."""
+        """Refreshes the topology if due. Requests call this, so no background thread is needed."""
         now = monotonic()
         if now < self._refresh_at:
             return
@@ -150,18 +150,18 @@ class Peers:
         except Fault:
             self.suspect()
 
-    def _learn(self, address: str, answer: Answer) -> None:
-        """Checks the cell in an answer to `GET /flock`, and uses its topology from now on."""
-        if answer.status != 200:
-            refusal = answer.refusal()
+    def _learn(self, address: str, response: HttpResponse) -> None:
+        """Checks the cell in a response to `GET /flock`, and uses its topology from now on."""
+        if response.status != 200:
+            refusal = response.refusal()
             fault = self.failed(address, refusal, False)
-            fault.refusal = refusal if answer.verdict() is Verdict.FINAL else None
+            fault.refusal = refusal if response.verdict() is Verdict.FINAL else None
             raise fault
         try:
-            flock = json.loads(answer.body)
+            flock = json.loads(response.body)
             cell, topology = int(flock["cell"], 16), Topology(flock)
         except MALFORMED as why:
-            raise self.failed(address, f"it sent no valid topology: {why!r}", False) from None
+            raise self.failed(address, f"it sent an invalid topology: {why!r}", False) from None
         if self.cell is None:
             self.cell = cell
         if cell != self.cell:
@@ -186,7 +186,7 @@ class Peers:
             try:
                 yield Send(link, self._message(address, _FLOCK), until)
                 reader = Reader(link)
-                self._learn(address, (yield from reader.answer(until)))
+                self._learn(address, (yield from reader.response(until)))
                 if not reader.reusable:
                     raise ConnectionError("it does not keep connections open")
             except BaseException:
@@ -205,7 +205,7 @@ class Peers:
         return link
 
     def start(self, address: str, call: Call, until: float) -> Steps[Reader]:
-        """Sends a request. The caller passes the reader to `finish` in any case."""
+        """Sends a request. The caller must always pass the returned reader to `finish`."""
         message = self._message(address, call)
         link = self._take(address) or (yield from self._open(address, until))
         try:
@@ -226,10 +226,10 @@ class Peers:
         else:
             reader.link.close()
 
-    def fetch(self, address: str, call: Call, until: float) -> Steps[Answer]:
+    def fetch(self, address: str, call: Call, until: float) -> Steps[HttpResponse]:
         reader = yield from self.start(address, call, until)
         try:
-            return (yield from reader.answer(until))
+            return (yield from reader.response(until))
         except OSError as why:
             raise self.failed(address, why, True) from None
         finally:

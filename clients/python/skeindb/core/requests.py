@@ -1,8 +1,8 @@
-"""Routing and repeats.
+"""Routing and retries.
 
 A request goes to the leader of its row, then to the cohort's other hosts, then to all other peers.
-A write that may have been executed is repeated under the same ID. From then on only an answer that
-is conclusive for that ID counts.
+A write that may have committed is retried with the same ID until a response is conclusive for that
+ID.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from time import monotonic
 from ..errors import Aborted, Error, Invalid, OutcomeUnknown, Refused, Unavailable
 from .effects import Sleep, Steps
 from .hashing import new_id
-from .http import Answer, Call, Verdict
+from .http import Call, HttpResponse, Verdict
 from .peers import Fault, Peers
 from .values import Written
 
@@ -22,7 +22,7 @@ _random = random.SystemRandom()
 
 
 class Backoff:
-    """Pauses that double, each shortened by a random part of up to a half."""
+    """Capped exponential backoff, with up to 50% jitter."""
 
     def __init__(self, first: float = 0.02, longest: float = 0.5) -> None:
         self._next, self._longest = first, longest
@@ -39,12 +39,12 @@ def run(
     deadline: float,
     id: str | None = None,
     ambiguous: bool = False,
-) -> Steps[Answer]:
-    """Sends a request until there is a final answer, and returns it whatever its status.
+) -> Steps[HttpResponse]:
+    """Sends a request until there is a final response, and returns it whatever its status.
 
     `row` is the hash of a row. `id` marks a write, and `ambiguous` one that may have been sent.
     """
-    begun, tried, last, backoff = monotonic(), 0, "the time was up", Backoff()
+    begun, tried, last, backoff = monotonic(), 0, "timed out", Backoff()
 
     def give_up() -> Error:
         if id is not None and ambiguous:
@@ -63,32 +63,32 @@ def run(
             tried += 1
             until = min(deadline, now + peers.settings.attempt_timeout)
             try:
-                answer = yield from peers.fetch(address, call, until)
+                response = yield from peers.fetch(address, call, until)
             except Fault as fault:
-                # A connection that the deadline cuts short says less than an earlier failure.
+                # An earlier failure is more informative than a connect cut short by the deadline.
                 if fault.sent or tried == 1 or monotonic() < deadline:
                     last = str(fault)
                 ambiguous = ambiguous or fault.sent
                 refusal, hope = fault.refusal or refusal, hope or not fault.refusal
             else:
-                peers.saw(answer)
-                verdict = answer.verdict()
+                peers.saw(response)
+                verdict = response.verdict()
                 if verdict is Verdict.SETTLED:
-                    return answer
+                    return response
                 if verdict is Verdict.FINAL and (id is None or not ambiguous):
-                    return answer
-                last, hope = f"{address}: {answer.refusal()}", True
+                    return response
+                last, hope = f"{address}: {response.refusal()}", True
                 if verdict is Verdict.FINAL:
                     assert id is not None
-                    if settled := (yield from _settle(peers, id, answer, row, deadline)):
+                    if settled := (yield from _settle(peers, id, response, row, deadline)):
                         return settled
                     raise give_up()
                 if verdict is Verdict.AMBIGUOUS:
                     ambiguous = True
                 else:
-                    asked = max(asked, answer.pause())
+                    asked = max(asked, response.pause())
             peers.suspect()
-        # A peer that is down may still turn out to be of this cell, but it accepts no other token.
+        # An unreachable peer may yet belong to this cell, but would reject the same token.
         if refusal and (not hope or isinstance(refusal, Refused) and refusal.status == 401):
             if id is None or not ambiguous:
                 raise refusal
@@ -103,16 +103,16 @@ def _status_call(id: str) -> Call:
 
 
 def _settle(
-    peers: Peers, id: str, refusal: Answer, row: int | None, deadline: float
-) -> Steps[Answer | None]:
-    """Asks whether an earlier attempt was executed. The question aborts an undecided one."""
+    peers: Peers, id: str, refusal: HttpResponse, row: int | None, deadline: float
+) -> Steps[HttpResponse | None]:
+    """Checks whether an earlier attempt committed, and aborts it if it is undecided."""
     try:
-        answer = yield from run(peers, _status_call(id), row, deadline)
+        response = yield from run(peers, _status_call(id), row, deadline)
     except Error:
         return None
-    if answer.status == 200:
-        return answer._replace(body=b"")
-    return refusal if answer.refusal().kind == "transaction-aborted" else None
+    if response.status == 200:
+        return response._replace(body=b"")
+    return refusal if response.refusal().kind == "transaction-aborted" else None
 
 
 def check_id(id: object) -> str:
@@ -123,26 +123,26 @@ def check_id(id: object) -> str:
     return text
 
 
-def written(answer: Answer, id: str) -> Written:
-    """The result of a write whose answer is a success."""
-    time = answer.number("value-txclock")
+def written(response: HttpResponse, id: str) -> Written:
+    """Converts a successful response to a write result."""
+    time = response.number("value-txclock")
     if time is None:
-        raise OutcomeUnknown(id, "the answer has no Value-TxClock")
+        raise OutcomeUnknown(id, "the response has no Value-TxClock")
     return Written(time, id)
 
 
 def write(
     peers: Peers, call: Call, row: int | None, deadline: float, given: str | None = None
 ) -> Steps[tuple[Written, bytes]]:
-    """Writes at most once. Also returns the body of the answer."""
+    """Writes at most once. Also returns the body of the response."""
     backoff = Backoff()
     while True:
         id = new_id(row) if given is None else given
         named = Call(call.method, call.path, f"{call.headers}transaction-id: {id}\r\n", call.body)
-        answer = yield from run(peers, named, row, deadline, id, ambiguous=given is not None)
-        if 200 <= answer.status < 300:
-            return written(answer, id), answer.body
-        error, pause = answer.error(id), backoff.next()
+        response = yield from run(peers, named, row, deadline, id, ambiguous=given is not None)
+        if 200 <= response.status < 300:
+            return written(response, id), response.body
+        error, pause = response.error(id), backoff.next()
         # The cohorts aborted the ID. Only this client knows it, so a new one is safe.
         if not isinstance(error, Aborted) or given is not None or deadline <= monotonic() + pause:
             raise error
@@ -150,15 +150,15 @@ def write(
 
 
 def outcome(peers: Peers, id: object, deadline: float) -> Steps[int | None]:
-    answer = yield from run(peers, _status_call(check_id(id)), None, deadline)
-    if answer.status == 200:
-        return answer.time("value-txclock")
-    if answer.refusal().kind == "transaction-aborted":
+    response = yield from run(peers, _status_call(check_id(id)), None, deadline)
+    if response.status == 200:
+        return response.time("value-txclock")
+    if response.refusal().kind == "transaction-aborted":
         return None
-    raise answer.error()
+    raise response.error()
 
 
 def hello(peers: Peers, deadline: float) -> Steps[None]:
-    answer = yield from run(peers, Call("GET", "/flock"), None, deadline)
-    if answer.status != 200:
-        raise answer.error()
+    response = yield from run(peers, Call("GET", "/flock"), None, deadline)
+    if response.status != 200:
+        raise response.error()

@@ -41,30 +41,30 @@ def read(
     known = peers.cache.get((table.name, key))
     if known and at is not None and known.known_from <= at <= known.read_time:
         return known._replace(read_time=at)
-    # A condition saves nothing for a missing row, or for a version after the time of the read.
+    # A condition saves nothing for a missing row, or for a version after the timestamp of the read.
     if known and (known.raw is None or at is not None and at < known.time):
         known = None
     path, row = f"{table._path}?key={quote(key)}", peers.hash_of(table, key)
     while True:
         condition = f"condition-txclock: {known.time}\r\n" if known else ""
         call = Call("GET", path, headers + condition)
-        answer = yield from requests.run(peers, call, row, deadline)
+        response = yield from requests.run(peers, call, row, deadline)
         raw: Blob | None
-        if answer.status == 200:
-            raw = Blob(answer.body, answer.headers.get("content-type", JSON))
-        elif answer.status == 304:
+        if response.status == 200:
+            raw = Blob(response.body, response.headers.get("content-type", JSON))
+        elif response.status == 304:
             if not known:
-                raise Unusable("a peer answered 304 to a read without a condition")
-            if answer.number("value-txclock") != known.time:
+                raise Unusable("a peer returned 304 to a read without a condition")
+            if response.number("value-txclock") != known.time:
                 # The cached version is newer than the peer's.
                 known = None
                 continue
             raw = known.raw
-        elif answer.status == 404 and answer.refusal().kind == "row-not-found":
+        elif response.status == 404 and response.refusal().kind == "row-not-found":
             raw = None
         else:
-            raise answer.error()
-        state = State(raw, answer.time("value-txclock"), answer.time("read-txclock"))
+            raise response.error()
+        state = State(raw, response.time("value-txclock"), response.time("read-txclock"))
         peers.cache.put((table.name, key), state)
         return state
 
@@ -86,20 +86,20 @@ def read_many(
     peers: Peers, table: TableName, keys: Iterable[Key], at: int | None, deadline: float
 ) -> Steps[list[Row[Any]]]:
     if isinstance(keys, str | bytes):
-        raise Invalid("keys", "this is one key; pass a list of them")
+        raise Invalid("keys", "expected a list of keys, but got a single key")
     wanted = [key_bytes(key) for key in keys]
     if not wanted:
         return []
     names = to_json([batch.row_name(table, key) for key in wanted])
     call = Call("POST", "/batch-read", _reading(at), names.encode())
-    answer = yield from requests.run(peers, call, peers.hash_of(table, wanted[0]), deadline)
-    if answer.status != 200:
-        raise answer.error()
-    read_time = answer.time("read-txclock")
+    response = yield from requests.run(peers, call, peers.hash_of(table, wanted[0]), deadline)
+    if response.status != 200:
+        raise response.error()
+    read_time = response.time("read-txclock")
     try:
-        rows = _rows(answer.body.decode(), read_time)
+        rows = _rows(response.body.decode(), read_time)
     except (*MALFORMED, IndexError) as why:
-        raise Unusable(f"a peer sent no valid list of rows: {why!r}") from None
+        raise Unusable(f"a peer sent an invalid list of rows: {why!r}") from None
     if len(rows) != len(wanted):
         raise Unusable(f"a peer sent {len(rows)} rows instead of {len(wanted)}")
     return rows
@@ -108,7 +108,7 @@ def read_many(
 def value_text(row: str) -> str:
     """The JSON of the value in the text of a row, as it was stored.
 
-    The value is the last member unless it is encoded. Inside strings, quotes are escaped.
+    The value is the last field unless it is encoded. Inside strings, quotes are escaped.
     """
     return row[row.index(',"value":') + 9 : row.rindex("}")]
 
@@ -134,7 +134,7 @@ def _rows(text: str, read_time: int) -> list[Row[Any]]:
 
 
 def _remember(peers: Peers, op: Op, time: int) -> None:
-    # Only the cell knows the result of a change, and the final form of another media type.
+    # Only the cell knows the result of a patch, or the normalised form of a media type.
     if op.kind in ("update", "create", "delete") and (not op.raw or op.raw.content_type == JSON):
         peers.cache.put((op.table.name, op.key), State(op.raw, time, time))
 
@@ -153,7 +153,7 @@ def add(peers: Peers, op: Op, deadline: float) -> Steps[int]:
         return int(body)
     except ValueError:
         # Any other error would claim that nothing was written.
-        why = f"it was written at {written.time}, but the answer with the new number was lost"
+        why = f"it committed at {written.time}, but the response with the sum was lost"
         raise OutcomeUnknown(written.id, why) from None
 
 
@@ -174,11 +174,11 @@ def commit(
 
 
 def settle(peers: Peers, table: TableName, since: int, deadline: float) -> Steps[int]:
-    """A time for all cohorts that includes every acknowledged write, and all that was seen."""
+    """Returns a cell-wide timestamp that covers all acknowledged writes and all data seen."""
     seen = peers.seen
     # The range is empty, because even the first row of a large table can take long to find.
     call = Call("GET", f"{table._path}?limit=0&since={since}&key=x&end=x")
-    answer = yield from requests.run(peers, call, None, deadline)
-    if answer.status != 200:
-        raise answer.error()
-    return after_seen(answer.time("read-txclock"), seen)
+    response = yield from requests.run(peers, call, None, deadline)
+    if response.status != 200:
+        raise response.error()
+    return after_seen(response.time("read-txclock"), seen)

@@ -18,7 +18,7 @@ _ADDRESS = re.compile(r"(?:(https?)://)?([\w.-]{1,253}|\[[\w:.]+\]|(?=:))(?::(\d
 
 
 def parse_address(text: str) -> tuple[str, bool] | None:
-    """`host:port` and whether it uses TLS; `None` if the text is no address."""
+    """Returns `host:port` and whether it uses TLS, or `None` for an invalid address."""
     found = _ADDRESS.fullmatch(text)
     if not found or ".." in found[2]:
         return None
@@ -65,10 +65,10 @@ def settings(
     for text in contacts.split(",") if isinstance(contacts, str) else contacts:
         address = parse_address(text.strip())
         if address is None:
-            raise Invalid("contacts", f"{text!r} is no address; write, for example, localhost:7070")
+            raise Invalid("contacts", f"{text!r} is not an address such as localhost:7070")
         addresses.append(address)
     if not addresses:
-        raise Invalid("contacts", "there are none; add the address of at least one peer")
+        raise Invalid("contacts", "the address of at least one peer is required")
     if len({is_tls for _, is_tls in addresses}) != 1:
         raise Invalid("contacts", "some start with https:// and others do not; use one form")
     for what, seconds in ("timeout", timeout), ("attempt_timeout", attempt_timeout):

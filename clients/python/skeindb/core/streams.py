@@ -1,4 +1,4 @@
-"""Scans and watches: answers of many lines that continue at another peer after a break."""
+"""Scans and watches: NDJSON streams that resume on another peer after a disconnect."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Query:
         whole("since", self.since)
         whole("at", self.until or 0)
         if self.pick not in ("latest", "between", "through"):
-            raise Invalid("pick", f"{self.pick!r} is none of latest, between and through")
+            raise Invalid("pick", f"must be latest, between or through, but got {self.pick!r}")
         if not 0 < whole("slices", self.slices) <= SLICES_MAX or self.slices & self.slices - 1:
             raise Invalid("slices", f"{self.slices} is not a power of two from 1 to {SLICES_MAX}")
         if self.reverse and self.pick != "latest":
@@ -89,20 +89,20 @@ def history(table: TableName, key: Key, since: int) -> Query:
 
 
 def snapshot(peers: Peers, query: Query, deadline: float) -> Steps[Query]:
-    """Settles the time at which all slices are read."""
+    """Chooses the timestamp at which all slices are read."""
     if query.until is not None:
         return query
     return replace(query, until=(yield from rows.settle(peers, query.table, query.since, deadline)))
 
 
 def count(peers: Peers, query: Query, deadline: float) -> Steps[int]:
-    answer = yield from requests.run(peers, Call("GET", query.path("count")), None, deadline)
-    if answer.status != 200:
-        raise answer.error()
+    response = yield from requests.run(peers, Call("GET", query.path("count")), None, deadline)
+    if response.status != 200:
+        raise response.error()
     try:
-        return int(json.loads(answer.body)["count"])
+        return int(json.loads(response.body)["count"])
     except MALFORMED as why:
-        raise Unusable(f"a peer sent no valid count: {why!r}") from None
+        raise Unusable(f"a peer sent an invalid count: {why!r}") from None
 
 
 def objects(lines: bytes) -> list[Any]:
@@ -143,7 +143,7 @@ class Lines:
     __del__ = close
 
     def read(self, silence: float) -> Steps[bytes]:
-        """Some whole lines; none at the end. After a `Fault`, another attempt may succeed."""
+        """Returns complete lines, or empty bytes at the end. A `Fault` can be retried."""
         try:
             if not self._reader or self._process != self._peers.name:
                 raise Fault("a read was interrupted, or the process was forked", True)
@@ -162,10 +162,10 @@ class Lines:
         if not self._begun:
             head = yield from reader.head(monotonic() + silence)
             if head.status != 200:
-                answer = yield from reader.rest(head, monotonic() + silence)
-                if answer.verdict() in (Verdict.SETTLED, Verdict.FINAL):
-                    raise answer.error()
-                raise Fault(f"{self.address}: {answer.refusal()}", True)
+                response = yield from reader.rest(head, monotonic() + silence)
+                if response.verdict() in (Verdict.SETTLED, Verdict.FINAL):
+                    raise response.error()
+                raise Fault(f"{self.address}: {response.refusal()}", True)
             self._begun = True
             self.table_id = head.headers.get("table-id")
         while data := (yield from reader.some(monotonic() + silence)):
@@ -177,7 +177,7 @@ class Lines:
             if LINE_BYTES_MAX < len(self._partial):
                 raise ConnectionError("a row exceeds the size limit")
         if self._partial:
-            raise ConnectionError("the answer ended in the middle of a row")
+            raise ConnectionError("the response ended in the middle of a row")
         return b""
 
 
@@ -242,9 +242,9 @@ class Slice:
         return lines
 
     def read(self) -> Steps[bytes | None]:
-        """Some lines, or none if only a request was sent; `None` at the end.
+        """Returns lines, empty bytes if only a request was sent, or `None` at the end.
 
-        The timeout counts only the time in here, so a slow consumer does not use it up.
+        Only time spent in this method counts towards the timeout, so consumers may be slow.
         """
         peers = self._peers
         deadline = monotonic() + self._patience
@@ -272,7 +272,7 @@ class Slice:
             lines, pause = b"", self._backoff.next()
             _check_token(fault)
             if deadline <= monotonic() + pause:
-                why = f"no peer continued the scan within {self._timeout} s: {fault}"
+                why = f"no peer resumed the scan within {self._timeout} s: {fault}"
                 raise Unavailable(why) from None
             yield Sleep(pause)
         if lines:
@@ -288,7 +288,7 @@ def _check_token(fault: Fault) -> None:
 
 
 class Slices:
-    """Reads slices in turns. The peers produce them in parallel, so the client needs no threads."""
+    """Reads slices round-robin. Peers produce them in parallel, so no threads are needed."""
 
     def __init__(self, peers: Peers, query: Query, numbers: Iterable[int], timeout: float) -> None:
         self._waiting = deque(Slice(peers, query, number, timeout) for number in numbers)
@@ -299,7 +299,7 @@ class Slices:
             it.close()
 
     def read(self, bytes_min: int = 1) -> Steps[bytes]:
-        """Whole lines; none at the end."""
+        """Returns complete lines, or empty bytes at the end."""
         pieces, size = [], 0
         while size < bytes_min and (self._open or self._waiting):
             if self._waiting and len(self._open) < STREAMS_MAX:
@@ -315,7 +315,7 @@ class Slices:
 
 
 class Watcher:
-    """Passes rows on when a `closed` line follows them, so a break repeats and loses nothing."""
+    """Buffers rows until a `closed` line, so that reconnecting causes no gaps or duplicates."""
 
     def __init__(self, peers: Peers, query: Query) -> None:
         self._peers = peers
@@ -342,7 +342,7 @@ class Watcher:
                     self._ready.append(Changes(row["closed"], self._rows))
                     self._rows = []
                 elif "cut" in row:
-                    raise Fault(f"the watch was cut: {row['cut']}", True)
+                    raise Fault(f"the watch was interrupted: {row['cut']}", True)
                 else:
                     it, since = version_of(row, True), self._query.since
                     fields = it.key, it.time, it.value, it.deleted, it.author, it.expires, it.idle

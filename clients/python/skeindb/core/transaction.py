@@ -1,9 +1,9 @@
 """Optimistic transactions: read one snapshot, and write if none of the rows read has changed.
 
-The rows that a run has read were valid together over a span of time: from the latest of their
-versions to the earliest of their read times. The write is conditional on the end of the span, and
-holds every row that was only read. A run that writes nothing reads its rows a second time instead.
-If they have changed, the next run reads at a time that the cell settles for all cohorts.
+An attempt's reads are all valid from their latest version to their earliest read timestamp. The
+commit is conditional on the end of that interval, and holds every row that was only read. A
+read-only attempt rereads its rows instead. If they have changed, the next attempt reads at a
+timestamp that covers all cohorts.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .values import Expires, Key, State, TableName
 
 
 class Run:
-    """One run of a transaction's function. A shell lets only one read be the first."""
+    """One attempt at a transaction. The driver must finish the first read before any other."""
 
     def __init__(self, peers: Peers, deadline: float, max_age: float, settled: bool) -> None:
         self.peers = peers
@@ -105,7 +105,7 @@ class Run:
             return
         *ttl, last = (new.expires or "").split() or [""]
         if before and (last == "if-new" or last == "keep" and not ttl):
-            # These refer to this transaction's earlier write, which the cell will not see.
+            # These TTL modes refer to this transaction's earlier write, which is never sent.
             own = " ".join(ttl) or None
             new = new._replace(expires=own if before == "delete" else self.writes[name].expires)
         if (before, kind) == ("create", "update"):
@@ -117,19 +117,19 @@ class Run:
     def is_current(self) -> Steps[bool]:
         """Whether a run that only read has seen every write acknowledged before it began.
 
-        It read at the time of the first row's cohort, and the clock of another one may be ahead.
+        Reads used the clock of the first row's cohort, and another cohort's clock may be ahead.
         """
         if self.settled or self.max_age or len(self.reads) < 2:
             return True
         for (_, key), (table, then) in list(self.reads.items()):
             now = yield from rows.read(self.peers, table, key, None, self.deadline)
-            # A deletion may already be discarded, and then has no time.
+            # A purged tombstone has no timestamp.
             if then.time < now.time or then.raw and not now.raw:
                 return False
         return True
 
     def commit(self) -> Steps[bool]:
-        """Writes. Returns `False` if a row has changed, so that another run may succeed."""
+        """Commits the writes. Returns `False` on a conflict, which can be retried."""
         ops = list(self.writes.values())
         ops += [
             Op(table, name[1], "hold")
@@ -174,7 +174,7 @@ class Runs:
         yield Sleep(pause)
 
     def excuses(self, run: Run) -> Steps[bool]:
-        """After the function has raised an error: whether the error is dropped for another run."""
+        """Returns whether to ignore the function's exception and retry."""
         run.done = True
         if run.is_torn() or run.overtaken and self._number < self._tries:
             yield from self._pause()
@@ -182,14 +182,14 @@ class Runs:
         return False
 
     def ends(self, run: Run) -> Steps[bool]:
-        """After the function has returned: whether its result stands."""
+        """Commits or validates a completed attempt, and returns whether it succeeded."""
         run.done = True
         if not run.is_torn():
             if run.create_undone:
                 why = "it deletes a row that it created; read the row before you create it"
                 raise Invalid("transaction", why)
             if not run.writes:
-                # A run at a settled time cannot conflict, so it is granted beyond `tries`.
+                # A read at a cell-wide timestamp cannot conflict, so it may exceed `tries`.
                 self._settled = not (yield from run.is_current())
                 return not self._settled
             if (yield from run.commit()):

@@ -1,4 +1,4 @@
-"""Keys, values and rows, and their forms in requests and answers."""
+"""Keys, values, rows and their wire formats."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Blob:
 
 @dataclass(frozen=True)
 class Large:
-    """Takes the place of a value above 16 MiB in a list of rows. `download` reads its bytes."""
+    """A placeholder for a value above 16 MiB in a list of rows. `download` reads its bytes."""
 
     size: int
     content_type: str
@@ -45,7 +45,7 @@ class Latest(Generic[V]):
 
     def __init__(self, raw: Blob | None, origin: str | None, missing: list[str]) -> None:
         self.exists = raw is not None
-        """Tells a missing row from one whose value is JSON's `null`."""
+        """Distinguishes a missing row from one whose value is JSON's `null`."""
         self.value: V | None = None if raw is None else decode(raw)
         """Decoded JSON, `bytes` or a `Blob`."""
         self.origin = origin
@@ -55,19 +55,19 @@ class Latest(Generic[V]):
 
 
 class Row(Generic[V]):
-    """The state of a row at one time. Times are microseconds since 1970."""
+    """The state of a row at a timestamp. Timestamps are microseconds since the Unix epoch."""
 
     def __init__(self, raw: Blob | Large | None, time: int, read_time: int) -> None:
         self.raw = raw
         """The value as it is stored."""
         self.time = time
-        """The time of the write or deletion; 0 if none is known."""
+        """The timestamp of the write or deletion; 0 if none is known."""
         self.read_time = read_time
-        """No later write of the row gets a time at or before this one."""
+        """The read timestamp. Any later write to the row gets a higher timestamp."""
 
     @property
     def exists(self) -> bool:
-        """Tells a missing row from one whose value is JSON's `null`."""
+        """Distinguishes a missing row from one whose value is JSON's `null`."""
         return self.raw is not None
 
     @cached_property
@@ -108,7 +108,7 @@ class Version(Generic[V]):
     expires: int | None
     """The expiry timestamp, unless a read extends it; `None` without a TTL."""
     idle: int | None
-    """The seconds of a sliding TTL."""
+    """The sliding TTL, in seconds."""
 
 
 @dataclass(slots=True)
@@ -122,7 +122,7 @@ class Change(Version[V]):
 
 @dataclass(frozen=True)
 class Changes(Generic[V]):
-    """All changes up to the time `closed`. Transactions are never divided."""
+    """All changes up to the timestamp `closed`. Transactions are never split."""
 
     closed: int
     rows: list[Change[V]]
@@ -130,7 +130,7 @@ class Changes(Generic[V]):
 
 @dataclass(frozen=True)
 class Written:
-    """The time of the new versions, and the ID of the transaction."""
+    """The commit timestamp and the transaction ID."""
 
     time: int
     id: str
@@ -144,7 +144,7 @@ class TableName:
         if isinstance(name, int) and 0 <= name < 1 << 64:
             self._id, name = name, f"0x{name:016X}"
         if not isinstance(name, str) or not 0 < len(name) <= 256:
-            raise Invalid("table", f"{name!r} is neither a name nor an ID of 64 bits")
+            raise Invalid("table", f"{name!r} is neither a name nor a 64-bit ID")
         self.name: str = name
         self._path = f"/table/{quote(key_bytes(name))}"
 
@@ -172,7 +172,7 @@ def key_bytes(key: Key) -> bytes:
 def whole(what: str, number: object, least: int = 0) -> int:
     """Checks a time or a number before it becomes part of a request."""
     if type(number) is not int or not least <= number < least + (1 << 64):
-        raise Invalid(what, f"{number!r} is not an int of 64 bits")
+        raise Invalid(what, f"must be a 64-bit integer, but got {number!r}")
     return number
 
 
@@ -191,13 +191,13 @@ def lifetime(expires: str | int | timedelta) -> str:
 def condition(unchanged: Row[Any] | Version[Any] | int) -> int:
     if isinstance(unchanged, Version):
         return unchanged.time
-    # Not the version: a deletion that one replica has forgotten has the version 0 there.
+    # Use the read timestamp, because a replica that has purged a tombstone reports version 0.
     return unchanged.read_time if isinstance(unchanged, Row) else whole("unchanged", unchanged)
 
 
 def encode(value: object) -> Blob:
     if isinstance(value, Large):
-        raise Invalid("value", "it is large, and has no bytes here; download and upload it")
+        raise Invalid("value", "a Large is only a placeholder; use download and upload")
     if isinstance(value, Blob):
         if 256 < len(header_text("content type", value.content_type)):
             raise Invalid("content type", "it is longer than 256 bytes")
@@ -208,7 +208,7 @@ def encode(value: object) -> Blob:
         try:
             raw = Blob(to_json(value).encode(), JSON)
         except (TypeError, ValueError, RecursionError) as why:
-            raise Invalid("value", f"it has no JSON form: {why}") from None
+            raise Invalid("value", f"it cannot be encoded as JSON: {why}") from None
     if VALUE_BYTES_MAX < len(raw.data):
         size = len(raw.data)
         raise Invalid("value", f"it has {size} bytes; above {VALUE_BYTES_MAX}, use upload")
@@ -226,7 +226,7 @@ def decode(raw: Blob | Large) -> Any:
         raise Decode(f"cannot decode the value from JSON: {why}") from None
 
 
-# What the functions below raise for an object that is no row.
+# The exceptions that the functions below raise for a malformed row.
 MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
 
 

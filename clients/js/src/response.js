@@ -1,4 +1,4 @@
-// Answers of peers, and what they mean for the request.
+// HTTP responses, and their classification for retries.
 
 import { Aborted, ChangeRefused, Collision, HistoryGone } from "./errors.js";
 import { Refused, Stale, Unusable } from "./errors.js";
@@ -8,11 +8,11 @@ import { textOf } from "./keys.js";
 
 const PROBLEM = "urn:skein:problem:";
 const GROUP_REFUSALS = ["written-elsewhere", "in-group"];
-/** A longer `Retry-After` is cut to this. */
+/** The cap on `Retry-After`. */
 const PAUSE_MAX = 5000;
 
-/** A complete answer. */
-export class Answer {
+/** A complete response. */
+export class HttpResponse {
   /**
    * @param {number} status
    * @param {(name: string) => string | undefined} header
@@ -30,14 +30,14 @@ export class Answer {
     return /^\d+$/.test(text) ? Number(text) : undefined;
   }
 
-  /** A time that the answer to a read must have. @param {string} name */
+  /** A required timestamp header. @param {string} name */
   time(name) {
     const time = this.number(name);
-    if (time === undefined) throw new Unusable(`a peer sent an answer without ${name}`);
+    if (time === undefined) throw new Unusable(`a peer sent a response without ${name}`);
     return time;
   }
 
-  /** @returns {any} The body as JSON; undefined if it is none. */
+  /** @returns {any} The parsed body, or undefined if it is not JSON. */
   json() {
     try {
       return JSON.parse(textOf(this.body));
@@ -61,14 +61,14 @@ export class Answer {
 
   /**
    * - `settled`: conclusive, also for earlier attempts under the same transaction ID.
-   * - `final`: every peer would answer the same. It says nothing about earlier attempts.
+   * - `final`: every peer would respond alike. It says nothing about earlier attempts.
    * - `not-done`: this attempt did nothing, and another may succeed.
    * - `ambiguous`: a write may have happened.
    * @returns {"settled" | "final" | "not-done" | "ambiguous"}
    */
   verdict() {
     const { status } = this;
-    // One peer's catalog has decided these. Another peer may have accepted an earlier attempt.
+    // These depend on one peer's catalog. Another peer may have accepted an earlier attempt.
     if (status === 409 && GROUP_REFUSALS.includes(this.refusal().kind)) return "final";
     if ((status >= 200 && status < 300) || [304, 409, 412, 422].includes(status)) return "settled";
     // A write's recorded outcome, like a 409.
@@ -77,18 +77,18 @@ export class Answer {
     if (status === 408 || status === 429) return "not-done";
     if (status < 500 || status === 501) return "final";
     if (![503, 504, 507].includes(status)) return "ambiguous";
-    // Without a problem document the answer is from a proxy, which cannot know.
+    // Without a problem document the response is from a proxy, which cannot know.
     const { kind } = this.refusal();
     if (kind === "" || kind === "outcome-unknown") return "ambiguous";
     return kind === "disk-full" ? "final" : "not-done";
   }
 
-  /** The pause that the peer asks for, in milliseconds. */
+  /** The requested retry delay, in milliseconds. */
   pause() {
     return Math.min(1000 * (this.number("retry-after") ?? 0), PAUSE_MAX);
   }
 
-  /** The error that the answer reports. @param {string} [id] The transaction ID of a write. */
+  /** The error that the response reports. @param {string} [id] The transaction ID of a write. */
   error(id) {
     const refusal = this.refusal();
     const latest = this.number("value-txclock");
@@ -101,7 +101,7 @@ export class Answer {
   }
 }
 
-/** Why there is no answer. */
+/** An attempt that got no response. */
 export class Fault extends Error {
   /**
    * @param {string} why

@@ -2,7 +2,7 @@
 """Turns Linux binaries of Skein into an archive, a .deb, an .rpm, a wheel and an npm package.
 
 The first binary has to run on this machine, because it writes the man pages and the completions.
-Further ones are for other processors. The npm package holds all of them.
+Additional binaries are for other architectures. The npm package holds all of them.
 """
 
 import argparse
@@ -25,9 +25,7 @@ from pathlib import Path
 DIST = Path(__file__).resolve().parent
 ROOT = DIST.parent
 SUMMARY = "distributed, transactional key-value database with an HTTP API"
-DESCRIPTION = """Skein keeps the history of every row, writes several rows together or not at
-all, and speaks plain HTTP. One server is a database. Three or more go on when
-one of them fails."""
+DESCRIPTION = """Skein keeps the history of every row, commits multi-row writes atomically, and speaks plain HTTP. It runs on one server, or on three or more for fault tolerance."""
 LICENCE = "MIT OR Apache-2.0"
 SERVER_README = f"""# skeindb-server
 
@@ -40,7 +38,7 @@ It gives tests a real database without a container:
 
 When the server is ready, `ready.json` has its addresses. SIGTERM stops it.
 """
-# By the machine in the ELF header: the names of the kernel, of Debian and of Node.js.
+# Maps the ELF machine type to the architecture names used by the kernel, Debian and Node.js.
 PROCESSORS = {62: ("x86_64", "amd64", "x64"), 183: ("aarch64", "arm64", "arm64")}
 
 
@@ -56,12 +54,12 @@ def run(*command, cwd=None):
     except OSError as error:
         fail(f"cannot run {words[0]}", error, "install it, or choose other packages with --format")
     if done.returncode != 0:
-        fail(f"{' '.join(words)} failed", done.stderr.strip(), "correct that, and run this again")
+        fail(f"{' '.join(words)} failed", done.stderr.strip(), "fix the error and try again")
     return done.stdout
 
 
 def put(path, content, mode=0o644):
-    """Writes text, bytes or the content of a file. A name that ends in .gz compresses it."""
+    """Writes text, bytes or a copy of a file, compressed if the path ends in .gz."""
     if isinstance(content, Path):
         content = content.read_bytes()
     data = content.encode() if isinstance(content, str) else content
@@ -76,7 +74,7 @@ def files_in(folder):
 
 @dataclass
 class Binary:
-    """A stripped binary, and what it needs of a machine."""
+    """A stripped binary and its system requirements."""
 
     path: Path
     machine: str
@@ -97,7 +95,7 @@ class Binary:
                  "build one with cargo build --profile dist")
         path = work / names[0] / "skein"
         if path.exists():
-            fail(f"cannot package {source}", f"it is the second for {names[0]}", "name only one")
+            fail(f"cannot package {source}", f"it is the second binary for {names[0]}", "pass one binary per architecture")
         path.parent.mkdir()
         strip = "strip" if names[0] == os.uname().machine else f"{names[0]}-linux-gnu-strip"
         run(strip, "--remove-section=.comment", "-o", path, source)
@@ -107,7 +105,7 @@ class Binary:
 
 
 def third_party_licences(binaries):
-    """The licences of all that is in the binaries. Libraries with the same text share it."""
+    """Collects the licences of all bundled components, grouping identical texts."""
     targets = [f"--filter-platform={it.machine}-unknown-linux-gnu" for it in binaries]
     graph = json.loads(run("cargo", "metadata", "--locked", "--format-version=1", *targets, cwd=ROOT))
     packages = {package["id"]: package for package in graph["packages"]}
@@ -132,11 +130,11 @@ def third_party_licences(binaries):
         users.setdefault(path.read_text().strip(), []).append("the console")
     users[(ROOT / "data/README.md").read_text().strip()] = ["the airports of skein demo"]
     texts = [f"{'=' * 80}\n" + "\n".join(names) + f"\n\n{text}\n" for text, names in users.items()]
-    return "\n".join(["Skein contains the following work of others.\n", *sorted(index), "", *texts])
+    return "\n".join(["Skein contains the following third-party work.\n", *sorted(index), "", *texts])
 
 
 class Release:
-    """What all packages share, and one method for each format."""
+    """The content shared by all packages, with one build method per format."""
 
     def __init__(self, binaries, work, out, maintainer):
         self.binaries, self.out, self.maintainer = binaries, out, maintainer
@@ -154,7 +152,7 @@ class Release:
             put(folder / name, text)
 
     def put_program(self, prefix, binary, zsh="site-functions"):
-        """The binary and its documents, as they lie below /usr or /usr/local."""
+        """Installs the binary and its documentation under a prefix such as /usr."""
         put(prefix / "bin/skein", binary.path, 0o755)
         for page in self.man_pages:
             put(prefix / f"share/man/man1/{page.name}.gz", page)
@@ -167,7 +165,7 @@ class Release:
         put(prefix / "share/doc/skein/changelog.gz", ROOT / "CHANGELOG.md")
 
     def put_service(self, root, units):
-        """The unit, and the template for further servers, which differs only in its names."""
+        """Installs the systemd unit, and a template unit for additional servers."""
         unit = (DIST / "systemd/skein.service").read_text()
         put(root / units / "skein.service", unit)
         for single, instance in [
@@ -244,7 +242,7 @@ class Release:
         tag = "py3-none-manylinux_%d_%d_%s" % (*binary.glibc, binary.machine)
         scripts, info = stage / f"{name}.data/scripts", stage / f"{name}.dist-info"
         put(scripts / "skein", binary.path, 0o755)
-        # uvx runs the program that is named as the package.
+        # uvx runs the executable that has the same name as the package.
         put(scripts / "skeindb-server", launcher("skein"), 0o755)
         self.put_licences(info / "licenses")
         put(info / "WHEEL", f"Wheel-Version: 1.0\nGenerator: skein\nRoot-Is-Purelib: false\nTag: {tag}\n")
@@ -282,7 +280,7 @@ class Release:
 
 
 def launcher(program):
-    """A script that becomes the program beside it, so that signals reach the server."""
+    """Returns a wrapper script that uses exec, so that signals reach the server."""
     return f'#!/bin/sh\nexec "$(dirname "$(readlink -f "$0")")/{program}" "$@"\n'
 
 
@@ -291,7 +289,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path, nargs="+")
     parser.add_argument("--out", type=Path, default=ROOT / "target/packages", help="default: target/packages")
-    parser.add_argument("--format", choices=formats, action="append", help="only this one; may be repeated")
+    parser.add_argument("--format", choices=formats, action="append", help="build only this format; may be repeated")
     parser.add_argument("--maintainer", default="Skein maintainers <maintainers@skein.example>",
                         help="name and address for the .deb")
     args = parser.parse_args()

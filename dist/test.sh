@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Packages the binary in $SKEIN and tries the packages. --slow adds the checks that take minutes.
-# Nothing is installed on this machine but tools, and servers run in a network of their own.
+# Packages the binary in $SKEIN and tests the packages. --slow adds the checks that take minutes.
+# Only tools are installed on this machine, and servers run in a private network namespace.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 case ${1:-} in
@@ -14,7 +14,7 @@ WORK=$(mktemp -d)
 trap 'rm -rf --one-file-system "$WORK"' EXIT
 export WORK OUT=$WORK/out PATH=$PATH:$target/tools-chart/bin:$target/tools-kubernetes/bin
 
-# Whether a program is there, or could be installed from Debian or conda-forge.
+# These succeed if a program is present, or can be installed from Debian or conda-forge.
 from_debian() {
   command -v "$1" > /dev/null && return
   [ "$(id -u)" = 0 ] && { apt-get update -q && apt-get install -qy --no-install-recommends "$2"; } &> /dev/null
@@ -41,11 +41,11 @@ can_run() {
     debian) from_debian systemd-nspawn systemd-container && debian_root ;;
     image) from_debian buildah buildah && debian_root ;;
     kubernetes) can_run chart && from_conda kubernetes kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16 ;;
-    *) echo "there is no check $1" >&2; exit 2 ;;
+    *) echo "unknown check: $1" >&2; exit 2 ;;
   esac
 }
 
-# Runs a command in a new network. All processes that it starts end with it.
+# Runs a command in a new network namespace, and kills its children when it exits.
 isolated() {
   local user=()
   as_root || user=(--map-root-user)

@@ -88,16 +88,16 @@ impl EtcdClient {
         done: &mut Done,
     ) -> Result<Option<Vec<u8>>, Failure> {
         let options = GetOptions::new().with_range(end).with_limit(limit).with_revision(*revision);
-        let answer = self.kv.get(from, Some(options)).await.map_err(failure)?;
+        let response = self.kv.get(from, Some(options)).await.map_err(failure)?;
         // Later pages are read at the revision of the first page.
-        if let (0, Some(header)) = (*revision, answer.header()) {
+        if let (0, Some(header)) = (*revision, response.header()) {
             *revision = header.revision();
         }
-        for row in answer.kvs() {
+        for row in response.kvs() {
             done.rows += 1;
             done.bytes += (row.key().len() + row.value().len()) as u64;
         }
-        Ok(answer.kvs().last().filter(|_| answer.more()).map(|row| row.key().to_vec()))
+        Ok(response.kvs().last().filter(|_| response.more()).map(|row| row.key().to_vec()))
     }
 }
 
@@ -110,8 +110,8 @@ impl Client for EtcdClient {
             }
             // Reads are linearizable by default, as in Skein.
             Op::Get { key } => {
-                let answer = self.kv.get(Key::Spread(key).spell(), None).await.map_err(failure)?;
-                let Some(found) = answer.kvs().first() else { return Err(Failure::Named("no such key")) };
+                let response = self.kv.get(Key::Spread(key).spell(), None).await.map_err(failure)?;
+                let Some(found) = response.kvs().first() else { return Err(Failure::Named("no such key")) };
                 let bytes = found.value().len();
                 if bytes != values.bytes() {
                     return Err(Failure::Named("wrong value length"));
@@ -129,11 +129,11 @@ impl Client for EtcdClient {
                     txn = txn.when([unchanged]);
                 }
                 let put = TxnOp::put(self.own_key.clone(), values.next_value(), None);
-                let answer = self.kv.txn(txn.and_then([put])).await.map_err(failure)?;
-                if !answer.succeeded() {
+                let response = self.kv.txn(txn.and_then([put])).await.map_err(failure)?;
+                if !response.succeeded() {
                     return Err(Failure::Named("condition failed"));
                 }
-                self.own_revision = answer.header().map(|header| header.revision());
+                self.own_revision = response.header().map(|header| header.revision());
                 Ok(Done::default())
             }
             Op::Range { first, count } => {

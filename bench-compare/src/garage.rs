@@ -216,18 +216,18 @@ impl Client for GarageClient {
                 Ok(Done::default())
             }
             Op::Get { key } => {
-                let answer = self.read(&spell(key)).await?;
+                let response = self.read(&spell(key)).await?;
                 let found: Vec<Option<String>> =
-                    serde_json::from_slice(answer.body()).map_err(|_| Failure::Named("no such key"))?;
+                    serde_json::from_slice(response.body()).map_err(|_| Failure::Named("no such key"))?;
                 Ok(Done { rows: 0, bytes: measure(&found, values.bytes())? })
             }
             Op::Range { first, count } => {
                 let search =
                     serde_json::json!([{ "partitionKey": PARTITION, "start": spell(first), "limit": count }]);
                 let body = Bytes::from(search.to_string());
-                let answer = self.ask((Method::POST, BUCKET, "search="), &[], body).await?;
+                let response = self.ask((Method::POST, BUCKET, "search="), &[], body).await?;
                 let found: Vec<Found> =
-                    serde_json::from_slice(answer.body()).map_err(|_| Failure::Named("not understood"))?;
+                    serde_json::from_slice(response.body()).map_err(|_| Failure::Named("not understood"))?;
                 let mut done = Done::default();
                 for item in found.iter().flat_map(|found| &found.items) {
                     done.rows += 1;

@@ -1,9 +1,9 @@
-//! Skein and other databases side by side: one load generator, one histogram, each system's own
-//! protocol and client.
+//! Compares Skein with other databases, using the same load generator and histogram but each
+//! system's own protocol and client.
 //!
-//! `skein-bench-compare ask SYSTEM …` and `… skein …` each ask one of them and write JSON; `…
-//! summary …` reads what rounds of all have left and prints ratios. The script `run` beside this
-//! package does all of it.
+//! `skein-bench-compare ask SYSTEM …` and `… skein …` each benchmark one system and write JSON.
+//! `… summary …` reads the results of all rounds and prints ratios. The `run` script in this
+//! package performs all of these steps.
 #![forbid(unsafe_code)]
 
 mod etcd;
@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 #[derive(Parser)]
-#[command(version, about = "Skein and other databases side by side")]
+#[command(version, about = "Compare the performance of Skein and other databases")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -30,11 +30,11 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Asks another system, each through its own client.
+    /// Benchmarks another system through its own client.
     Ask(AskArgs),
-    /// Asks Skein over HTTP, as `skein-tools bench` does.
+    /// Benchmarks Skein over HTTP, as `skein-tools bench` does.
     Skein(BenchArgs),
-    /// Reads the rounds of all and prints tables with their ratios.
+    /// Reads the results of all rounds and prints tables that compare the systems.
     Summary(SummaryArgs),
 }
 
@@ -50,17 +50,17 @@ enum System {
 
 #[derive(clap::Args)]
 struct AskArgs {
-    /// Which.
+    /// The system to benchmark.
     #[arg(value_enum)]
     system: System,
 
-    /// Where its servers listen for clients, separated by commas; of fjall, which has none, the
+    /// Client addresses of the servers, separated by commas. For fjall, which is embedded, the data
     /// directory.
     #[arg(long = "url", required = true, value_delimiter = ',')]
     urls: Vec<String>,
 
-    /// Connections to each server that the clients of a thread share, of etcd, NATS and Valkey.
-    /// Their connections carry many requests at once, so fewer than clients cost both sides less.
+    /// For etcd, NATS and Valkey: connections per server, shared by the clients of a thread.
+    /// These systems multiplex requests, so sharing is cheaper for both client and server.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=256))]
     connections: u64,
 
@@ -74,11 +74,11 @@ struct SummaryArgs {
     /// `limits-N.json` where measured.
     dir: PathBuf,
 
-    /// The systems that Skein is held against, separated by commas.
+    /// The systems to compare Skein with, separated by commas.
     #[arg(long = "systems", value_delimiter = ',')]
     systems: Vec<String>,
 
-    /// A fact to be recorded with the numbers, as NAME=VALUE; any number of them.
+    /// Metadata to record with the results, as NAME=VALUE. May be repeated.
     #[arg(long = "fact", value_parser = parse_fact)]
     facts: Vec<(String, String)>,
 
@@ -88,7 +88,7 @@ struct SummaryArgs {
 }
 
 fn parse_fact(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("it should look like NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -150,8 +150,7 @@ async fn ask(args: AskArgs) -> Result<(), BenchError> {
     }
 }
 
-/// Asks `target` for what it can be asked; the others of the workloads are left out, and that is
-/// said.
+/// Runs the workloads that `target` supports, and reports those that are skipped.
 async fn run(
     name: &str,
     asked: &[Workload],
@@ -161,7 +160,7 @@ async fn run(
     load.workloads.retain(|workload| {
         let can = asked.contains(workload);
         if !can {
-            eprintln!("{name} is not asked for {}: it has nothing like it", workload.name());
+            eprintln!("skipping {} for {name}, which has no equivalent operation", workload.name());
         }
         can
     });

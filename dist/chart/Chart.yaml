@@ -1,6 +1,6 @@
 apiVersion: v2
 name: skein
-description: A cell of Skein, a distributed, transactional key-value database with an HTTP API
+description: A cell (cluster) of Skein, a distributed, transactional key-value database with an HTTP API
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -8,7 +8,7 @@ peers: 3
 # The secret with POD.RELEASE.NAMESPACE.svc.ticket for each pod. Default: RELEASE-tickets.
 ticketsSecret: ""
 
-# A job at the installation spreads the rows over all peers. Its secret has admin.env and ca.pem.
+# On installation, a job spreads the rows over all peers. Its secret holds admin.env and ca.pem.
 firstAtlas:
   enabled: true
   # Default: RELEASE-admin.
@@ -23,7 +23,7 @@ resources:
   requests: { cpu: 500m, memory: 2Gi }
   limits: { memory: 2Gi }
 
-# The share of the memory limit that the server uses. The rest caches its files.
+# The share of the memory limit that the server uses. The rest is left for the page cache.
 memory: 50%
 
 # Two peers on one node fail together. Set this to false only to try the chart on a single node.
@@ -31,6 +31,6 @@ onePeerPerNode: true
 nodeSelector: {}
 tolerations: []
 
-# Further settings, as in [{ name: SKEIN_BACKUP_TO, value: s3://acme/skein }].
+# Additional settings, such as [{ name: SKEIN_BACKUP_TO, value: s3://acme/skein }].
 env: []
 envFrom: []

@@ -112,7 +112,7 @@ TimeoutStartSec=120
 ExecStart=/on-debian.sh
 StandardOutput=file:/check.log
 END
-  # The guest's systemd gets control groups below those of this process, which go at the end.
+  # The guest's cgroups are nested under those of this process, and are removed at the end.
   local groups=() kind path mount
   while IFS=: read -r _ kind path; do
     case $kind in
@@ -151,7 +151,7 @@ check_image() {
       $(words "c['Entrypoint'] + c['Cmd']") &
       until $(words "c['Healthcheck']['Test'][1:]"); do sleep 0.5; done
       [ \$(curl -s -o /dev/null -w '%{http_code}' localhost:7070/table/1) = 401 ]
-      TOKEN=\$(skein user add me --may all)
+      TOKEN=\$(skein user add me --grant all)
       curl -sf -H \"Authorization: Bearer \$TOKEN\" localhost:7070/table/1
       kill \$!; wait \$!" > run.log 2>&1 || { cat run.log; false; }
 }

@@ -8,13 +8,13 @@ dpkg --install /skein.deb
 man skein-atlas | grep -i atlas > /dev/null
 [ ! -e /var/lib/skein ]
 
-# The start returns when the server is ready.
+# `systemctl start` returns once the server is ready.
 systemctl enable --now skein
 curl -sf localhost:9990/health/ready
 row 7070 -X PUT -d 42
 [ "$(stat -c %U:%a /var/lib/skein)" = skein:700 ]
 
-# An upgrade leaves the process alone. After a crash there is a new one.
+# An upgrade does not restart the process, but a crash does.
 pid=$(systemctl show --value -p MainPID skein)
 dpkg --install /skein.deb
 [ "$(systemctl show --value -p MainPID skein)" = "$pid" ]
@@ -28,7 +28,7 @@ echo 'FLAGS=--join /etc/skein/ticket' > /etc/skein/second.env
 printf 'http_addr = ":7071"\nadmin_addr = ":9991"\n' > /etc/skein/second.toml
 systemctl start skein@second
 rm /etc/skein/ticket
-SKEIN_DIR=/var/lib/skein-second skein atlas apply --spread all --yes --admin-url http://localhost:9991
+SKEIN_DIR=/var/lib/skein-second skein atlas apply --spread all --yes --url http://localhost:9991
 systemctl restart skein@second
 curl -sf --retry 20 --retry-delay 1 localhost:9991/health/ready
 

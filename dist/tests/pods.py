@@ -95,8 +95,8 @@ class Pod:
 def curl(*args):
     command = ["curl", "-s", "--max-time", "10", "--connect-timeout", "1", "--noproxy", "*",
                "--cacert", "acme/ca.pem", "-w", "%{http_code}", *args]
-    answer = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
-    return answer[-3:], answer[:-3]
+    reply = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False).stdout
+    return reply[-3:], reply[:-3]
 
 
 def run_job():
@@ -129,17 +129,17 @@ def main():
     assert curl("-H", token, row("db-1", "http"))[0] == "403"
 
     # A rolling update, in which each pod gets a new address, while a client counts.
-    done, answers = threading.Event(), []
+    done, replies = threading.Event(), []
 
     def count():
         while not done.wait(0.05):
-            add = ["-X", "PATCH", "-H", token, "-H", f"Transaction-ID: {len(answers) + 1}"]
+            add = ["-X", "PATCH", "-H", token, "-H", f"Transaction-ID: {len(replies) + 1}"]
             attempts = []
             for pod in PODS * 2:
                 attempts.append((*curl(*add, row(pod) + "&add=1"), pod, time.time()))
                 if attempts[-1][0] == "200":
                     break
-            answers.append(attempts)
+            replies.append(attempts)
 
     client = threading.Thread(target=count, daemon=True)
     client.start()
@@ -149,17 +149,17 @@ def main():
         eventually(f"{pod} lives", lambda: running[pod].passes("livenessProbe"))
         publish_names()
         eventually(f"{pod} is ready", lambda: running[pod].passes("readinessProbe"))
-        goal = len(answers) + 5
-        eventually("the client goes on", lambda: len(answers) >= goal)
+        goal = len(replies) + 5
+        eventually("the client goes on", lambda: len(replies) >= goal)
     done.set()
     client.join()
-    failed = [attempts for attempts in answers if attempts[-1][0] != "200"]
-    assert answers and not failed, f"{failed}\n{sh('tail -n 40 db-*.log')}"
-    assert curl("-H", token, row("db-2")) == ("200", str(len(answers)))
+    failed = [attempts for attempts in replies if attempts[-1][0] != "200"]
+    assert replies and not failed, f"{failed}\n{sh('tail -n 40 db-*.log')}"
+    assert curl("-H", token, row("db-2")) == ("200", str(len(replies)))
 
     eventually("a second job ends", run_job())
     assert Path("job.log").read_text().endswith("the cell has an atlas\n")
-    print(f"{len(answers)} writes during a rolling update, each counted once")
+    print(f"{len(replies)} writes during a rolling update, each counted once")
 
 
 main()

@@ -14,8 +14,8 @@ tests:
         exp_alerts:
           - exp_labels: { job: skein, instance: db1, severity: page }
             exp_annotations:
-              summary: "db1 does not answer"
-              description: "Its process, machine or network is gone. Start it again."
+              summary: "db1 is not responding"
+              description: "The peer's process, machine or network is down. Restart the peer."
       - { eval_time: 4m, alertname: SkeinDown, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 3m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -31,8 +31,8 @@ tests:
         exp_alerts:
           - exp_labels: { job: skein, instance: db1, name: not-serving, severity: page }
             exp_annotations:
-              summary: "db1 serves no rows"
-              description: "It reaches no leader, or there is no atlas. skein status says why."
+              summary: "db1 is not serving rows"
+              description: "The peer cannot reach any leader, or there is no atlas. Run skein status for details."
       - { eval_time: 3m, alertname: SkeinNotServing, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -48,8 +48,8 @@ tests:
         exp_alerts:
           - exp_labels: { job: skein, instance: db1, name: no-majority, severity: page }
             exp_annotations:
-              summary: "2 cohorts have no majority, as db1 sees it"
-              description: "Their rows can neither be read nor written. Bring one of their peers back."
+              summary: "2 cohorts have no quorum, according to db1"
+              description: "Rows in these cohorts cannot be read or written. Bring their peers back online."
       - { eval_time: 3m, alertname: SkeinNoMajority, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -66,7 +66,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, name: peer-down, severity: page }
             exp_annotations:
               summary: "db1 cannot reach 2 peers"
-              description: "Start them again, or replace those that do not come back. skein status names them."
+              description: "Run skein status to identify the peers, then restart or replace them."
       - { eval_time: 3m, alertname: SkeinPeerDown, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -83,7 +83,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, name: disk-full, severity: ticket }
             exp_annotations:
               summary: "disk-full on db1"
-              description: "skein status has the details, docs/operations/monitoring.md what to do."
+              description: "Run skein status for details, and see docs/operations/monitoring.md for the remedy."
       - { eval_time: 3m, alertname: SkeinFault, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 2m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -100,7 +100,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, severity: ticket }
             exp_annotations:
               summary: "a replica is 1001 entries behind db1"
-              description: "Its peer is down, or slower than the writes. Look at its disk."
+              description: "The replica's peer is down, or cannot keep up with the write rate. Check its disk."
       - { eval_time: 8m, alertname: SkeinLag, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 6m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -117,7 +117,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, name: backup-late, severity: page }
             exp_annotations:
               summary: "backups have stopped or are late"
-              description: "skein backup status says why."
+              description: "Run skein backup status for details."
       - { eval_time: 8m, alertname: SkeinBackupLate, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 6m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -134,8 +134,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "no backup was read back for more than a week"
-              description: "skein backup status says why. skein backup verify --read checks by hand."
+              summary: "no backup has been verified for more than a week"
+              description: "Run skein backup status for details. To verify manually, use skein backup verify --read."
       - { eval_time: 6h6m, alertname: SkeinBackupUnverified, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 6h2m, exp_samples: [{ labels: "{}", value: 1 }] }
@@ -151,7 +151,7 @@ tests:
           - exp_labels: { job: skein, instance: db1, name: token-expiring, severity: ticket }
             exp_annotations:
               summary: "token-expiring on db1"
-              description: "skein status names the certificate or token, and its expiry date."
+              description: "Run skein status to see which certificate or token expires, and when."
       - { eval_time: 2m, alertname: SkeinCredentialExpiring, exp_alerts: [] }
     promql_expr_test:
       - { expr: count(ALERTS), eval_time: 1m, exp_samples: [{ labels: "{}", value: 1 }] }

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. Name this file under rule_files, and scrape the admin port of every
+# Alert rules for Prometheus. List this file under rule_files, and scrape the admin port of every
 # peer as the job "skein". docs/operations/monitoring.md says what to do about each alert.
 groups:
   - name: skein
@@ -8,36 +8,36 @@ groups:
         for: 10s
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "Its process, machine or network is gone. Start it again."
+          summary: "{{ $labels.instance }} is not responding"
+          description: "The peer's process, machine or network is down. Restart the peer."
 
       - alert: SkeinNotServing
         expr: skein_alerts{name="not-serving"} > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} serves no rows"
-          description: "It reaches no leader, or there is no atlas. skein status says why."
+          summary: "{{ $labels.instance }} is not serving rows"
+          description: "The peer cannot reach any leader, or there is no atlas. Run skein status for details."
 
       - alert: SkeinNoMajority
         expr: skein_alerts{name="no-majority"} > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $value }} cohorts have no majority, as {{ $labels.instance }} sees it"
-          description: "Their rows can neither be read nor written. Bring one of their peers back."
+          summary: "{{ $value }} cohorts have no quorum, according to {{ $labels.instance }}"
+          description: "Rows in these cohorts cannot be read or written. Bring their peers back online."
 
       - alert: SkeinPeerDown
         expr: skein_alerts{name="peer-down"} > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} peers"
-          description: "Start them again, or replace those that do not come back. skein status names them."
+          description: "Run skein status to identify the peers, then restart or replace them."
 
       - alert: SkeinFault
         expr: skein_alerts{name!~"not-serving|no-majority|peer-down|backup-late|certificate-expiring|token-expiring"} > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
-          description: "skein status has the details, docs/operations/monitoring.md what to do."
+          description: "Run skein status for details, and see docs/operations/monitoring.md for the remedy."
 
       - alert: SkeinLag
         expr: skein_replica_lag_entries > 1000
@@ -45,7 +45,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "a replica is {{ $value }} entries behind {{ $labels.instance }}"
-          description: "Its peer is down, or slower than the writes. Look at its disk."
+          description: "The replica's peer is down, or cannot keep up with the write rate. Check its disk."
 
       - alert: SkeinBackupLate
         expr: skein_alerts{name="backup-late"} > 0
@@ -53,19 +53,19 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "backups have stopped or are late"
-          description: "skein backup status says why."
+          description: "Run skein backup status for details."
 
       - alert: SkeinBackupUnverified
         expr: time() - max(skein_backup_last_verified_seconds) > 8 * 86400
         for: 6h
         labels: { severity: ticket }
         annotations:
-          summary: "no backup was read back for more than a week"
-          description: "skein backup status says why. skein backup verify --read checks by hand."
+          summary: "no backup has been verified for more than a week"
+          description: "Run skein backup status for details. To verify manually, use skein backup verify --read."
 
       - alert: SkeinCredentialExpiring
         expr: skein_alerts{name=~"certificate-expiring|token-expiring"} > 0
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.name }} on {{ $labels.instance }}"
-          description: "skein status names the certificate or token, and its expiry date."
+          description: "Run skein status to see which certificate or token expires, and when."

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks with Prometheus's own tool that each alert fires once, and that the board's queries parse.
+# Checks with promtool that each alert fires once, and that the dashboard's queries parse.
 # crates/skein/tests/e2e/cell/dashboards.rs compares their metrics with those of a live cell.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -27,7 +27,7 @@ for alert in $(sed -n 's/^ *- alert: //p' alerts.yml); do
 done
 "$promtool" test rules alerts.test.yml
 
-# Each query becomes a recording rule, with the values that Grafana would put in. JSON is YAML.
+# Each query becomes a recording rule, with the values that Grafana would substitute. JSON is YAML.
 queries=$(mktemp)
 trap 'rm -f "$queries"' EXIT
 python3 - >"$queries" <<'PYTHON'

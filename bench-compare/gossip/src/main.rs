@@ -1,5 +1,5 @@
-//! Skein's gossip and iroh-gossip side by side: the same simulator, the same scenarios, the same
-//! seeds, the same metrics.
+//! Compares Skein's gossip with iroh-gossip, using the same simulator, scenarios, seeds and
+//! metrics.
 //!
 //! `docs/BENCHMARKS.md` has the results.
 
@@ -34,20 +34,20 @@ struct Args {
 enum Command {
     /// Runs one scenario with one protocol and prints a line of JSON for each seed.
     Run {
-        /// Which protocol.
+        /// The protocol to run.
         subject: Subject,
         /// Name of a scenario, or the path of a scenario file.
         scenario: String,
         /// Seeds to run instead of those in the file, such as 1,2,3.
         #[arg(long, value_delimiter = ',')]
         seeds: Vec<u64>,
-        /// Number of peers instead of that in the file.
+        /// Number of peers, overriding the scenario file.
         #[arg(long)]
         peers: Option<usize>,
     },
-    /// Reads such lines and prints a Markdown table of them.
+    /// Reads the JSON results of earlier runs and prints them as a Markdown table.
     Table {
-        /// Files with the lines.
+        /// Files that contain the results.
         files: Vec<PathBuf>,
     },
 }
@@ -57,11 +57,11 @@ enum Command {
 #[serde(rename_all = "kebab-case")]
 #[value(rename_all = "kebab-case")]
 enum Subject {
-    /// Ours.
+    /// Skein's gossip protocol.
     Skein,
-    /// iroh-gossip, whose peers are named by public keys of 32 bytes.
+    /// iroh-gossip, whose peers are identified by 32-byte public keys.
     Iroh,
-    /// iroh-gossip if names were as short as ours, 8 bytes; to see what the names cost.
+    /// iroh-gossip with 8-byte peer IDs like Skein's, to isolate the cost of longer IDs.
     IrohShort,
 }
 
@@ -72,14 +72,14 @@ struct Line {
     subject: Subject,
     peers: usize,
     seed: u64,
-    /// What was measured; null for what never happened.
+    /// The measurements; null for an event that never occurred.
     values: Vec<(Measure, Option<f64>)>,
-    /// Bytes that the allocator got back, for each peer, when the states were dropped at the end,
-    /// and those of the struct itself.
+    /// Memory per peer: the heap bytes freed when its state was dropped at the end of the run,
+    /// plus the size of the struct itself.
     state: f64,
-    /// The same before the scenario's last phase, when that phase is to pass without a change.
+    /// Memory per peer before the last phase, if that phase is expected to change nothing.
     state_before: Option<f64>,
-    /// Of the machine, for the run itself.
+    /// The real time that the run took, as opposed to simulated time.
     seconds: f64,
     events: u64,
 }
@@ -98,9 +98,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// The scenario of this name.
-/// * `keep`: whether connections stay although nothing is sent, because the transport sees to it by
-///   itself.
+/// Loads the named scenario.
+/// * `keep`: whether the transport keeps idle connections alive.
 fn scenario(name: &str, keep: bool) -> Result<Scenario, String> {
     let path = if name.contains(['/', '.']) {
         PathBuf::from(name)
@@ -167,7 +166,7 @@ fn one<P: skein_gossip_sim::Subject>(
     }
 }
 
-/// Bytes asked of the allocator and not given back.
+/// The number of bytes currently allocated.
 fn allocated() -> usize {
     let stats = ALLOCATOR.stats();
     stats.bytes_allocated - stats.bytes_deallocated

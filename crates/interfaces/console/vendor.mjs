@@ -1,5 +1,5 @@
-// Bundles what `imports/vendor/` names into `vendor/`, with the licences. The result is committed,
-// so `cargo build` needs no npm. With `--check` it only compares.
+// Bundles the modules listed in `imports/vendor/` into `vendor/`, with their licences. The output
+// is committed, so `cargo build` does not need npm. `--check` only verifies the output.
 
 import { mkdirSync, readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { basename } from "node:path";
@@ -38,13 +38,13 @@ const inputs = Object.keys(metafile.inputs);
 const packages = new Set(
   inputs.flatMap((path) => path.match(/^.*node_modules\/(@[^/]+\/)?[^/]+/)?.[0] ?? []),
 );
-/** The packages with their copyright notices, by the terms of their licence. */
+/** Packages and their copyright notices, grouped by licence text. */
 const licences = new Map();
 for (const folder of [...packages].sort()) {
   const { name, version, license } = JSON.parse(readFileSync(`${folder}/package.json`, "utf8"));
   const file = readdirSync(folder).find((it) => /^licen[cs]e/i.test(it));
   if (!file || !["MIT", "BSD-3-Clause"].includes(license)) {
-    throw new Error(`${name} has no licence file, or a licence that is not on the list: ${license}`);
+    throw new Error(`${name} has no licence file, or a licence that is not allowed: ${license}`);
   }
   const text = readFileSync(`${folder}/${file}`, "utf8").replaceAll("\r", "").trim();
   const start = Math.max(0, text.indexOf("Permission is hereby granted"));

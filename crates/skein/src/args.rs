@@ -26,68 +26,71 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Try Skein: a cell on this machine with data, load, the web console, and keys that kill peers
+    /// Run a local demo cell (cluster) with sample data, load and the web console
     #[command(after_help = tools::DEMO_HELP)]
     Demo(DemoArgs),
     /// Create the directory of a demo, and remove it when standard input ends
     #[command(hide = true)]
     DemoSweeper,
-    /// Prepare a directory for a server: write its host ID and cell ID
+    /// Initialise a data directory with a host ID and a cell ID
     #[command(
         after_help = "Example:\n  skein init --host 0xF47F4AA7602F3857 --cell 0x3B69376FF6CE2141 ./data"
     )]
     Init(InitArgs),
-    /// Serve a directory over HTTP until SIGTERM or SIGINT
+    /// Run a server until it receives SIGTERM or SIGINT
     #[command(after_help = serve_args::SERVE_HELP)]
     Serve(Box<ServeArgs>),
     /// Open the web console of a cell in a browser
     #[command(after_help = tools::CONSOLE_HELP)]
     Console(ConsoleArgs),
-    /// Print the value of a row, as it is now or as it was at a given time
+    /// Print a row's current value, or its value at an earlier timestamp
     #[command(after_help = rows::GET_HELP)]
     Get(GetArgs),
     /// Write a row
     #[command(after_help = rows::PUT_HELP)]
     Put(PutArgs),
-    /// Delete a row; its history stays
+    /// Delete a row, keeping its history
     #[command(after_help = "Example:\n  skein delete airports OSL")]
     Delete(DeleteArgs),
-    /// List the versions of a row and their authors, the newest first
+    /// List the rows of a table, by key prefix or by index
+    #[command(after_help = rows::SCAN_HELP)]
+    Scan(rows::ScanArgs),
+    /// List the versions of a row and their authors, newest first
     #[command(after_help = "Example:\n  skein history airports OSL --limit 10")]
     History(HistoryArgs),
-    /// Print the changes of a table or of a row as they happen
+    /// Print changes to a table or a row as they happen
     #[command(after_help = rows::WATCH_HELP)]
     Watch(WatchArgs),
-    /// Load JSON Lines or CSV into a table of a running server
+    /// Import JSON Lines or CSV into a table
     #[command(after_help = bulk::IMPORT_HELP)]
     Import(ImportArgs),
-    /// Write a table of a running server as JSON Lines, as it is now or as it was at a given time
+    /// Export a snapshot of a table as JSON Lines
     #[command(after_help = bulk::EXPORT_HELP)]
     Export(ExportArgs),
     /// Report the health of a cell: its peers, cohorts, moves and catalog
     #[command(
-        after_help = "Examples:\n  skein status --admin-url http://127.0.0.1:9990\n  skein status --check >/dev/null || echo unhealthy"
+        after_help = "Examples:\n  skein status --url http://127.0.0.1:9990\n  skein status --check >/dev/null || echo unhealthy"
     )]
     Status(StatusArgs),
-    /// Show and change which peers hold which rows
+    /// Show or change the atlas (shard map), which assigns rows to peers (nodes)
     #[command(after_help = atlas::ATLAS_HELP)]
     Atlas(AtlasArgs),
     /// Create, list, change, empty, drop and restore tables
     #[command(after_help = table::TABLE_HELP)]
     Table(TableArgs),
-    /// The commands of features.
+    /// The commands provided by feature crates.
     #[command(flatten)]
     Feature(crate::features::FeatureCommand),
     /// List the background jobs of the peers, with their progress and last error
     #[command(after_help = "Examples:\n  skein job list\n  skein job list --host 0x2 --json")]
     Job(skein_cli::jobs::JobArgs),
-    /// Make a peer hand over its leaderships, for example before its machine restarts
+    /// Transfer leadership away from the peer at --url, for example before a restart
     #[command(after_help = peers::DRAIN_HELP)]
     Drain(DrainArgs),
-    /// Let a drained peer lead again
-    #[command(after_help = "Example:\n  skein rejoin --admin-url http://db2:9990")]
+    /// Allow the drained peer at --url to become a leader again
+    #[command(after_help = "Example:\n  skein rejoin --url http://db2:9990")]
     Rejoin(RejoinArgs),
-    /// Give up the lost directory of a host, so that the host can come back with an empty one
+    /// Mark a host's data as lost, so that it can return with an empty directory
     #[command(after_help = peers::FORGET_HELP)]
     Forget(ForgetArgs),
     /// Make a cell available again after a majority of replicas is lost; may lose writes
@@ -96,18 +99,18 @@ pub enum Command {
     /// Create a CA, and the certificates that peers use for mutual TLS
     #[command(after_help = security::CERT_HELP)]
     Cert(CertArgs),
-    /// Prepare a cell that others can reach over a network: a ticket for each of its hosts
+    /// Create tickets (credential files) that let hosts join a cell securely
     #[command(after_help = security::TICKETS_HELP)]
     Tickets(TicketsArgs),
-    /// Manage the users of a cell: their tokens and their rights
+    /// Manage users, tokens and permissions
     #[command(after_help = security::USER_HELP)]
     User(UserArgs),
-    /// Show who changed the atlas, the schema, the users or the members of a cell
+    /// Show who changed the atlas, the schema, the users or the cell's membership
     #[command(
-        after_help = "Example:\n  skein audit\n\nThe cell keeps the last 1,000 changes. The log of each peer has more about each one."
+        after_help = "Example:\n  skein audit\n\nThe cell keeps the last 1,000 changes. The server logs contain more detail."
     )]
     Audit(AuditArgs),
-    /// List, attach and drain the drives of one server while it runs
+    /// List, attach and drain the drives of the server at --url
     #[command(after_help = "Examples:\n  skein drive attach /mnt/c\n  skein drive drain /mnt/b --wait")]
     Drive(crate::drive::DriveArgs),
     /// Check the directory of a stopped server and report any damage
@@ -115,14 +118,14 @@ pub enum Command {
         after_help = "Example:\n  skein doctor ./data\n\nThe exit code is 0 if the directory is healthy, and 5 if it is damaged."
     )]
     Doctor(DoctorArgs),
-    /// Ask all peers about their facts, such as their free disk space
+    /// Query node attributes, such as free disk space, across all peers
     #[command(after_help = skein_cli::gossip::HELP)]
-    #[command(name = "flock")]
+    #[command(name = "gossip", alias = "flock")]
     Gossip(skein_cli::gossip::GossipArgs),
-    /// Print the script with which a shell completes these commands
+    /// Print a shell completion script
     #[command(after_help = tools::COMPLETIONS_HELP)]
     Completions(CompletionsArgs),
-    /// Write the man pages of these commands to a directory
+    /// Write the man pages to a directory
     #[command(after_help = "Example:\n  skein man ~/.local/share/man/man1 && man skein-atlas")]
     Man(ManArgs),
 }
@@ -132,13 +135,13 @@ pub enum Command {
 pub struct DoctorArgs {
     /// Directory to check
     pub dir: PathBuf,
+    /// Print JSON, one line per part of the directory
+    #[arg(long)]
+    pub json: bool,
 }
 
-/// Rewrites the single-dash flags of the published user guide, such as `-init -httpAddr=:7070`,
-/// into ours.
-///
-/// Only the flags in the table change. They all start with exactly one dash, so no flag of ours
-/// changes its meaning.
+/// Translates older syntax that clap aliases cannot express: TreodeDB's single-dash flags, such as
+/// `-init -httpAddr=:7070`, and `--table` where the table is now a positional argument.
 pub fn modern_spelling(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     const SPELLINGS: [(&str, &str); 13] = [
         ("-solo", "--solo"),
@@ -148,10 +151,10 @@ pub fn modern_spelling(words: impl IntoIterator<Item = OsString>) -> Vec<OsStrin
         ("-hail", "--hail"),
         ("-peerAddr", "--peer-addr"),
         ("-httpAddr", "--http-addr"),
-        ("-shareHttpAddr", "--share-http-addr"),
+        ("-shareHttpAddr", "--advertise-http-addr"),
         ("-admin.port", "--admin-addr"),
         ("-serve", "serve"),
-        // `-port` is the peer port there. Our `--port`, with two dashes, is the HTTP port.
+        // `-port` is TreodeDB's peer port, whereas Skein's `--port` is the HTTP port.
         ("-port", "--peer-addr"),
         ("-com.twitter.finatra.config.port", "--http-addr"),
         ("-com.twitter.finatra.config.adminPort", "--admin-addr"),
@@ -180,7 +183,28 @@ pub fn modern_spelling(words: impl IntoIterator<Item = OsString>) -> Vec<OsStrin
             None => {}
         }
     }
+    make_table_positional(&mut words);
     words
+}
+
+/// Rewrites `--table NAME` for the commands that now take the table as their first argument. clap
+/// cannot declare a flag as an alias of a positional argument.
+fn make_table_positional(words: &mut Vec<OsString>) {
+    if !matches!(words.get(1).and_then(|word| word.to_str()), Some("import" | "export" | "rewind")) {
+        return;
+    }
+    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    let is_flag = |word: &OsString| word.to_str().is_some_and(|it| it.split('=').next() == Some("--table"));
+    let Some(at) = words[..end].iter().position(is_flag) else { return };
+    let inline = words[at].to_str().and_then(|it| it.strip_prefix("--table=")).map(OsString::from);
+    let has_value = words.get(at + 1).is_some_and(|it| !it.to_string_lossy().starts_with('-'));
+    let table = match inline {
+        Some(table) => table,
+        None if has_value => words.remove(at + 1),
+        None => return,
+    };
+    words.remove(at);
+    words.insert(2, table);
 }
 
 #[cfg(test)]
@@ -201,7 +225,31 @@ mod tests {
     }
 
     #[test]
-    fn the_users_page_spelling_is_understood() {
+    fn every_command_that_prints_data_has_a_json_flag() {
+        // These commands print only progress or a confirmation. The exceptions are `completions`,
+        // which prints a script, and `export`, which always prints JSON.
+        const WITHOUT_DATA: &str = "app deploy, app dev, app pause, app remove, app replay, app resume, \
+            app rollback, atlas apply, atlas cancel, atlas watch, cert ca, cert peer, completions, console, \
+            demo-sweeper, drain, drive attach, drive drain, drive recover, export, forget, group apply, \
+            group failover, group remove, group switchover, import, man, rejoin, serve, tickets";
+        fn collect(command: &clap::Command, path: &str, found: &mut Vec<String>) {
+            if !command.has_subcommands() && command.get_arguments().all(|it| it.get_long() != Some("json")) {
+                found.push(path.trim().to_owned());
+            }
+            for child in command.get_subcommands().filter(|it| it.get_name() != "help") {
+                collect(child, &format!("{path} {}", child.get_name()), found);
+            }
+        }
+        let (mut root, mut found) = (Cli::command(), Vec::new());
+        // Propagates global flags to the subcommands.
+        root.build();
+        collect(&root, "", &mut found);
+        found.sort();
+        assert_eq!(found.join(", "), WITHOUT_DATA);
+    }
+
+    #[test]
+    fn treodedb_flags_are_accepted() {
         let cli =
             parse("skein -init -serve -host 0xF47F4AA7602F3857 -cell 0x3B69376FF6CE2141 store.db").unwrap();
         let Command::Serve(serve) = cli.command else { panic!("not serve") };
@@ -243,15 +291,15 @@ mod tests {
 
     #[test]
     fn an_import_needs_a_key_unless_the_format_has_one() {
-        assert!(parse("skein import --table t --format jsonl x.jsonl").is_err());
-        assert!(parse("skein import --table t --format csv x.csv").is_err());
-        assert!(parse("skein import --table t --key id x.jsonl").is_ok());
-        assert!(parse("skein import --table t --format rows x.jsonl").is_ok());
-        assert!(parse("skein import --table t x.jsonl").is_ok(), "the file may be one of skein export");
+        assert!(parse("skein import t --format jsonl x.jsonl").is_err());
+        assert!(parse("skein import t --format csv x.csv").is_err());
+        assert!(parse("skein import t --key id x.jsonl").is_ok());
+        assert!(parse("skein import t --format rows x.jsonl").is_ok());
+        assert!(parse("skein import t x.jsonl").is_ok(), "the file may come from skein export");
     }
 
     #[test]
-    fn help_tells_the_defaults_that_are_in_force() {
+    fn help_states_the_actual_defaults() {
         let help = Cli::command().find_subcommand_mut("serve").unwrap().render_long_help().to_string();
         let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
         let config = crate::config::Config::default();
@@ -280,8 +328,8 @@ mod tests {
             Command::Import(import) => import.create_table,
             _ => panic!("not import"),
         };
-        assert_eq!(create("skein import --table t --key id x"), None);
-        assert_eq!(create("skein import --create-table --table t --key id x"), Some(None));
-        assert_eq!(create("skein import --create-table=0x10 --table t --key id x"), Some(Some(TableId(16))));
+        assert_eq!(create("skein import t --key id x"), None);
+        assert_eq!(create("skein import t --create-table --key id x"), Some(None));
+        assert_eq!(create("skein import t --create-table=0x10 --key id x"), Some(Some(TableId(16))));
     }
 }

@@ -3,7 +3,6 @@
 
 use crate::config::CheckedConfig;
 use http::Method;
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use skein_api::format::{moment, size};
 use skein_backup::source::{self, Request, Response, Source, SourceError};
@@ -16,6 +15,7 @@ use skein_cli::args::backups::{BackupArgs, BackupVerb, RepositoryArgs, TargetArg
 use skein_cli::client::{Call, Connection, path_segment};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
+use skein_cli::progress;
 use skein_cli::units::{CopyRate, Span, date_and_time};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::{
@@ -73,16 +73,19 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> CliError {
         match error {
             BackupError::Config(_) | BackupError::Foreign(_) => trouble(Exit::Config),
             BackupError::WrongTarget { .. } => trouble(Exit::Config).next(
-                "name a directory that you may use, or s3://BUCKET/PREFIX\n\
-                 S3 takes its server, region and credentials from AWS_ENDPOINT_URL, AWS_REGION,\n\
-                 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+                "specify a directory that you can access, or s3://BUCKET/PREFIX\nthe S3 endpoint, region \
+                 and credentials are read from AWS_ENDPOINT_URL, AWS_REGION,\nAWS_ACCESS_KEY_ID and \
+                 AWS_SECRET_ACCESS_KEY",
             ),
-            BackupError::NoBackups(_) => trouble(Exit::Failed)
-                .next("check the target and --from-cell; skein backup create TARGET writes a first backup"),
-            BackupError::Damaged { .. } => trouble(Exit::Damaged)
-                .next("skein backup verify TARGET --read lists the moments that can still be restored"),
+            BackupError::NoBackups(_) => trouble(Exit::Failed).next(
+                "check the target and --from-cell; to create the first backup, run skein backup \
+                    create TARGET",
+            ),
+            BackupError::Damaged { .. } => trouble(Exit::Damaged).next(
+                "skein backup verify TARGET --read lists the points in time that can still be restored",
+            ),
             BackupError::Target { .. } => trouble(Exit::Failed)
-                .next("check the target's space and permissions, and for s3:// the AWS_* variables"),
+                .next("check the target's free space and permissions, and for s3:// the AWS_* variables"),
             BackupError::NoSuchMoment(_) | BackupError::Source(_) | BackupError::Emptied(_) => {
                 trouble(Exit::Failed)
             }
@@ -96,7 +99,7 @@ fn key(args: &TargetArgs) -> Result<Option<Key>, BackupError> {
             BackupError::Config(format!("cannot use the key file {}: {why}", path.display()))
         };
         Key::parse(&std::fs::read_to_string(path).map_err(|error| wrong(&error))?)
-            .ok_or_else(|| wrong(&"it is not from `skein backup key`"))
+            .ok_or_else(|| wrong(&"the file was not created by `skein backup key`"))
     };
     args.key_file.as_deref().map(read).transpose()
 }
@@ -124,13 +127,6 @@ pub fn target_of_server(config: &CheckedConfig, dir: &Path) -> Result<Option<Tar
         );
     }
     Ok(Some(target))
-}
-
-/// Creates a row counter, which is displayed if standard error is a terminal.
-pub fn counter() -> ProgressBar {
-    let style = ProgressStyle::with_template("{spinner} {human_pos} rows in {elapsed}")
-        .unwrap_or_else(|_| ProgressStyle::default_spinner());
-    ProgressBar::new_spinner().with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
 /// A cell that is accessed through its admin port.
@@ -203,8 +199,8 @@ async fn create(
         true => key(target).map(|_| Target::in_memory()),
         false => open(target, true),
     };
-    let (target, rows) = (opened.map_err(cannot("back up"))?, counter());
-    let random = || getrandom::u64().expect("the system has random numbers");
+    let (target, rows) = (opened.map_err(cannot("back up"))?, progress::row_counter());
+    let random = || getrandom::u64().expect("the system's random number generator is available");
     let job = Job {
         source: &source,
         target: &target,
@@ -230,7 +226,7 @@ async fn plan(job: Job<'_>, full: bool) -> Result<Report, BackupError> {
     let cut = job.cut().await?;
     let Plan { parent, full } = job.plan(&cut, full).await?;
     let (since, schema) = (parent.map(|it| it.id.until), Schema::parse(&cut.schema).unwrap_or_default());
-    let increment = since.map(|since| format!("an increment since {}", moment(since)));
+    let increment = since.map(|since| format!("an incremental backup since {}", moment(since)));
     let backups: Vec<String> =
         increment.into_iter().chain(full.then(|| "a full backup".to_owned())).collect();
     let tables: Vec<String> = cut.tables.iter().map(|table| name_of(&schema, *table)).collect();
@@ -238,7 +234,7 @@ async fn plan(job: Job<'_>, full: bool) -> Result<Report, BackupError> {
         schema.tables().filter(|(_, table)| !cut.tables.contains(&table.id)).map(|(name, _)| name).collect();
     let or_none = |names: String| if names.is_empty() { "none".to_owned() } else { names };
     let text = format!(
-        "would write {}\ntables:    {}\nleft out:  {}",
+        "would write {}\ntables:    {}\nexcluded:  {}",
         backups.join(", then "),
         or_none(tables.join(", ")),
         or_none(left_out.join(", "))
@@ -291,7 +287,7 @@ fn restorable(timeline: &Timeline) -> Report {
     let spans = timeline.spans();
     let line = |(first, last): &(TxClock, TxClock)| match first == last {
         true => format!("restorable: {}\n", moment(*first)),
-        false => format!("restorable: any moment from {} to {}\n", moment(*first), moment(*last)),
+        false => format!("restorable: any point in time from {} to {}\n", moment(*first), moment(*last)),
     };
     let text =
         if spans.is_empty() { "restorable: nothing\n".to_owned() } else { spans.iter().map(line).collect() };
@@ -343,7 +339,7 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
 }
 
 async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) -> Result<Exit, CliError> {
-    let (rows, failed) = (counter(), cannot("verify the backups"));
+    let (rows, failed) = (progress::row_counter(), cannot("verify the backups"));
     let repository = find(args).await.map_err(&failed)?;
     let depth = if read { Depth::Read } else { Depth::Sizes };
     let verified = repository.verify(depth, &|more| rows.inc(more)).await.map_err(&failed)?;
@@ -359,11 +355,11 @@ async fn verify(args: &RepositoryArgs, read: bool, restore: bool, json: bool) ->
     let target = &args.target.target;
     let mut advice = Vec::new();
     if let Some(error) = &verified.unrecorded {
-        advice.push(format!("cannot record the result, so servers will not learn of it: {error}"));
+        advice.push(format!("cannot record the result, so servers will not see it: {error}"));
     }
     if !verified.is_newest_sound {
         advice.push(format!(
-            "the next backup has to be a full one; to write it now: skein backup create {target} --full"
+            "the next backup must be a full backup; to create it now: skein backup create {target} --full"
         ));
     }
     if !faults.is_empty() {
@@ -395,9 +391,9 @@ async fn prune(
     let mut pruned = repository.prune(keep, TxClock(now()), at_once).await?;
     pruned.deleted += damaged;
     let mut text =
-        format!("deleted {} with {}", output::count(pruned.deleted, "file"), size(pruned.freed_bytes));
+        format!("deleted {} ({})", output::count(pruned.deleted, "file"), size(pruned.freed_bytes));
     if pruned.waiting != 0 {
-        text += &format!("; a prune in a day deletes {} more", pruned.waiting);
+        text += &format!("; prune again in a day to delete {} more", pruned.waiting);
     }
     Ok(Report(text, json!(pruned)))
 }
@@ -411,7 +407,7 @@ async fn forget(args: &BackupArgs, target: &str) -> Result<Report, CliError> {
     let what = &format!("cannot forget {target}");
     let call = Call::new(Method::DELETE, format!("/admin/backups?target={}", path_segment(target)));
     let response = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
-    let text = format!("forgot {target}; a server that runs with this --backup-to registers it again");
+    let text = format!("forgot {target}; a server that runs with this --backup-to will register it again");
     Ok(Report(text, parse(&response, what)?))
 }
 
@@ -433,22 +429,22 @@ async fn status(args: &BackupArgs) -> Result<Exit, CliError> {
     let mut text = String::new();
     for status in &targets {
         text += &match &status.host[..] {
-            "" => format!("{}, on which no peer has reported\n", status.target),
+            "" => format!("{}: no peer has reported on this target\n", status.target),
             host => format!("{}, reported by {host} {} ago\n", status.target, ago(status.reported)),
         };
         text += &format!("  restorable up to  {}\n", when(status.restorable));
         text += &format!(
             "  last backup       {}{}\n",
             when(status.backed_up),
-            if status.running { "; one is running" } else { "" }
+            if status.running { "; a backup is in progress" } else { "" }
         );
-        text += &format!("  last read back    {}\n", when(status.verified));
+        text += &format!("  last verified     {}\n", when(status.verified));
         for trouble in [&status.late, &status.verify_trouble].into_iter().flatten() {
-            text += &format!("  trouble           {trouble}\n");
+            text += &format!("  problem           {trouble}\n");
         }
     }
     if targets.is_empty() {
-        text += "no server backs this cell up; start one with --backup-to TARGET";
+        text += "no server is backing up this cell; start a server with --backup-to TARGET";
     }
     Report(text, json!(targets)).print(args.json);
     let is_well = targets.iter().all(|it| it.late.is_none() && it.verify_trouble.is_none());
@@ -467,8 +463,9 @@ async fn schedule(
         parse(&request(&mut admin, &args.admin, what, Call::new(Method::GET, path)).await?, what)?;
     let seconds = every
         .map_or(Some(before.every_seconds), |every| u32::try_from(every.0.as_secs()).ok()?.try_into().ok());
-    let every_seconds = seconds
-        .ok_or_else(|| CliError::new(Exit::Config, what).because("--every needs a time such as 30m or 1h"))?;
+    let every_seconds = seconds.ok_or_else(|| {
+        CliError::new(Exit::Config, what).because("--every requires a duration such as 30m or 1h")
+    })?;
     let schedule = BackupSchedule {
         every_seconds,
         keep: keep.unwrap_or(before.keep),
@@ -487,7 +484,7 @@ async fn schedule(
     let paused = if schedule.paused { "paused; otherwise " } else { "" };
     Ok(Report(
         format!(
-            "{paused}servers with --backup-to write an increment every {every}, and keep {}",
+            "{paused}servers with --backup-to write an incremental backup every {every}, and keep {}",
             schedule.keep
         ),
         json!(schedule),

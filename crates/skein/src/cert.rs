@@ -88,7 +88,7 @@ pub fn read_pem(path: &Path) -> io::Result<String> {
     let mut text = String::new();
     let read = io::Read::read_to_string(&mut io::Read::take(file, PEM_BYTES_MAX + 1), &mut text)?;
     if PEM_BYTES_MAX < read as u64 {
-        return Err(io::Error::other("it is larger than 1MiB, so it is not a PEM file"));
+        return Err(io::Error::other("the file is larger than 1MiB, so it is not a PEM file"));
     }
     Ok(text)
 }
@@ -111,10 +111,10 @@ pub fn replace_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(),
 pub fn keep_pem(what: &str, path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let dir = path.parent().unwrap_or(Path::new(""));
     fs::create_dir_all(dir).map_err(|e| {
-        CliError::new(Exit::Failed, what).because(format!("make {}", dir.display())).because_of(&e)
+        CliError::new(Exit::Failed, what).because(format!("cannot create {}", dir.display())).because_of(&e)
     })?;
     skein_files::create(path, mode, text.as_bytes()).map_err(|e| {
-        CliError::new(Exit::Failed, what).because(format!("write {}", path.display())).because_of(&e)
+        CliError::new(Exit::Failed, what).because(format!("cannot write {}", path.display())).because_of(&e)
     })
 }
 

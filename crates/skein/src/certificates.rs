@@ -88,15 +88,18 @@ impl Certificates {
         let seen = files.state();
         let peers = files.peers.as_ref().map(|files| {
             read_peers(files).map_err(|trouble| {
-                trouble
-                    .next("use the files that skein cert created, or omit all three if you trust the network")
+                trouble.next(
+                    "use the files that skein cert created, or omit all three peer TLS settings if \
+                        you trust the network",
+                )
             })
         });
         let (peers, https) = (peers.transpose()?, files.read_https().transpose()?);
         if let Some(Err(TlsError::OutOfDate)) = https.as_ref().map(|it| it.check_date(SystemTime::now())) {
             // Peers and local clients can still access the rows.
             tracing::warn!(
-                "the certificate for clients is out of date, so they will refuse it; replace its file"
+                "the certificate for clients is outside its validity period, so clients will reject it; \
+                 replace the certificate file"
             );
         }
         Ok(Certificates { peers, https, files, seen, host, name })
@@ -154,8 +157,10 @@ impl Certificates {
             if expires_soon(since(from), left) {
                 let verb = if left.is_zero() { "expired" } else { "expires" };
                 let at = humantime::format_rfc3339_seconds(until);
-                let detail =
-                    format!("it {verb} at {at}, after which {whom} reject this host; replace its files");
+                let detail = format!(
+                    "the certificate {verb} at {at}, after which {whom} reject this host; replace \
+                        its files"
+                );
                 alerts.insert(format!("certificate of {} for {whom}", self.host), detail);
             }
         }
@@ -165,7 +170,7 @@ impl Certificates {
 
 fn report(whom: &str, replaced: Result<(), CliError>) {
     match replaced {
-        Ok(()) => tracing::info!("the changed certificate for {whom} is in use"),
+        Ok(()) => tracing::info!("reloaded the certificate for {whom}"),
         Err(trouble) => {
             let why = trouble.render().trim_end().replace('\n', "; ");
             tracing::warn!(
@@ -204,7 +209,10 @@ fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, Cli
         CliError::new(Exit::Config, what)
             .because(format!("{files} do not work together"))
             .because_of(&error)
-            .next("http_tls_cert names a chain whose first certificate belongs to the key in http_tls_key")
+            .next(
+                "http_tls_cert must be a certificate chain whose first certificate matches the key in \
+                http_tls_key",
+            )
     })
 }
 

@@ -7,8 +7,8 @@ use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, CompleteEnv, CompletionCandidate};
 use http::Method;
 use serde_json::Value;
-use skein_cli::args::{CompletionsArgs, Shell};
-use skein_cli::client::{Call, Connection};
+use skein_cli::args::{CompletionsArgs, Shell, admin_url_variable};
+use skein_cli::client::{Call, Connection, Target};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
 use std::time::Duration;
@@ -94,7 +94,8 @@ fn tables_at_admin_port() -> Vec<CompletionCandidate> {
 }
 
 fn tables_at_row_port() -> Vec<CompletionCandidate> {
-    let topology = ask(&url(&["--url"], "SKEIN_URL", "127.0.0.1:7070"), "/flock").unwrap_or_default();
+    let topology =
+        ask(url(&["--url"], "SKEIN_URL", "127.0.0.1:7070").parse().ok(), "/flock").unwrap_or_default();
     let topology: Value = serde_json::from_slice(&topology).unwrap_or_default();
     topology["tables"]
         .as_object()
@@ -105,7 +106,8 @@ fn tables_at_row_port() -> Vec<CompletionCandidate> {
 }
 
 fn ask_admin_port(path: &str) -> Option<bytes::Bytes> {
-    ask(&url(&["--admin-url", "--url"], "SKEIN_ADMIN_URL", "127.0.0.1:9990"), path)
+    let url = url(&["--admin-url", "--url"], admin_url_variable(), "127.0.0.1:9990");
+    ask(url.parse().ok().map(Target::for_admin), path)
 }
 
 /// The server URL that the command would use, taken from the command line being completed or from
@@ -124,8 +126,8 @@ fn value_after(words: &[String], flag: &str) -> Option<String> {
 }
 
 /// The body of a successful GET.
-fn ask(url: &str, path: &str) -> Option<bytes::Bytes> {
-    let mut connection = Connection::new(url.parse().ok()?);
+fn ask(target: Option<Target>, path: &str) -> Option<bytes::Bytes> {
+    let mut connection = Connection::new(target?);
     let runtime = crate::small_runtime().ok()?;
     let call =
         async { tokio::time::timeout(ANSWER_WITHIN, connection.call(Call::new(Method::GET, path))).await };

@@ -6,6 +6,7 @@ use crate::joined::Joined;
 use crate::memory::{Available, BUDGET_BYTES_MIN, Split};
 use crate::serve_args::{Find, LogFormat, Settings};
 use serde::Deserialize;
+use skein_api::peer_names;
 use skein_cli::client::is_this_machine;
 use skein_cli::units::{Bytes, CopyRate, Memory, Span};
 use skein_model::HostId;
@@ -23,7 +24,7 @@ use std::{fs, io};
 const PEER_ADDR: &str = ":6278";
 /// The advice for a missing or unsuitable secret.
 const MAKE_SECRET: &str =
-    "make one with `head -c 32 /dev/urandom | base64 >secret`, and copy it to all peers";
+    "create a secret file with `head -c 32 /dev/urandom | base64 >secret`, and copy it to all peers";
 /// The maximum `request_timeout`. A larger value most likely has the wrong unit.
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// The supported range of log segment sizes.
@@ -47,6 +48,7 @@ pub struct Config {
     pub peer_addr: Option<String>,
     /// The peer address advertised to other peers. Default: `peer_addr` or, if that is a wildcard
     /// address, one of this machine's addresses.
+    #[serde(rename = "advertise_peer_addr", alias = "share_peer_addr")]
     pub share_peer_addr: Option<String>,
     /// Seed peers, each given as `ID=host:port`.
     pub hail: Vec<String>,
@@ -74,9 +76,11 @@ pub struct Config {
     pub http_tls_client_ca: Option<PathBuf>,
     /// The advertised address for `http_addr`. Default: `http_addr`, using the machine's hostname
     /// for `:port`.
+    #[serde(rename = "advertise_http_addr", alias = "share_http_addr")]
     pub share_http_addr: Option<String>,
     /// The advertised address for `admin_addr`. Default: `admin_addr`, using the machine's hostname
     /// for `:port`.
+    #[serde(rename = "advertise_admin_addr", alias = "share_admin_addr")]
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum.
     pub request_timeout: Span,
@@ -84,6 +88,8 @@ pub struct Config {
     pub confirm_reads: bool,
     /// Whether this peer takes leadership only when no other peer can.
     pub lead_last: bool,
+    /// This peer's display name. Defaults to the hostname in the ticket, if there is one.
+    pub name: Option<String>,
     /// The target of the server's scheduled backups.
     pub backup_to: Option<String>,
     /// The key file for scheduled backups.
@@ -140,6 +146,7 @@ impl Default for Config {
             request_timeout: Span(Duration::from_secs(5)),
             confirm_reads: false,
             lead_last: false,
+            name: None,
             backup_to: None,
             backup_key_file: None,
             group_credentials: None,
@@ -224,6 +231,8 @@ pub struct CheckedConfig {
     pub confirm_reads: bool,
     /// See [`Config::lead_last`].
     pub lead_last: bool,
+    /// This peer's display name. Defaults to the hostname in the ticket, if there is one.
+    pub name: Option<String>,
     /// The target of the server's scheduled backups.
     pub backup_to: Option<String>,
     /// The key file for scheduled backups.
@@ -373,6 +382,7 @@ impl Config {
         lay(&settings.request_timeout, &mut self.request_timeout);
         lay(&settings.confirm_reads, &mut self.confirm_reads);
         lay(&settings.lead_last, &mut self.lead_last);
+        self.name = settings.name.clone().or(self.name);
         self.backup_to = settings.backup_to.clone().or(self.backup_to);
         self.backup_key_file = settings.backup_key_file.clone().or(self.backup_key_file);
         self.group_credentials = settings.group_credentials.clone().or(self.group_credentials);
@@ -407,8 +417,9 @@ impl Config {
                 let addr = resolve("peer_addr", given.as_deref().unwrap_or(PEER_ADDR), is_guarded)?;
                 if !is_guarded && !is_loopback(addr.ip()) {
                     return Err(ConfigError::Value(format!(
-                        "peer_addr ({addr}) lets anyone on the network join as a peer, and read and change everything; \
-                         make tickets for the hosts with skein tickets, or add --open if you trust the network"
+                        "peer_addr ({addr}) lets anyone on the network join as a peer, and read and change \
+                         everything; create tickets for the hosts with skein tickets, or add --open if \
+                         you trust the network"
                     )));
                 }
                 Some(addr)
@@ -444,8 +455,9 @@ impl Config {
             && self.share_peer_addr.is_none()
         {
             return Err(ConfigError::Value(format!(
-                "hail ({addr}) names another machine, which cannot reach this server: it listens on this \
-                 machine only; make tickets for the hosts with skein tickets, or add --open if you trust the network"
+                "hail ({addr}) names another machine, which cannot reach this server because the server \
+                 listens only on localhost; create tickets for the hosts with skein tickets, or add \
+                 --open if you trust the network"
             )));
         }
         let peer_tls = match (self.peer_tls_ca, self.peer_tls_cert, self.peer_tls_key) {
@@ -453,7 +465,7 @@ impl Config {
             (Some(ca), Some(cert), Some(key)) => Some(TlsFiles { ca, cert, key }),
             _ => {
                 return Err(ConfigError::Value(
-                    "peer_tls_ca, peer_tls_cert and peer_tls_key only work together; set all three, or \
+                    "peer_tls_ca, peer_tls_cert and peer_tls_key must be used together; set all three, or \
                      none (skein cert creates the files)"
                         .to_owned(),
                 ));
@@ -464,7 +476,7 @@ impl Config {
             (Some(cert), Some(key)) => Some((cert, key)),
             _ => {
                 return Err(ConfigError::Value(
-                    "http_tls_cert and http_tls_key only work together; set both, or none".to_owned(),
+                    "http_tls_cert and http_tls_key must be used together; set both, or none".to_owned(),
                 ));
             }
         };
@@ -485,8 +497,8 @@ impl Config {
         })?;
         if available.by_cgroup && available.bytes < memory.budget {
             return Err(ConfigError::Value(format!(
-                "memory ({}) exceeds the limit of this container or control group ({}), so the kernel would kill the \
-                 server; lower it to {} or more, or raise the limit",
+                "memory ({}) exceeds the limit of this container or control group ({}), so the kernel \
+                 would kill the server; lower the setting (the minimum is {}), or raise the limit",
                 Bytes(memory.budget),
                 Bytes(available.bytes),
                 Bytes(BUDGET_BYTES_MIN)
@@ -501,9 +513,9 @@ impl Config {
             )));
         }
         for (name, addr) in [
-            ("share_peer_addr", &self.share_peer_addr),
-            ("share_http_addr", &self.share_http_addr),
-            ("share_admin_addr", &self.share_admin_addr),
+            ("advertise_peer_addr", &self.share_peer_addr),
+            ("advertise_http_addr", &self.share_http_addr),
+            ("advertise_admin_addr", &self.share_admin_addr),
         ] {
             if let Some(addr) = addr
                 && !is_host_and_port(addr)
@@ -512,6 +524,14 @@ impl Config {
                 return Err(ConfigError::Value(text));
             }
         }
+        if let Some(name) = self.name.as_deref().filter(|name| !peer_names::is_valid(name)) {
+            return Err(ConfigError::Value(format!(
+                "invalid peer name {name:?}: a name must consist of 1 to {} ASCII letters, digits, '.', \
+                 '-', '_' or ':', and must not be a number",
+                peer_names::NAME_BYTES_MAX
+            )));
+        }
+        let ticket_name = self.joined.as_ref().map(|joined| joined.name.clone());
         let access = match [http_addr, admin_addr].iter().all(|addr| is_loopback(addr.ip())) {
             _ if self.open => Access::Everybody,
             _ if self.joined.is_some() => Access::Users,
@@ -520,7 +540,8 @@ impl Config {
         };
         let makes_certificate = access == Access::Users && !self.behind_proxy;
         if self.http_tls_client_ca.is_some() && https.is_none() && !makes_certificate {
-            let text = "http_tls_client_ca is set, but clients cannot use TLS; set http_tls_cert and http_tls_key, too";
+            let text = "http_tls_client_ca is set, but TLS is not enabled for clients; set http_tls_cert \
+                and http_tls_key, too";
             return Err(ConfigError::Value(text.to_owned()));
         }
         Ok(CheckedConfig {
@@ -548,6 +569,7 @@ impl Config {
             request_timeout: timeout,
             confirm_reads: self.confirm_reads,
             lead_last: self.lead_last,
+            name: self.name.or(ticket_name).filter(|name| peer_names::is_valid(name)),
             backup_to: self.backup_to.clone(),
             backup_key_file: self.backup_key_file.clone(),
             group_credentials: self.group_credentials.clone(),
@@ -581,11 +603,12 @@ fn read_secret(path: &Path) -> Result<Secret, ConfigError> {
 fn parse_hail(text: &str) -> Result<(Option<HostId>, String), ConfigError> {
     let wrong = |why: String| {
         ConfigError::Value(format!(
-            "hail ({text}) is not a valid peer: {why}; write, for example, db1.example.com:6278"
+            "hail ({text}) is not a valid peer: {why}; expected an address such as db1.example.com:6278"
         ))
     };
     let (id, addr) = text.split_once('=').map_or((None, text.trim()), |(id, addr)| (Some(id), addr));
-    let id = id.map(|id| id.trim().parse()).transpose().map_err(|e| wrong(format!("its ID: {e}")))?;
+    let id =
+        id.map(|id| id.trim().parse()).transpose().map_err(|e| wrong(format!("invalid host ID: {e}")))?;
     if !(is_host_and_port(addr) || id.is_none() && is_service_name(addr)) {
         return Err(wrong(format!("{addr:?} is not host:port")));
     }
@@ -605,7 +628,8 @@ fn is_loopback(ip: IpAddr) -> bool {
 fn resolve(name: &str, text: &str, everywhere: bool) -> Result<SocketAddr, ConfigError> {
     let wrong = |why: String| {
         ConfigError::Value(format!(
-            "{name} ({text}) is not a valid listen address: {why}; write, for example, :7070 or 127.0.0.1:7070"
+            "{name} ({text}) is not a valid listen address: {why}; expected an address such as :7070 or \
+             127.0.0.1:7070"
         ))
     };
     let is_port = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -619,7 +643,7 @@ fn resolve(name: &str, text: &str, everywhere: bool) -> Result<SocketAddr, Confi
         return Ok(SocketAddr::new(ip, port));
     }
     let mut addrs = text.to_socket_addrs().map_err(|e| wrong(e.to_string()))?;
-    addrs.next().ok_or_else(|| wrong("the name has no address".into()))
+    addrs.next().ok_or_else(|| wrong("the host name does not resolve to an address".into()))
 }
 
 /// The address to advertise: the listen address itself, or the machine's hostname for a wildcard

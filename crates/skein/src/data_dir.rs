@@ -57,7 +57,7 @@ pub struct Identity {
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// A restore into the directory is running, or was interrupted.
-    #[error("{dir} has an unfinished restore")]
+    #[error("{dir} contains an unfinished restore")]
     Restoring {
         /// The directory.
         dir: PathBuf,
@@ -413,7 +413,7 @@ fn decode(body: &[u8]) -> Result<Identity, String> {
     let field = |name: &str| {
         text.lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))
-            .ok_or_else(|| format!("it has no line {name:?}"))
+            .ok_or_else(|| format!("the {name:?} line is missing"))
     };
     let id = |name: &str| parse_u64(field(name)?).map_err(|e| format!("{name}: {e}"));
     let created = humantime::parse_rfc3339(field("created")?).map_err(|e| e.to_string())?;

@@ -48,7 +48,7 @@ pub async fn run(args: DemoArgs) -> Result<Exit, CliError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await.map_err(|e| {
         cannot_start(format!("cannot listen on port {}", args.port))
             .because_of(&e)
-            .next("end the other demo, or choose another port: --port 7091, or --port 0 for any free one")
+            .next("stop the other demo, or choose another port: --port 7091, or --port 0 for any free port")
     })?;
     let dir = match &args.keep {
         Some(path) => DemoDir::kept(path)?,
@@ -98,7 +98,7 @@ async fn show(args: &DemoArgs, listener: TcpListener, processes: Arc<Processes>)
     }
 }
 
-const KEYS: &str = "keys: k kill  f freeze  r restart  a add a peer  s spread  z rewind  Ctrl-C end";
+const KEYS: &str = "keys: k kill  f freeze  r restart  a add a peer  s spread  z rewind  Ctrl-C quit";
 
 impl Demo {
     fn say(&self, text: &str) {
@@ -107,18 +107,17 @@ impl Demo {
 
     fn welcome(&self, args: &DemoArgs) -> String {
         let peers = self.processes.list();
-        let end = if args.keep.is_some() { "stays there" } else { "is deleted at the end" };
+        let end = if args.keep.is_some() { "is kept on exit" } else { "is deleted on exit" };
         let flags = match peers.first().map(|peer| peer.addrs) {
             Some(addrs) if (addrs.rows.port(), addrs.admin.port()) != (7070, 9990) => {
-                format!("export SKEIN_URL=http://{} SKEIN_ADMIN_URL=http://{}; ", addrs.rows, self.addr)
+                format!("export SKEIN_URL=http://{}; ", self.addr)
             }
             _ => String::new(),
         };
         format!(
-            "{} peers, 7,884 airports, {} requests a second; everything is in {} and {end}\n\
-             open http://{}/\n\
-             or try in another terminal: {flags}skein status; skein get airports OSL; skein watch visits\n\
-             {KEYS}",
+            "{} peers, 7,884 airports, {} requests per second; all data is in {} and {end}\nopen \
+             http://{}/\nor try in another terminal: {flags}skein status; skein get airports OSL; \
+             skein watch visits\n{KEYS}",
             peers.len(),
             args.rate,
             self.processes.path().display(),

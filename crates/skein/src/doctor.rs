@@ -91,7 +91,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
     if let Err(e) = &table {
         let mut finding = Finding::failed(e, file_exit(e));
-        finding.notes.push(format!("skein drive recover DRIVE {} writes the file again", dir.display()));
+        finding.notes.push(format!("to recreate the file, run skein drive recover DRIVE {}", dir.display()));
         parts.push(("drives", finding));
     } else {
         let damage = host.map(|host| lost_cohorts(dir, host, &known)).unwrap_or_default();
@@ -99,7 +99,15 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     }
     parts.extend(store_id.into_iter().flat_map(|store| check_additional_drives(&known, store)));
     for (name, finding) in &parts {
-        print(name, finding);
+        match args.json {
+            true => output::out(serde_json::json!({
+                "part": name,
+                "damage": finding.damage,
+                "notChecked": finding.unread.as_ref().map(|(reason, _)| reason),
+                "notes": finding.notes,
+            })),
+            false => print(name, finding),
+        }
         if !finding.damage.is_empty() {
             exit = Exit::Damaged;
         } else if let Some((_, code)) = &finding.unread
@@ -108,7 +116,7 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
             exit = *code;
         }
     }
-    output::out(match exit {
+    let verdict = match exit {
         Exit::Done => format!("{} is healthy", dir.display()),
         Exit::Damaged => {
             let count: usize = parts.iter().map(|(_, finding)| finding.damage.len()).sum();
@@ -118,8 +126,11 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
                 if count == 1 { "" } else { "s" }
             )
         }
-        _ => format!("{} could only be checked in part", dir.display()),
-    });
+        _ => format!("{} could be only partially checked", dir.display()),
+    };
+    if !args.json {
+        output::verdict(exit == Exit::Done, &verdict);
+    }
     Ok(exit)
 }
 
@@ -176,7 +187,7 @@ fn lost_cohorts(dir: &Path, host: HostId, table: &DriveTable) -> Vec<String> {
     };
     let only_here = state.known_groups().filter(|it| it.hosts.iter().eq([&host]));
     let lost = only_here.filter(|it| table.drive_of(it.group) == 0 && has_left(it.group));
-    lost.map(|it| format!("the only replica of group {} was on a drive that is gone", it.group)).collect()
+    lost.map(|it| format!("the only replica of group {} was on a drive that is missing", it.group)).collect()
 }
 
 fn check_additional_drives(table: &DriveTable, store: StoreId) -> Vec<(&'static str, Finding)> {
@@ -333,8 +344,8 @@ fn check_log(
 fn gap(group: RaftGroupId, purged: u64, reached: u64) -> Option<String> {
     (reached <= purged).then(|| {
         format!(
-            "the tables of group {group} contain the log's first {reached} entries, but the log \
-         begins after entry {purged}: the entries between are lost"
+            "the tables of group {group} contain the log's first {reached} entries, but the log begins \
+             after entry {purged}: the entries in between are lost"
         )
     })
 }
@@ -347,8 +358,8 @@ fn behind(group: RaftGroupId, span: &DoctorSpan, rests_on: Option<RestsOn>) -> O
     if span.last < Some(last.index) {
         let count = span.last.map_or(0, |last| last + 1);
         return Some(format!(
-            "it contains the first {count} entries of group {group}, but the store has applied {}: the \
-             log was lost or truncated",
+            "the log contains the first {count} entries of group {group}, but the store has applied {}: \
+             the log was lost or truncated",
             last.index + 1
         ));
     }

@@ -13,6 +13,7 @@ use skein_cli::args::AdminArgs;
 use skein_cli::client::{Call, Connection};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
+use skein_cli::progress;
 use skein_cli::units::Bytes;
 use skein_model::StoreId;
 use skein_storage::disk::{Disk, HeldDir, RealDisk};
@@ -36,7 +37,7 @@ pub struct DriveArgs {
 enum DriveCommand {
     #[command(flatten)]
     Running(DriveVerb),
-    /// Make a new data directory from the other drives, after its disk has died. The server must be
+    /// Rebuild the data directory from the other drives after a disk failure. The server must be
     /// stopped
     #[command(after_help = "Example:\n  skein drive recover /mnt/b /mnt/new")]
     Recover(recover::DriveRecoverArgs),
@@ -55,24 +56,24 @@ enum DriveVerb {
         /// Absolute paths on the server's machine
         #[arg(required = true, value_parser = absolute)]
         paths: Vec<String>,
-        /// Also move existing replicas, until each drive has its share
+        /// Also move existing replicas to balance the drives
         #[arg(long)]
         rebalance: bool,
     },
-    /// Move all replicas to the other drives and detach the drive. Other peers refill the replicas
-    /// of a failed drive
+    /// Move all replicas to the other drives and detach the drive. Replicas on a failed drive are
+    /// rebuilt from other peers
     Drain {
-        /// The path that skein drive list shows
+        /// Path of the drive, as shown by `skein drive list`
         #[arg(value_parser = absolute)]
         path: String,
-        /// Wait until the drive holds no replica
+        /// Wait until no replicas remain on the drive
         #[arg(long)]
         wait: bool,
     },
 }
 
 fn absolute(path: &str) -> Result<String, &'static str> {
-    let why = "give an absolute path, because the server has another working directory";
+    let why = "specify an absolute path, because the server has a different working directory";
     Path::new(path).is_absolute().then(|| path.to_owned()).ok_or(why)
 }
 
@@ -101,7 +102,7 @@ pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, 
             request(&mut admin, &args, what, post(json!({ "attach": attach, "rebalance": rebalance })))
                 .await?;
             let next =
-                if rebalance { "; replicas move there in the background" } else { " for new replicas" };
+                if rebalance { "; replicas will move to it in the background" } else { " for new replicas" };
             output::out(format_args!("attached {}{next}", paths.join(", ")));
         }
         DriveVerb::Drain { path, wait } => {
@@ -128,7 +129,7 @@ async fn find(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<Op
 }
 
 async fn until_drained(admin: &mut Connection, args: &AdminArgs, path: &str) -> Result<(), CliError> {
-    let mut shown = String::new();
+    let spinner = progress::spinner("");
     while let Some(drive) = find(admin, args, path).await? {
         if !drive.draining {
             return Err(CliError::new(Exit::Failed, "the drain was cancelled")
@@ -140,9 +141,8 @@ async fn until_drained(admin: &mut Connection, args: &AdminArgs, path: &str) -> 
         }
         let trouble = drive.trouble.map(|why| format!(" ({why})")).unwrap_or_default();
         let progress = format!("replicas left: {}{trouble}", drive.replicas);
-        if progress != shown {
+        if progress::update(&spinner, &progress) {
             output::out(&progress);
-            shown = progress;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -191,7 +191,7 @@ fn refuse_copy(dir: &Path) -> Result<(), CliError> {
     let is_original = |old: &&Path| !is_same(old, dir) && holds_store(old, own.store);
     let Some(original) = table.last_directory().filter(is_original) else { return Ok(()) };
     Err(CliError::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
-        .because(format!("it is a copy of {}, and would use the same drives", original.display()))
+        .because(format!("the directory is a copy of {}, and would use the same drives", original.display()))
         .next("to move the server here, rename the original; for a second server, use skein restore"))
 }
 
@@ -203,17 +203,17 @@ pub fn data_directory(dir: &Path) -> Result<PathBuf, CliError> {
     // The server reports a table that cannot be read.
     let lacks = |table: DriveTable| !table.additional().iter().any(|(_, path)| is_same(path, dir));
     let why = if !holds_store(&label.primary, label.store) {
-        "it is a drive of a server whose data directory is no longer at"
+        "the directory is an additional drive of a server whose data directory is no longer at"
     } else if table_in(&label.primary).is_some_and(lacks) {
-        "it is a copy or a former drive of"
+        "the directory is a copy or a former drive of"
     } else {
         return Ok(label.primary);
     };
     Err(CliError::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!("{why} {}", label.primary.display()))
         .next(format!(
-            "give the path of the data directory, which contains skein.id; if its disk has died: skein drive \
-             recover {} NEW_DIRECTORY",
+            "specify the path of the data directory, which contains skein.id; if its disk has failed, run \
+             skein drive recover {} NEW_DIRECTORY",
             dir.display()
         )))
 }

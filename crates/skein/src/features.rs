@@ -37,7 +37,7 @@ pub async fn prepare(server: &Extensions) {
     }
 }
 
-/// The commands of features.
+/// The commands provided by feature crates.
 #[derive(Debug, Subcommand)]
 pub enum FeatureCommand {
     /// Back up a cell to a directory or to S3; list, verify and prune backups
@@ -46,13 +46,13 @@ pub enum FeatureCommand {
     /// Restore a cell into a new directory, or one table into a running cell
     #[command(after_help = backups::RESTORE_HELP)]
     Restore(backups::RestoreArgs),
-    /// Give the rows of a table the values that they had at a time; needs no backup
-    #[command(after_help = "Example:\n  skein rewind --table orders --to '2026-12-24 01:59:00'")]
+    /// Revert a table to an earlier timestamp using its history, without a backup
+    #[command(after_help = "Example:\n  skein rewind orders --at '2026-12-24 01:59:00'")]
     Rewind(backups::RewindArgs),
-    /// Upload code that runs beside the rows; watch its handlers, its log and its events
+    /// Deploy and monitor apps, which run your code inside the database
     #[command(after_help = apps::APP_HELP)]
     App(AppArgs),
-    /// Copy tables between cells, and change which cell writes them
+    /// Replicate tables between cells, and perform switchovers and failovers
     #[command(after_help = geo::GROUP_HELP)]
     Group(GeoArgs),
 }

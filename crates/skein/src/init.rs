@@ -14,7 +14,13 @@ pub fn run(args: &InitArgs) -> Result<Exit, CliError> {
         .and_then(|()| Lock::take(&args.dir))
         .and_then(|mut lock| data_dir::initialise(&args.dir, &mut lock, args.ids.host, args.ids.cell))
         .map_err(|e| trouble(what(), &args.dir, &e))?;
-    output::out(describe(initialised, &args.dir));
+    if args.json {
+        let created = matches!(initialised, Initialised::New(_));
+        let Identity { host, cell, .. } = initialised.identity();
+        output::out(format_args!(r#"{{"host":"{host}","cell":"{cell}","created":{created}}}"#));
+    } else {
+        output::out(describe(initialised, &args.dir));
+    }
     Ok(Exit::Done)
 }
 
@@ -38,9 +44,10 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
             Exit::WrongDirectory,
             format!("run skein init {dir}, or skein serve --init {dir} to initialise and serve it"),
         ),
-        DataDirError::Restoring { .. } => {
-            (Exit::WrongDirectory, "run the same skein restore, or skein drive recover, again".to_owned())
-        }
+        DataDirError::Restoring { .. } => (
+            Exit::WrongDirectory,
+            "run the interrupted skein restore or skein drive recover command again".to_owned(),
+        ),
         DataDirError::Foreign { .. } => {
             (Exit::WrongDirectory, "choose a directory that is empty or does not exist".to_owned())
         }
@@ -54,7 +61,8 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
         }
         DataDirError::File(FileError::Damaged { .. }) => (
             Exit::Damaged,
-            "restore the file from a backup; it contains only the directory's IDs and its date".to_owned(),
+            "restore the file from a backup; it contains only the directory's IDs and creation date"
+                .to_owned(),
         ),
         DataDirError::File(FileError::Io { .. }) | DataDirError::Io { .. } => {
             (Exit::Failed, "check the permissions and the free space of the directory".to_owned())

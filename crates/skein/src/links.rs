@@ -131,16 +131,19 @@ impl HttpLinks {
     /// Explains a status other than 200 to an operator.
     fn explain(&self, answer: &Answer, group: &str, name: &str, cell: &OtherCell) -> String {
         let file = self.file(name, "token");
-        let needed = format!("{} needs the token of a user there who may \"copy {group}\"", file.display());
+        let needed = format!(
+            "{} must contain the token of a user of that cell with the permission \"copy {group}\"",
+            file.display()
+        );
         match answer.status {
             StatusCode::UNAUTHORIZED if cell.credentials.token.is_none() => {
-                format!("asks for a token; {needed}")
+                format!("requires a token; {needed}")
             }
-            StatusCode::UNAUTHORIZED => format!("refuses the token; {needed}"),
-            StatusCode::FORBIDDEN => format!("answers {} {needed}", answer.explanation()),
+            StatusCode::UNAUTHORIZED => format!("rejected the token; {needed}"),
+            StatusCode::FORBIDDEN => format!("returned {} {needed}", answer.explanation()),
             // Skein returns errors as problem documents, whereas proxies return web pages.
-            status if answer.problem_type().is_none() => format!("answers {status}"),
-            _ => format!("answers {}", answer.explanation()),
+            status if answer.problem_type().is_none() => format!("returned {status}"),
+            _ => format!("returned {}", answer.explanation()),
         }
     }
 }
@@ -219,7 +222,7 @@ fn address(url: &str) -> Result<Address, String> {
     match address.is_tls || is_this_machine(&address.host_port) {
         true => Ok(address),
         false => Err(format!(
-            "{url} would carry rows and tokens in clear text; use https://, or a tunnel that begins at \
+            "{url} would carry rows and tokens in clear text; use https://, or a tunnel that listens on \
              http://localhost"
         )),
     }

@@ -17,6 +17,7 @@ mod demo;
 mod doctor;
 mod drive;
 mod features;
+mod help;
 mod init;
 mod joined;
 mod links;
@@ -30,7 +31,7 @@ mod supervisor;
 mod tickets;
 
 use args::{Cli, Command};
-use clap::Parser as _;
+use clap::FromArgMatches as _;
 use skein_cli::error::{CliError, Exit};
 use skein_cli::{
     atlas, audit, export, gossip, import, jobs, open_console, output, peers, recover, rows, status, table,
@@ -49,7 +50,8 @@ fn main() -> ExitCode {
         return skein_worker::run();
     }
     completions::answer_shell();
-    let cli = Cli::parse_from(args::modern_spelling(std::env::args_os()));
+    let matches = help::command().get_matches_from(args::modern_spelling(std::env::args_os()));
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     if matches!(
         cli.command,
         Command::Serve(_)
@@ -75,6 +77,7 @@ fn main() -> ExitCode {
         Command::Get(args) => run(Box::pin(rows::get(args))),
         Command::Put(args) => run(Box::pin(rows::put(args))),
         Command::Delete(args) => run(Box::pin(rows::delete(args))),
+        Command::Scan(args) => run(Box::pin(rows::scan(args))),
         Command::History(args) => run(Box::pin(rows::history(args))),
         Command::Watch(args) => run(Box::pin(rows::watch(args))),
         Command::Completions(args) => completions::run(&args),
@@ -125,8 +128,7 @@ fn small_runtime() -> Result<Runtime, CliError> {
 }
 
 fn runtime(builder: &mut Builder) -> Result<Runtime, CliError> {
-    builder
-        .enable_all()
-        .build()
-        .map_err(|e| CliError::new(Exit::Failed, "cannot start").because("start a runtime").because_of(&e))
+    builder.enable_all().build().map_err(|e| {
+        CliError::new(Exit::Failed, "cannot start").because("cannot start the async runtime").because_of(&e)
+    })
 }

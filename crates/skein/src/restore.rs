@@ -1,6 +1,6 @@
 //! `skein restore` and `skein rewind`.
 
-use crate::backup::{Report, cannot, counter, find};
+use crate::backup::{Report, cannot, find};
 use crate::data_dir::{self, DataDirError, Identity, Lock};
 use crate::init;
 use crate::tickets::Ticket;
@@ -20,6 +20,7 @@ use skein_cli::args::backups::{
 use skein_cli::client::{Call, Connection};
 use skein_cli::error::{CliError, Exit};
 use skein_cli::output;
+use skein_cli::progress;
 use skein_cli::table::{Wish, about, with_wish};
 use skein_model::large::{LargeManifest, SavedChunk};
 use skein_model::{CellId, HostId, KeyRange, TableId, TxClock};
@@ -80,8 +81,11 @@ pub fn if_new(target: TargetArgs, dir: &Path, may_be_empty: bool) -> Result<(), 
                     || runtime.block_on(has_runs).map_err(cannot("restore"))?
                 {
                     return Err(CliError::new(Exit::Damaged, "cannot restore")
-                        .because(format!("{why}, but has had some"))
-                        .next("bring them back; to start an empty cell instead, omit --restore-from"));
+                        .because(format!("{why}, but it previously contained backups"))
+                        .next(
+                            "make the backups available again; to start an empty cell instead, omit \
+                            --restore-from",
+                        ));
                 }
                 output::out(format_args!("{why}; starting an empty cell"))
             }
@@ -123,8 +127,7 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     let (identity, rows) = fill(runtime, &snapshot, choices, dir)?;
     let (cell, host) = (identity.cell.to_string(), identity.host.to_string());
     let mut text = format!(
-        "restored {} as of {} in {:.1} s\n\
-         it is the new cell {cell} with the host {host}, and has {users}",
+        "restored {} as of {} in {:.1} s\nthe new cell {cell} consists of host {host}, and has {users}",
         output::count(rows as usize, "row"),
         moment(snapshot.at),
         began.elapsed().as_secs_f64(),
@@ -136,16 +139,21 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
             &format!("\napp {app} is paused; if this cell replaces the old one, run skein app resume {app}");
     }
     if !settings.targets.is_empty() && !choices.without.contains(&CellPart::Schedule) {
-        text += "\nit expects scheduled backups, and raises an alert unless a peer has --backup-to";
+        text +=
+            "\nthe cell expects scheduled backups, and raises an alert unless a peer runs with --backup-to";
     }
     for group in snapshot.cut().groups.keys() {
         text += &format!(
-            "\nthe tables of group {group} accept writes after skein group apply, or after skein group remove {group}"
+            "\nthe tables of group {group} are read-only until you run skein group apply or skein group \
+             remove {group}"
         );
     }
     if choices.history {
         let since = snapshot.history_since(None);
-        text += &format!("\nits history begins at {}, and stays as long as retain says", moment(since));
+        text += &format!(
+            "\nthe restored history begins at {}, and is kept for each table's retention period",
+            moment(since)
+        );
         report["historySince"] = since.0.into();
     }
     Ok(Report(text, report))
@@ -163,11 +171,11 @@ fn fill(
     let refused = |error| init::trouble(what.clone(), dir, &error);
     if data_dir::read_identity(dir).is_ok() {
         return Err(CliError::new(Exit::WrongDirectory, what)
-            .because("it has a database, and a restore never replaces one")
+            .because("the directory already contains a database, which a restore never overwrites")
             .next("choose a new directory"));
     }
     let _lock = data_dir::create_directory(dir).and_then(|()| Lock::take(dir)).map_err(refused)?;
-    let (cohorts, rows) = (choices.cohorts.unwrap_or(snapshot.cut().cohorts), counter());
+    let (cohorts, rows) = (choices.cohorts.unwrap_or(snapshot.cut().cohorts), progress::row_counter());
     let [users, schedule] = [CellPart::Users, CellPart::Schedule].map(|it| !choices.without.contains(&it));
     let shape = RestoreOptions { cohorts, history: choices.history, users, schedule };
     let mut interrupted = data_dir::interrupted_restore(dir);
@@ -177,7 +185,8 @@ fn fill(
         output::err(match resumes {
             true => "resuming the interrupted restore",
             false => {
-                "starting over: the interrupted restore has no checkpoint for this time, these users and these flags"
+                "starting over: the interrupted restore has no checkpoint for this timestamp, these users \
+                 and these flags"
             }
         });
         interrupted = interrupted.filter(|_| resumes);
@@ -188,7 +197,7 @@ fn fill(
         runtime
             .block_on(skein_backup::restore(options(dir, identity), snapshot, shape, &|more| rows.inc(more)));
     drop(runtime);
-    restored.map_err(|error| trouble(&what, error, "remove the cause, and run the same command again"))?;
+    restored.map_err(|error| trouble(&what, error, "fix the problem, and run the same command again"))?;
     data_dir::finish_restore(dir).map_err(refused)?;
     Ok((identity, rows.position()))
 }
@@ -207,12 +216,12 @@ fn trouble(what: &str, error: RestoreError, next: &str) -> CliError {
 /// For `backup verify --restore`: restores the latest recovery point into a temporary directory,
 /// opens it as a server would, and compares it with the backups.
 pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
-    let what = "cannot verify the backups by a restore";
+    let what = "cannot verify the backups with a test restore";
     let work = move || {
         let scratch = tempfile::Builder::new().prefix("skein-verify-").tempdir().map_err(|error| {
             CliError::new(Exit::Failed, what)
                 .because_of(&error)
-                .next("set TMPDIR to a directory with room for the cell")
+                .next("set TMPDIR to a directory with enough space for the cell's data")
         })?;
         let dir = scratch.path().join("cell");
         let new_runtime = || crate::runtime(&mut Builder::new_multi_thread());
@@ -225,12 +234,13 @@ pub async fn rehearse(repository: RepositoryArgs) -> Result<Report, CliError> {
                 trouble(
                     what,
                     error,
-                    "check the disk of TMPDIR; if it is sound, keep the backups and report this",
+                    "check the disk that holds TMPDIR; if the disk is healthy, keep the backups and report \
+                     this as a bug",
                 )
             },
         )?;
         let (count, at) = (output::count(rows as usize, "row"), moment(snapshot.at));
-        let text = format!("restored {count} as of {at} on trial: all digests are equal");
+        let text = format!("test restore of {count} as of {at} succeeded: all digests match");
         Ok(Report(text, json!({"rows": rows, "time": snapshot.at.0})))
     };
     tokio::task::spawn_blocking(work)
@@ -249,14 +259,12 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let into = args.name.as_ref().map_or(table.to_owned(), |name| format!("{name}$restoring"));
     if let Some(name) = &args.name {
         if !skein_model::is_table_name(name) {
-            return Err(
-                failed(format!("{name:?} cannot be a table's name")).next("use letters, digits and _")
-            );
+            return Err(failed(format!("{name:?} is not a valid table name"))
+                .next("use letters, digits and underscores"));
         }
         if admin.call(about(Method::GET, name, "")).await.is_ok_and(|answer| answer.status.is_success()) {
-            return Err(
-                failed(format!("the table {name} exists")).next("choose another name, or use --replace")
-            );
+            return Err(failed(format!("the table {name} already exists"))
+                .next("choose another name, or use --replace"));
         }
         let settings = schema.name_of(id).and_then(|name| schema.settings().remove(name)).unwrap_or_default();
         let kept = settings.into_iter().filter(|(field, _)| {
@@ -305,7 +313,7 @@ async fn send_table(
     let mut reader = snapshot.read(id, range.clone());
     // An interrupted restore may have left other rows in the new table.
     let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
-    let (rows, path) = (counter(), format!("/rows?{}", changes.query));
+    let (rows, path) = (progress::row_counter(), format!("/rows?{}", changes.query));
     let sends_chunks = !changes.is_dry_run;
     let put = |batch: &Replacement| about(Method::PUT, into, &path).body(source::encode(batch));
     while let Some(found) = reader.next().await.map_err(cannot("restore"))? {
@@ -332,7 +340,7 @@ async fn send_table(
                     }
                 }
                 if !numbers.is_empty() {
-                    return Err(failed("the backup lacks a part of a large value".to_owned()));
+                    return Err(failed("the backup is missing part of a large value".to_owned()));
                 }
             }
         }
@@ -365,7 +373,7 @@ async fn send_table(
 
 /// Runs `skein rewind`.
 pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
-    let what = &format!("cannot rewind table {}", args.table.as_deref().unwrap_or("by table"));
+    let what = &format!("cannot rewind {}", args.table.as_deref().unwrap_or("the tables"));
     let mut admin = connection(&args.admin, what)?;
     let tables = match &args.table {
         Some(table) => vec![table.clone()],
@@ -397,7 +405,9 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
         _ => {
             let mut text = format!("restored the TTLs of {}", output::count(changes.rows as usize, "row"));
             if changes.rows == 0 {
-                text.push_str("; only a corrected clock shows which rows have expired early");
+                text.push_str(
+                    "; rows that expired early can be detected only after the clock has been corrected",
+                );
             }
             Report(text, json!({"rows": changes.rows}))
         }
@@ -414,7 +424,7 @@ async fn rewind_tables(
 ) -> Result<(Changes, Vec<CliError>), CliError> {
     let goal = args.to.map_or("expired".to_owned(), |to| format!("to={to}"));
     let (mut changes, rows, mut duplicates) =
-        (Changes::new(args.overwrite, is_dry_run), counter(), Vec::new());
+        (Changes::new(args.overwrite, is_dry_run), progress::row_counter(), Vec::new());
     let mut failures = Vec::new();
     for table in tables {
         let (what, mut next) = (&format!("cannot rewind table {table}"), Some(String::new()));
@@ -435,8 +445,8 @@ async fn rewind_tables(
     }
     if !duplicates.is_empty() {
         let error = CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
-            .because("other rows have taken their values in a unique index")
-            .next("change or delete those rows, and repeat the command");
+            .because("other rows now have the same values in a unique index")
+            .next("change or delete those rows, and run the command again");
         failures.push(error);
     }
     Ok((changes, failures))
@@ -482,7 +492,10 @@ impl Changes {
         let changed = rows - created - deleted;
         let mut text = format!("{created} created, {changed} changed, {deleted} deleted");
         if !triggers.is_empty() {
-            text += &format!("; triggers for each: {}", Vec::from_iter(triggers.clone()).join(", "));
+            text += &format!(
+                "; triggers that fire for each row: {}",
+                Vec::from_iter(triggers.clone()).join(", ")
+            );
         }
         Report(
             text,
@@ -502,7 +515,7 @@ impl Changes {
         } else if self.rows == 0 || !is_interactive && self.triggers.is_empty() {
             return Ok(None);
         } else if !is_interactive {
-            return Err(CliError::new(Exit::Config, "nothing changed, because triggers would fire")
+            return Err(CliError::new(Exit::Usage, "nothing changed, because triggers would fire")
                 .because(plan)
                 .next("add --yes to fire them, or --skip-triggers"));
         }
@@ -555,7 +568,7 @@ impl Changes {
         (json["time"], json["before"]) = (to.0.into(), before.into());
         let flag = if self.skips_triggers { " --skip-triggers" } else { "" };
         let text = format!(
-            "{table}: changed {rows} back to {} ({summary})\nto undo this:  skein rewind --table {table} --to {before}{flag}",
+            "{table}: changed {rows} back to {} ({summary})\nto undo this:  skein rewind {table} --at {before}{flag}",
             moment(to)
         );
         Report(text, json)

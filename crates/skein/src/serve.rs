@@ -229,18 +229,19 @@ fn take_identity(args: &ServeArgs, lock: &mut Lock) -> Result<Identity, DataDirE
     }
 }
 
-/// Writes the addresses given to a new server to its `skein.toml`, for the next start. An existing
+/// Saves a new server's name and addresses in its `skein.toml`, for the next start. An existing
 /// file stays unchanged.
 fn keep_addresses(dir: &Path, settings: &Settings) -> Result<(), DataDirError> {
     let given = [
+        ("name", &settings.name),
         ("http_addr", &settings.http_addr),
         ("admin_addr", &settings.admin_addr),
         ("peer_addr", &settings.peer_addr),
-        ("share_http_addr", &settings.share_http_addr),
-        ("share_admin_addr", &settings.share_admin_addr),
-        ("share_peer_addr", &settings.share_peer_addr),
+        ("advertise_http_addr", &settings.share_http_addr),
+        ("advertise_admin_addr", &settings.share_admin_addr),
+        ("advertise_peer_addr", &settings.share_peer_addr),
     ];
-    // The addresses were resolved before, so they contain no character that TOML and Rust quote
+    // These values have been validated, so they contain no character that TOML and Rust quote
     // differently.
     let line = |(name, addr): (&str, &Option<String>)| Some(format!("{name} = {:?}\n", addr.as_ref()?));
     let open = settings.open.map(|open| format!("open = {open}\n"));
@@ -288,6 +289,7 @@ async fn serve(
     options.suspend_clock = Some(Arc::new(suspended_for));
     options.confirm_reads = config.confirm_reads;
     options.lead_last = config.lead_last;
+    options.name.clone_from(&config.name);
     options.solo = config.solo;
     options.peer_addr = config.peer_addr;
     options.share_peer_addr.clone_from(&config.share_peer_addr);
@@ -323,7 +325,7 @@ async fn serve(
         () = stopped(stop.clone()) => {
             // Recovery can be interrupted at any point, as in a crash. It runs again at the next
             // startup.
-            output::out("stopped before it was ready");
+            output::out("stopped before the server was ready");
             return Ok(Exit::Done);
         }
     };
@@ -331,8 +333,14 @@ async fn serve(
     if !config.trusts_peers && cell.state().access.has_users() {
         cell.shutdown(GRACE).await;
         return Err(CliError::new(Exit::Config, format!("cannot serve {}", args.dir.display()))
-            .because("the cell has users, and anyone who reaches the peer port could join it as a peer without certificates")
-            .next("add --solo if this server is the whole cell, make tickets for the hosts with skein tickets, or add --open if you trust the network"));
+            .because(
+                "the cell has users, but anyone who can reach the peer port could join as a peer \
+                without a certificate",
+            )
+            .next(
+                "add --solo if this server is the whole cell, create tickets for the hosts with skein \
+                tickets, or add --open if you trust the network",
+            ));
     }
     let local_key = match LocalKey::write(&args.dir) {
         Ok(key) => key,
@@ -380,7 +388,8 @@ async fn serve(
         let dir = args.dir.display();
         let admin = local(addrs.admin);
         output::out(format_args!(
-            "it has no users yet: SKEIN_DIR={dir} skein user add NAME --may all --admin-url {admin}"
+            "the cell has no users yet; to create one: SKEIN_DIR={dir} skein user add NAME --grant all --url \
+             {admin}"
         ));
     }
     let ready_file = match ReadyFile::write(args.ready_file.clone(), addrs.http, addrs.admin, peer.as_deref())
@@ -439,7 +448,7 @@ async fn serve(
     drop(ready_file);
     if !closed {
         output::err(
-            "skein: stopped without closing the log, because the disk does not respond; the next start \
+            "skein: stopped without closing the log, because the disk is not responding; the next start \
              recovers the log",
         );
         // An orderly exit would wait for the disk.
@@ -449,7 +458,7 @@ async fn serve(
         return Err(CliError::new(Exit::Failed, "stopped, because another process uses the same host ID")
             .because(why)
             .next(
-                "stop the other process, or give up this directory and create one with a new ID: skein init",
+                "stop the other process, or discard this directory and create one with a new ID: skein init",
             ));
     }
     output::out("stopped");
@@ -457,7 +466,7 @@ async fn serve(
 }
 
 fn lost_directory(dir: &Path, why: &str) -> CliError {
-    let what = format!("stopped, because {} is no longer this server's", dir.display());
+    let what = format!("stopped, because {} is no longer this server's data directory", dir.display());
     CliError::new(Exit::WrongDirectory, what).because(why).next(
         "all acknowledged writes are in the original directory; if it was moved, start the server at its \
          new path",
@@ -468,11 +477,11 @@ fn lost_directory(dir: &Path, why: &str) -> CliError {
 async fn watch_signals(mut stops: Stops, stopper: watch::Sender<bool>) {
     stops.next().await;
     supervisor::notify("STOPPING=1");
-    output::out("stopping: finishing current requests; a second signal stops at once");
+    output::out("stopping: finishing current requests; a second signal stops the server immediately");
     stopper.send_replace(true);
     let exit = stops.next().await;
     output::err(
-        "skein: stopped at once, without finishing current requests; the next start recovers the log",
+        "skein: stopped immediately, without finishing current requests; the next start recovers the log",
     );
     std::process::exit(exit.code().into());
 }
@@ -527,7 +536,7 @@ fn welcome(
     let (http, admin) = (local(addrs.http), local(addrs.admin));
     let scheme = config.scheme();
     let open = match config.access {
-        Access::Everybody => "   (open: without users, anyone on the network may change everything)",
+        Access::Everybody => "   (open: without users, anyone on the network can change everything)",
         Access::ThisMachine | Access::Users => "",
     };
     let memory = config.memory;
@@ -540,7 +549,7 @@ fn welcome(
         peers = match (config.peer_addr, peer) {
             (None, _) => "no connections: this host is the whole cell".to_owned(),
             (Some(addr), text) => format!(
-                "{addr}, announced as {}{}",
+                "{addr}, advertised as {}{}",
                 text.unwrap_or("the same address"),
                 if config.peer_tls.is_some() { ", with TLS" } else { "" }
             ),
@@ -563,7 +572,7 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
         Readiness::Ready if config.solo && config.access != Access::Users => {
             format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
         }
-        Readiness::Ready => format!("ready; skein status --admin-url {scheme}://{admin} shows the cell"),
+        Readiness::Ready => format!("ready; check the cell with skein status --url {scheme}://{admin}"),
         // This is expected briefly after startup.
         Readiness::NotReady(_) if !cell.atlas().is_empty() => format!(
             "listening, and waiting for the leaders of the cohorts; {scheme}://{admin}/health/ready shows \
@@ -633,8 +642,10 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
         });
     }
     match exit {
-        Exit::Damaged if matches!(error, OpenError::DriveTable(_)) => trouble
-            .next(format!("each further drive has a copy of the file: skein drive recover DRIVE {dir}")),
+        Exit::Damaged if matches!(error, OpenError::DriveTable(_)) => trouble.next(format!(
+            "each additional drive has a copy of the file; to restore it, run skein drive \
+                recover DRIVE {dir}"
+        )),
         Exit::Damaged => trouble.next(format!(
             "no request was served; skein doctor {dir} lists all damage. Restore a backup or, if other \
              peers have the same rows, run skein forget HOST and start with an empty directory"

@@ -11,17 +11,20 @@ use std::path::PathBuf;
 pub(super) const SERVE_HELP: &str = "\
 Examples:
   skein serve --solo --init ./data          create a database and serve it
-  skein serve --solo --open ./data          let other machines use it, too
+  skein serve --solo --open ./data          also accept connections from other machines
 
-The server listens on this machine only and asks for nothing, until it has its first user (skein
-user). On an address that other machines reach, every request needs a user. --open turns that off.
-Settings come from flags, then SKEIN_* variables, then DIR/skein.toml, then defaults.
-Without --solo, a new server serves no rows until an atlas names its host (skein atlas apply).
+By default, the server accepts only local connections, and requires no authentication until you
+create a user (skein user). If it listens on an address that other machines can reach, every
+request must be authenticated unless you pass --open. Flags override SKEIN_* environment
+variables, which override DIR/skein.toml. Without --solo, a new server serves no rows until you
+add its host to the atlas (skein atlas apply).
 
-A cell of three peers, on one machine (more in docs/operations/deploy.md):
+To run a three-peer cell on one machine (see docs/operations/deploy.md):
   skein serve --init --cell 0xCE11 --host 1 db1
-  skein serve --init --cell 0xCE11 --host 2 --hail localhost:6278 --peer-addr :6279 --http-addr :7071 --admin-addr :9991 db2
-  skein serve --init --cell 0xCE11 --host 3 --hail localhost:6278 --peer-addr :6280 --http-addr :7072 --admin-addr :9992 db3
+  skein serve --init --cell 0xCE11 --host 2 --hail localhost:6278 \\
+    --peer-addr :6279 --http-addr :7071 --admin-addr :9991 db2
+  skein serve --init --cell 0xCE11 --host 3 --hail localhost:6278 \\
+    --peer-addr :6280 --http-addr :7072 --admin-addr :9992 db3
   skein atlas apply --hosts 1,2,3";
 
 /// Arguments of `skein init`.
@@ -30,8 +33,11 @@ pub struct InitArgs {
     /// IDs for the directory.
     #[command(flatten)]
     pub ids: IdArgs,
-    /// Directory to prepare; created if missing, otherwise it must be empty
+    /// Directory to initialise. It must be empty, and is created if missing
     pub dir: PathBuf,
+    /// Print the IDs as JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// The IDs that are written to a directory once.
@@ -48,15 +54,15 @@ pub struct IdArgs {
 /// Arguments of `skein serve`.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
-    /// Prepare the directory first if that has not been done, as `skein init` does
+    /// Initialise the directory if necessary, like `skein init`
     #[arg(long)]
     pub init: bool,
-    /// Prepare the directory with the ticket in FILE, or on standard input for -, and join its
-    /// cell. A directory that has joined already needs no ticket
+    /// Join a cell using the ticket in FILE (- for standard input). Required only for the first
+    /// start
     #[arg(long, value_name = "FILE", conflicts_with = "solo")]
     pub join: Option<PathBuf>,
-    /// If the directory is new, first restore the newest backup in TARGET. With --init, a TARGET
-    /// that exists and has no backups gives an empty cell
+    /// If the directory is new, first restore the newest backup from TARGET. With --init, an empty
+    /// cell is created if TARGET exists but contains no backups
     #[arg(long, value_name = "TARGET", conflicts_with_all = ["join", "cell", "host"])]
     pub restore_from: Option<String>,
     /// IDs for `--init`. Without `--init` they must match those of the directory.
@@ -68,14 +74,14 @@ pub struct ServeArgs {
     /// Configuration file [default: DIR/skein.toml if it exists]
     #[arg(long, value_name = "FILE", env = "SKEIN_CONFIG")]
     pub config: Option<PathBuf>,
-    /// After the start, load FILE into TABLE once; the JSON member or CSV column KEY is the row's
-    /// key. Adds the table to the schema if it is missing
+    /// Import FILE into TABLE once after startup, using the JSON field or CSV column KEY as the row
+    /// key. Creates the table if it does not exist
     #[arg(long, value_name = "TABLE:KEY=FILE", value_parser = parse_load)]
     pub import: Vec<Load>,
     /// Write process ID and addresses to FILE as JSON once the server is ready; removed at exit
     #[arg(long, value_name = "FILE")]
     pub ready_file: Option<PathBuf>,
-    /// End at once when this process, the parent, ends; for `skein demo`
+    /// Exit as soon as the parent process with this ID exits; used by `skein demo`
     #[arg(long, value_name = "PID", hide = true)]
     pub child_of: Option<i32>,
     /// Directory to serve
@@ -86,49 +92,57 @@ pub struct ServeArgs {
 /// Settings that can come from a flag, the environment or the configuration file.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Settings {
-    /// Run a cell of one server: a single cohort on this host
+    /// Run a single-server cell
     #[arg(long, value_name = "BOOL", env = "SKEIN_SOLO", value_parser = clap::builder::FalseyValueParser::new(),
-        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub solo: Option<bool>,
-    /// Let everybody who reaches this server use it, as long as the cell has no users. For a
-    /// network that you trust
+    /// Name shown for this peer in `skein status` and the console [default: the hostname in the
+    /// ticket, if any]
+    #[arg(long, value_name = "NAME", env = "SKEIN_NAME")]
+    pub name: Option<String>,
+    /// Allow unauthenticated remote access while the cell has no users. Use only on a trusted
+    /// network
     #[arg(long, value_name = "BOOL", env = "SKEIN_OPEN", value_parser = clap::builder::FalseyValueParser::new(),
-        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub open: Option<bool>,
-    /// Accept tokens in clear text, because TLS ends in a proxy in front of this server
+    /// Accept tokens over plain HTTP, for use behind a proxy that terminates TLS
     #[arg(long, value_name = "BOOL", env = "SKEIN_BEHIND_PROXY", value_parser = clap::builder::FalseyValueParser::new(),
-        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub behind_proxy: Option<bool>,
-    /// Address for row requests; ":port" means this machine only or, with --open, all of its
-    /// addresses [default: :7070]
+    /// Listen address of the data port; ":port" means loopback unless --open is set [default:
+    /// :7070]
     #[arg(long, visible_alias = "port", value_name = "ADDR", env = "SKEIN_HTTP_ADDR")]
     pub http_addr: Option<String>,
-    /// Address for administration, metrics and health [default: :9990]
+    /// Listen address for administration, metrics and health checks [default: :9990]
     #[arg(long, value_name = "ADDR", env = "SKEIN_ADMIN_ADDR")]
     pub admin_addr: Option<String>,
-    /// Address for connections from other peers [default: :6278; none with --solo]
+    /// Listen address for connections from other peers [default: :6278; none with --solo]
     #[arg(long, value_name = "ADDR", env = "SKEIN_PEER_ADDR")]
     pub peer_addr: Option<String>,
-    /// Address at which other peers reach this one [default: peer-addr; for ":port", the local
-    /// address that is used to reach the hailed peers]
-    #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_PEER_ADDR")]
+    /// Address advertised to other peers [default: --peer-addr; for ":port", the local address that
+    /// is used to reach the seed peers]
+    #[arg(long = "advertise-peer-addr", alias = "share-peer-addr", value_name = "ADDR",
+        env = renamed_variable("SKEIN_ADVERTISE_PEER_ADDR", "SKEIN_SHARE_PEER_ADDR"))]
     pub share_peer_addr: Option<String>,
-    /// Peers to contact first, as HOST:PORT or ID=HOST:PORT. One that is running is enough: gossip
-    /// finds the others. A name may have several addresses, also this peer's own. A name without a
-    /// port stands for its SRV records
+    /// Seed peers to contact first, as HOST:PORT or ID=HOST:PORT
+    ///
+    /// One running peer is enough, because the others are discovered by gossip. A name may resolve
+    /// to several addresses, including this peer's own address. A name without a port is looked up
+    /// as a DNS SRV record.
     #[arg(long, value_name = "ADDR", env = "SKEIN_HAIL", value_delimiter = ',')]
     pub hail: Vec<String>,
-    /// File with more peers to contact, one HOST:PORT per line; it may change while the server runs
+    /// File listing additional seed peers, one HOST:PORT per line. It can be edited while the
+    /// server is running
     #[arg(long, value_name = "FILE", env = "SKEIN_HAIL_FILE")]
     pub hail_file: Option<PathBuf>,
-    /// Find the other peers of the cell by multicast; needs --secret-file
+    /// Discover the other peers by multicast; requires --secret-file
     #[arg(long, value_name = "WHERE", env = "SKEIN_FIND")]
     pub find: Option<Find>,
-    /// TTL of that multicast; 1 passes no router [default: 1]
+    /// TTL of multicast discovery packets; 1 restricts them to the local network [default: 1]
     #[arg(long, value_name = "N", env = "SKEIN_FIND_TTL")]
     pub find_ttl: Option<NonZeroU8>,
-    /// File with a secret that all peers share. Without certificates, a peer has to prove it to
-    /// connect
+    /// File containing a secret shared by all peers. Peers authenticate with this secret if they
+    /// have no certificates
     #[arg(long, value_name = "FILE", env = "SKEIN_SECRET_FILE")]
     pub secret_file: Option<PathBuf>,
     /// CA certificate (PEM) that signed the certificates of all peers; turns on mutual TLS between
@@ -141,71 +155,73 @@ pub struct Settings {
     /// Private key of this host's certificate (PEM)
     #[arg(long, value_name = "FILE", env = "SKEIN_PEER_TLS_KEY")]
     pub peer_tls_key: Option<PathBuf>,
-    /// Certificate for clients (PEM), followed by those of the CAs between it and one that clients
-    /// trust [default: the one for peers]
+    /// Certificate presented to HTTPS clients (PEM), followed by any intermediate certificates
+    /// [default: the peer certificate]
     #[arg(long, value_name = "FILE", env = "SKEIN_HTTP_TLS_CERT")]
     pub http_tls_cert: Option<PathBuf>,
-    /// Private key of the certificate for clients (PEM)
+    /// Private key for --http-tls-cert (PEM)
     #[arg(long, value_name = "FILE", env = "SKEIN_HTTP_TLS_KEY")]
     pub http_tls_key: Option<PathBuf>,
-    /// CA certificate (PEM) of users with client certificates, which the access list names
+    /// CA certificate (PEM) for verifying client certificates, which the access list maps to users
     #[arg(long, value_name = "FILE", env = "SKEIN_HTTP_TLS_CLIENT_CA")]
     pub http_tls_client_ca: Option<PathBuf>,
-    /// Address at which clients and other peers reach the row port [default: http-addr, with this
-    /// machine's name for ":port"]
-    #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_HTTP_ADDR")]
+    /// Address of the data port advertised to clients and peers [default: --http-addr, using this
+    /// machine's host name for ":port"]
+    #[arg(long = "advertise-http-addr", alias = "share-http-addr", value_name = "ADDR",
+        env = renamed_variable("SKEIN_ADVERTISE_HTTP_ADDR", "SKEIN_SHARE_HTTP_ADDR"))]
     pub share_http_addr: Option<String>,
-    /// Address at which browsers reach the console on the admin port [default: the name in
-    /// share-http-addr]
-    #[arg(long, value_name = "ADDR", env = "SKEIN_SHARE_ADMIN_ADDR")]
+    /// Address that browsers use to reach the console on the admin port [default: the host name in
+    /// --advertise-http-addr]
+    #[arg(long = "advertise-admin-addr", alias = "share-admin-addr", value_name = "ADDR",
+        env = renamed_variable("SKEIN_ADVERTISE_ADMIN_ADDR", "SKEIN_SHARE_ADMIN_ADDR"))]
     pub share_admin_addr: Option<String>,
     /// How long a request waits for a quorum before it fails with 504; at most 10m [default: 5s]
-    #[arg(long, value_name = "TIME", env = "SKEIN_REQUEST_TIMEOUT")]
+    #[arg(long, value_name = "DURATION", env = "SKEIN_REQUEST_TIMEOUT")]
     pub request_timeout: Option<Span>,
     /// Confirm leadership with a majority on each read. Needed on virtual machines that may be
     /// paused and resumed; costs one round trip between peers
     #[arg(long, value_name = "BOOL", env = "SKEIN_CONFIRM_READS", value_parser = clap::builder::FalseyValueParser::new(),
-        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub confirm_reads: Option<bool>,
     /// Lead only the cohorts that no other peer can lead; for peers that are far from the clients
     #[arg(long, value_name = "BOOL", env = "SKEIN_LEAD_LAST", value_parser = clap::builder::FalseyValueParser::new(),
-        num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true)]
     pub lead_last: Option<bool>,
-    /// Back the cell up all the time, to a directory or to s3://BUCKET/PREFIX
+    /// Back up the cell continuously to a directory or to s3://BUCKET/PREFIX
     #[arg(long, value_name = "TARGET", env = "SKEIN_BACKUP_TO")]
     pub backup_to: Option<String>,
-    /// Encrypt these backups with the key in FILE, from `skein backup key`
+    /// Encrypt backups with the key in FILE, created by `skein backup key`
     #[arg(long, value_name = "FILE", env = "SKEIN_BACKUP_KEY_FILE")]
     pub backup_key_file: Option<PathBuf>,
-    /// Directory with CELL.token and CELL.pem for each other cell of a group [default: DIR/groups]
+    /// Directory containing CELL.token and CELL.pem for every other cell in a replication group
+    /// [default: DIR/groups]
     #[arg(long, value_name = "DIR", env = "SKEIN_GROUP_CREDENTIALS")]
     pub group_credentials: Option<PathBuf>,
     /// Log requests that take longer than this, at level info [default: 1s]
-    #[arg(long, value_name = "TIME", env = "SKEIN_SLOW_REQUEST")]
+    #[arg(long, value_name = "DURATION", env = "SKEIN_SLOW_REQUEST")]
     pub slow_request: Option<Span>,
-    /// Memory budget of the whole process, as a share of RAM or in bytes; at least 128MiB [default:
-    /// 25%]
+    /// Memory budget for the whole process, as a percentage of RAM or in bytes; at least 128MiB
+    /// [default: 25%]
     #[arg(long, value_name = "SIZE", env = "SKEIN_MEMORY")]
     pub memory: Option<Memory>,
-    /// Refuse writes with 507 while the disk has less free space than this [default: 256MiB]
+    /// Reject writes with 507 while the disk has less free space than this [default: 256MiB]
     #[arg(long, value_name = "SIZE", env = "SKEIN_DISK_RESERVE")]
     pub disk_reserve: Option<Bytes>,
-    /// Size of one file of the durable log. A transaction can take three quarters of it at most
-    /// [default: 64MiB]
+    /// Size of a write-ahead log segment. A transaction can occupy at most three quarters of a
+    /// segment [default: 64MiB]
     #[arg(long, value_name = "SIZE", env = "SKEIN_LOG_SEGMENT")]
     pub log_segment: Option<Bytes>,
-    /// Checkpoint the store when the log holds this much, and reuse the log before it [default:
-    /// 96MiB]
+    /// Log size that triggers a checkpoint, after which the log space is reused [default: 96MiB]
     #[arg(long, value_name = "SIZE", env = "SKEIN_CHECKPOINT_EVERY")]
     pub checkpoint_every: Option<Bytes>,
-    /// Speed at which rows are copied to new replicas: adaptive (slows down for writers),
+    /// Speed at which rows are copied to new replicas: adaptive (slows down under write load),
     /// unlimited, or bytes per second such as 50MB [default: adaptive]
     #[arg(long, value_name = "RATE", env = "SKEIN_COPY_RATE")]
     pub copy_rate: Option<CopyRate>,
     /// Format of log lines [default: text]
     #[arg(long, value_name = "FORMAT", env = "SKEIN_LOG_FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// Which log lines to write: error, warn, info, debug, trace, or a level per module such as
+    /// Log level: error, warn, info, debug, trace, or a level per module such as
     /// info,skein_server=debug [default: info]
     #[arg(long, value_name = "LEVEL", env = "SKEIN_LOG_LEVEL")]
     pub log_level: Option<String>,
@@ -215,10 +231,15 @@ pub struct Settings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people
+    /// Human-readable text
     Text,
     /// One JSON object per line
     Json,
+}
+
+/// Selects the name of a renamed environment variable: `old` if only that is set, otherwise `new`.
+fn renamed_variable(new: &'static str, old: &'static str) -> &'static str {
+    if std::env::var_os(new).is_none() && std::env::var_os(old).is_some() { old } else { new }
 }
 
 fn parse_load(text: &str) -> Result<Load, String> {
@@ -247,7 +268,7 @@ mod tests {
     }
 }
 
-/// Where a server looks for peers that it was not told of.
+/// Where a server discovers peers automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Find {

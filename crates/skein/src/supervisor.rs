@@ -54,7 +54,7 @@ pub fn die_with(parent: i32) -> Result<(), CliError> {
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|e| cannot().because(e))?;
     match getppid() == Pid::from_raw(parent.max(0)) {
         true => Ok(()),
-        false => Err(cannot().because("that process has ended, or did not start this one")),
+        false => Err(cannot().because("that process has exited, or is not the parent of this process")),
     }
 }
 
@@ -74,7 +74,7 @@ impl ReadyFile {
             || CliError::new(Exit::Failed, format!("cannot write the ready file {}", path.display()));
         if std::fs::metadata(&path).is_ok_and(|old| !old.is_file()) {
             return Err(failed()
-                .because("it exists and is not a regular file")
+                .because("the path exists and is not a regular file")
                 .next("choose a file that Skein may overwrite, and delete when it stops"));
         }
         let text = serde_json::json!({

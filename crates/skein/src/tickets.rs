@@ -27,7 +27,6 @@ const ADMIN_FILE: &str = "admin.env";
 const NAME_BYTES_MAX: usize = 200;
 const PEER_PORT: u16 = 6278;
 const HTTP_PORT: u16 = 7070;
-const ADMIN_PORT: u16 = 9990;
 
 /// A cell, as its tickets describe it.
 #[derive(Clone, Serialize, Deserialize)]
@@ -55,20 +54,23 @@ pub struct Ticket {
 /// Runs `skein tickets`.
 pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     let dir = &args.dir;
-    let what = format!("cannot make tickets in {}", dir.display());
+    let what = format!("cannot create tickets in {}", dir.display());
     let failed =
         |error: &(dyn std::error::Error + 'static)| CliError::new(Exit::Failed, &what).because_of(error);
     let wrong = |why: String| CliError::new(Exit::Config, &what).because(why);
     let hosts = args.hosts.iter().map(|text| parse_host(text)).collect::<Result<Vec<_>, _>>();
-    let hosts = hosts.map_err(|why| wrong(why).next("write, for example, db1.example or 10.0.0.1"))?;
+    let hosts = hosts.map_err(|why| wrong(why).next("specify a host such as db1.example or 10.0.0.1"))?;
     for (at, (name, _)) in hosts.iter().enumerate() {
         if hosts[..at].iter().any(|(other, _)| other == name) {
-            return Err(wrong(format!("{name} is named twice")).next("name each host once"));
+            return Err(wrong(format!("{name} is listed twice")).next("list each host only once"));
         }
         let path = dir.join(format!("{name}.ticket"));
         if path.exists() && !args.new_id {
-            return Err(wrong(format!("{} already exists, and a ticket is for one host", path.display()))
-                .next("omit this host or, to make a new ticket for it, remove the file first"));
+            return Err(wrong(format!(
+                "{} already exists, and each ticket can be used by only one host",
+                path.display()
+            ))
+            .next("omit this host or, to create a new ticket for it, remove the file first"));
         }
     }
     let is_new = !dir.join(CELL_FILE).exists();
@@ -129,8 +131,8 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     let shown = dir.display();
     let first = &hosts[0].0;
     output::out(format_args!(
-        "made {}{} in {shown}\nnext:  copy each ticket to its host, and keep ca.key here\n       \
-         on each host:  skein serve --join {first}.ticket /var/lib/skein{}",
+        "created {}{} in {shown}\nnext:  copy each ticket to its host, and keep ca.key here\n       on \
+         each host:  skein serve --join {first}.ticket /var/lib/skein{}",
         output::count(tickets.len(), "ticket"),
         if is_new { ", admin.env, ca.pem and ca.key" } else { "" },
         match is_new {
@@ -146,7 +148,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
 fn admin_env(host: &str, ca: &Path, token: &AccessToken) -> String {
     format!(
         "# For the shell of the cell's first administrator. Keep it secret.\nexport SKEIN_URL=https://{host}:{HTTP_PORT}\n\
-         export SKEIN_ADMIN_URL=https://{host}:{ADMIN_PORT}\nexport SKEIN_CA='{}'\nexport SKEIN_TOKEN={}\n",
+         export SKEIN_CA='{}'\nexport SKEIN_TOKEN={}\n",
         ca.display().to_string().replace('\'', "'\\''"),
         token.reveal()
     )
@@ -170,7 +172,10 @@ fn read_cell(what: &str, dir: &Path) -> Result<(CellPlan, Pem, Option<AccessToke
             CliError::new(Exit::Config, what)
                 .because(format!("cannot read {}", path.display()))
                 .because_of(&error)
-                .next("further tickets need the directory with the first ones, with ca.pem and ca.key")
+                .next(
+                    "to create additional tickets, use the original ticket directory, which contains \
+                    ca.pem and ca.key",
+                )
         })
     };
     let (certificate, key) = cert::files(dir, cert::CA);
@@ -211,7 +216,7 @@ impl Ticket {
     /// Reads a ticket from a file, or from standard input for `-`.
     pub fn read(path: &Path) -> Result<Ticket, CliError> {
         let wrong = || {
-            let next = "use a file that skein tickets made for this host, whole and unchanged";
+            let next = "use a complete, unmodified file that skein tickets created for this host";
             CliError::new(Exit::Config, format!("cannot use the ticket {}", path.display())).next(next)
         };
         let mut text = String::new();
@@ -228,15 +233,15 @@ impl Ticket {
         let ids = (self.host.parse().ok(), self.cell.parse().ok());
         let (Some(host), Some(cell)) = ids else {
             return Err(CliError::new(Exit::Config, "cannot use the ticket")
-                .because("its IDs are damaged")
-                .next("use a file that skein tickets made, whole and unchanged"));
+                .because("the IDs in the ticket are damaged")
+                .next("use a complete, unmodified file that skein tickets created"));
         };
         Ok((host, cell))
     }
 
     /// Writes the ticket's contents to the server's directory, unless the host has already joined.
     pub fn keep(&self, data_dir: &Path) -> Result<(), CliError> {
-        let what = "cannot keep what the ticket brings";
+        let what = "cannot save the contents of the ticket";
         let failed =
             |error: &(dyn std::error::Error + 'static)| CliError::new(Exit::Failed, what).because_of(error);
         let dir = data_dir.join(TLS_DIR);

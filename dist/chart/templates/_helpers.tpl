@@ -5,15 +5,15 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: peer
 {{- end }}
 
-{{/* What follows the name of a pod in its ticket and its certificate. */}}
+{{/* The domain suffix of a pod's name in its ticket and its certificate. */}}
 {{- define "skein.domain" -}}
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{/* This and the next meet the Pod Security Standard "restricted". */}}
+{{/* The next two templates meet the Pod Security Standard "restricted". */}}
 {{- define "skein.pod" -}}
 automountServiceAccountToken: false
-# The variables for a service named skein would look like settings.
+# The environment variables for a service named skein would be mistaken for settings.
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}

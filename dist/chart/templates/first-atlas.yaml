@@ -29,7 +29,7 @@ spec:
               # The volumes of an earlier installation have an atlas already.
               case $status in
                 *'"cohorts":[{'*) echo "the cell has an atlas" ;;
-                # A peer may still report a name that had no address a moment ago.
+                # A peer may still report a recent DNS lookup failure.
                 *) until skein atlas apply --spread all --yes; do sleep 2; done ;;
               esac
           resources:

@@ -40,7 +40,7 @@ spec:
       labels: {{- include "skein.peers" . | nindent 8 }}
     spec:
       {{- include "skein.pod" . | nindent 6 }}
-      # On SIGTERM a peer drains: it hands over its leaderships and answers the requests under way.
+      # On SIGTERM a peer drains: it transfers leadership and completes requests in progress.
       terminationGracePeriodSeconds: 90
       {{- if .Values.onePeerPerNode }}
       affinity:
@@ -59,8 +59,8 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
-            # Just after a restart, the pod's name may still resolve to its last address.
-            - { name: SKEIN_SHARE_PEER_ADDR, value: "$(POD_IP):6278" }
+            # Just after a restart, the pod's name may still resolve to its previous address.
+            - { name: SKEIN_ADVERTISE_PEER_ADDR, value: "$(POD_IP):6278" }
             - { name: SKEIN_DIR, value: /var/lib/skein/data }
             - { name: SKEIN_BEHIND_PROXY, value: "false" }
             - { name: SKEIN_MEMORY, value: {{ quote .Values.memory }} }

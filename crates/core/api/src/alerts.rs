@@ -17,7 +17,7 @@ pub enum AlertKind {
     HostMissing,
     /// An address given to `--hail` does not respond.
     HailUnanswered,
-    /// This peer's own address, given to `--share-peer-addr`, cannot be looked up.
+    /// This peer's own address, given to `--advertise-peer-addr`, cannot be looked up.
     AddressUnresolved,
     /// A replica on this peer has stopped or failed to open.
     ReplicaFailed,

@@ -16,6 +16,8 @@ pub mod leaders;
 pub mod load;
 pub mod metrics;
 pub mod operating;
+pub mod peer_names;
+pub mod ports;
 pub mod recovery;
 pub mod status;
 pub mod tables;

@@ -58,11 +58,14 @@ impl RecoveryPlan {
         let has_no_copy = |it: &&GroupRecovery| it.action == RecoveryAction::NoCopy;
         let (without_copy, all) = (self.groups.iter().filter(has_no_copy), self.groups.len());
         if self.groups.iter().any(|it| it.action == RecoveryAction::Undecided) {
-            Some("replicas have conflicting writes; name the hosts whose data to keep with --keep")
+            Some(
+                "replicas have conflicting writes; use --keep to specify the hosts whose data should \
+                 be kept",
+            )
         } else if self.groups.iter().any(|it| it.action == RecoveryAction::Replaced) {
             Some(
-                "a resharding has replaced a cohort with conflicting writes, so they cannot be kept; copy \
-                 the directory that has them, and name another host with --keep",
+                "the conflicting writes cannot be kept, because resharding has replaced their cohort; \
+                 copy the directory that contains them, and specify another host with --keep",
             )
         } else if without_copy.clone().any(|it| it.group == RaftGroupId::CATALOG) {
             Some("no reachable peer has a readable catalog; start a peer that has one, or restore a backup")

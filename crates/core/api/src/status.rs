@@ -83,6 +83,8 @@ impl Health {
 pub struct PeerStatus {
     /// The peer.
     pub host: HostId,
+    /// The peer's last known display name, if it has one. Names are not necessarily unique.
+    pub name: Option<String>,
     /// The data directory ID registered in the catalog; `None` until the peer joins.
     pub store: Option<StoreId>,
     /// Whether this is the reporting peer.
@@ -322,8 +324,9 @@ pub struct PeerReclaim {
 impl PeerReclaim {
     /// The report for a peer that did not respond.
     pub fn silent(why: impl std::fmt::Display) -> PeerReclaim {
-        let trouble =
-            format!("it does not respond, and will free the space by itself when it is back ({why})");
+        let trouble = format!(
+            "the peer is not responding, and will free the space automatically when it is back ({why})"
+        );
         PeerReclaim { trouble: Some(trouble), ..PeerReclaim::default() }
     }
 }

@@ -309,7 +309,7 @@ impl std::fmt::Display for Subject {
 #[non_exhaustive]
 pub enum Refusal {
     /// The expected version is not the current version.
-    #[error("{subject} is at version {current}, not {expected}; read it again, then repeat the change")]
+    #[error("{subject} is at version {current}, not {expected}; read it again, then retry the change")]
     Stale {
         /// The subject.
         subject: Subject,
@@ -319,7 +319,7 @@ pub enum Refusal {
         expected: u64,
     },
     /// The key exists, but the command requires it to be absent.
-    #[error("key {key:?} exists already, at version {version}")]
+    #[error("key {key:?} already exists, at version {version}")]
     Exists {
         /// The key.
         key: String,
@@ -336,7 +336,7 @@ pub enum Refusal {
     #[error("this cell has no atlas yet: PUT /atlas, or start one peer with --solo")]
     NotBootstrapped,
     /// The cell has already been bootstrapped.
-    #[error("the cell exists already, with bootstrap ID {bootstrap_id}")]
+    #[error("the cell already exists, with bootstrap ID {bootstrap_id}")]
     AlreadyBootstrapped {
         /// The existing bootstrap ID.
         bootstrap_id: BootstrapId,
@@ -349,7 +349,8 @@ pub enum Refusal {
     },
     /// The atlas names hosts that never joined the cell.
     #[error(
-        "the cell does not know {}; start each with --hail and the address of a peer of this cell, then repeat the change",
+        "the cell does not know {}; start each missing host with --hail set to the address of a peer in \
+         this cell, then retry the change",
         list(hosts)
     )]
     UnknownHosts {
@@ -358,7 +359,8 @@ pub enum Refusal {
     },
     /// [`Command::PutAtlas`] would change the number of cohorts.
     #[error(
-        "the atlas has {current} cohorts and {submitted} were submitted; this peer runs an older release, which cannot change the number: send the request to another peer"
+        "the atlas has {current} cohorts, but {submitted} were submitted; this peer runs an older \
+         release that cannot change the number of cohorts, so send the request to another peer"
     )]
     CohortCount {
         /// The current number of cohorts.
@@ -386,7 +388,8 @@ pub enum Refusal {
     },
     /// Another host has the same directory.
     #[error(
-        "store {store} belongs to host {host} already: a directory cannot be copied to make another peer; run `skein init` in a fresh one"
+        "store {store} already belongs to host {host}: a peer cannot be created by copying a data \
+         directory; run `skein init` in an empty directory"
     )]
     StoreTaken {
         /// The directory.
@@ -405,43 +408,46 @@ pub enum Refusal {
         cohort: usize,
     },
     /// No step starts from the current state of its cohort.
-    #[error("the cohorts have changed since; read the atlas again")]
+    #[error("the cohorts have changed in the meantime; read the atlas again")]
     NothingToAdvance,
     /// The key is empty or too long.
-    #[error("a key has 1 to {KEY_BYTES_MAX} bytes of UTF-8; this one has {bytes}")]
+    #[error("a key must be 1 to {KEY_BYTES_MAX} bytes of UTF-8, but got {bytes} bytes")]
     KeyLength {
         /// The key length.
         bytes: usize,
     },
     /// The value is too long.
     #[error(
-        "a value of the catalog has at most {VALUE_BYTES_MAX} bytes; this one has {bytes}; larger ones belong in a table"
+        "a catalog value must be at most {VALUE_BYTES_MAX} bytes, but got {bytes}; store larger values \
+         in a table"
     )]
     ValueTooLong {
         /// The value size.
         bytes: usize,
     },
     /// The media type is too long.
-    #[error("a media type has at most {CONTENT_TYPE_BYTES_MAX} bytes; this one has {bytes}")]
+    #[error("a media type must be at most {CONTENT_TYPE_BYTES_MAX} bytes, but got {bytes}")]
     ContentTypeTooLong {
         /// The length of the media type.
         bytes: usize,
     },
     /// The user key-value store is full.
     #[error(
-        "the catalog's keys and values would take {bytes} bytes, and at most {KEYS_BYTES_MAX} are allowed; delete some, or use a table"
+        "the catalog's keys and values would total {bytes} bytes, exceeding the limit of \
+         {KEYS_BYTES_MAX}; delete some keys, or use a table"
     )]
     Full {
         /// The size that the store would have.
         bytes: usize,
     },
     /// The user key-value store has too many keys.
-    #[error("the catalog has {KEYS_MAX} keys, and that is the most it holds; delete some, or use a table")]
+    #[error("the catalog has reached its limit of {KEYS_MAX} keys; delete some keys, or use a table")]
     TooManyKeys,
     /// The request is too old for the catalog to determine whether it was already applied. *This*
     /// attempt had no effect.
     #[error(
-        "the request was first sent when entry {after} was the last known, and requests are remembered since entry {since}"
+        "the request is too old to deduplicate: it was first sent at log entry {after}, but only \
+         requests after entry {since} are tracked"
     )]
     TooOld {
         /// The index in the request.
@@ -450,13 +456,13 @@ pub enum Refusal {
         since: u64,
     },
     /// The request was rejected earlier, and the rejection is permanent.
-    #[error("this request was refused before")]
+    #[error("this request was already rejected")]
     Withdrawn,
     /// The change to users or tokens is invalid.
     #[error(transparent)]
     Access(#[from] AccessRefusal),
     /// The request is too long.
-    #[error("the change takes {bytes} bytes, and at most {REQUEST_BYTES_MAX} are allowed")]
+    #[error("the change is {bytes} bytes, exceeding the limit of {REQUEST_BYTES_MAX}")]
     TooLarge {
         /// The request size.
         bytes: usize,
@@ -504,9 +510,9 @@ pub enum Refusal {
 /// The error message for a host whose certificate is barred.
 pub(crate) fn barred(host: HostId) -> String {
     format!(
-        "the certificate of host {host} is barred, because the host was forgotten or excluded: make a new one with \
-         `skein tickets` or `skein cert`, and start the host with an empty directory; if it was revoked, it also \
-         needs a new ID (`skein tickets --new-id`)"
+        "the certificate of host {host} is no longer accepted, because the host was forgotten or \
+         excluded: create a new certificate with `skein tickets` or `skein cert`, and start the host \
+         with an empty directory; a revoked host also needs a new ID (`skein tickets --new-id`)"
     )
 }
 
@@ -520,14 +526,15 @@ fn list(hosts: &BTreeSet<HostId>) -> String {
 pub enum RequestFault {
     /// The request was encoded by a different release.
     #[error(
-        "the catalog's log holds an entry of version {found}, and this release reads version {REQUEST_VERSION} only; start the release that wrote it"
+        "the catalog log contains an entry with format version {found}, but this release supports only \
+         version {REQUEST_VERSION}; start the release that wrote it"
     )]
     OtherVersion {
         /// The format version found.
         found: u8,
     },
     /// The request cannot be decoded.
-    #[error("an entry of the catalog's log is malformed: {0}")]
+    #[error("malformed catalog log entry: {0}")]
     Malformed(String),
 }
 
@@ -568,7 +575,7 @@ impl Request {
             None => Err(RequestFault::Malformed("it is empty".into())),
             Some((&REQUEST_VERSION, body)) => match postcard::take_from_bytes(body) {
                 Ok((request, [])) => Ok(request),
-                Ok((_, rest)) => Err(RequestFault::Malformed(format!("{} bytes follow it", rest.len()))),
+                Ok((_, rest)) => Err(RequestFault::Malformed(format!("{} trailing bytes", rest.len()))),
                 Err(error) => Err(RequestFault::Malformed(error.to_string())),
             },
             Some((&found, _)) => Err(RequestFault::OtherVersion { found }),

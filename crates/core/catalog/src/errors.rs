@@ -29,7 +29,7 @@ pub enum CatalogError {
     },
     /// The cell is not bootstrapped yet, and the host responsible cannot bootstrap it. Nothing
     /// changed.
-    #[error("only {host}, the first host of cohort 0, can create the cell, and it {why}")]
+    #[error("only {host}, the first host of cohort 0, can create the cell, but that host {why}")]
     NoFounder {
         /// The host.
         host: HostId,
@@ -38,7 +38,7 @@ pub enum CatalogError {
     },
     /// A cell with this ID exists, or may exist, and this peer does not belong to it, so the peer
     /// does not bootstrap one. Nothing changed.
-    #[error("this peer does not create a cell, because a cell with the same ID may exist: {why}")]
+    #[error("this peer will not create a cell, because a cell with the same ID may exist: {why}")]
     NotAdmitted {
         /// The evidence.
         why: String,

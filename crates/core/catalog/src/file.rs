@@ -96,8 +96,8 @@ fn decode<T: for<'a> Deserialize<'a>>(body: &[u8], file: &str) -> Result<T, File
     let damaged = |detail: String| FileError::Damaged { file: file.to_owned(), detail };
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(damaged(format!("{} bytes follow its content", rest.len()))),
-        Err(error) => Err(damaged(format!("its content: {error}"))),
+        Ok((_, rest)) => Err(damaged(format!("{} trailing bytes after the content", rest.len()))),
+        Err(error) => Err(damaged(format!("invalid content: {error}"))),
     }
 }
 

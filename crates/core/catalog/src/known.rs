@@ -64,7 +64,7 @@ impl Known {
             (Some(ours), Some(theirs)) if ours != theirs => {
                 let conflict = TwoBootstraps { ours, theirs };
                 if self.conflict.send_if_modified(|known| known.replace(conflict) != Some(conflict)) {
-                    tracing::error!(%conflict, "two cells with one ID");
+                    tracing::error!(%conflict, "two cells have the same ID");
                 }
                 Err(conflict)
             }

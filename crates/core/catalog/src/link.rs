@@ -37,7 +37,7 @@ pub enum LinkError {
     #[error("cannot be reached: {0}")]
     NotSent(String),
     /// The host may have received the request, and may yet carry it out.
-    #[error("did not answer: {0}")]
+    #[error("did not respond: {0}")]
     NoAnswer(String),
 }
 
@@ -179,7 +179,7 @@ pub(crate) enum CatalogReply {
 
 /// The bytes are not a valid message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a catalog message is invalid: {0}")]
+#[error("invalid catalog message: {0}")]
 pub(crate) struct Malformed(String);
 
 /// Encodes a [`CatalogCall`] or a [`CatalogReply`].
@@ -191,15 +191,17 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
 /// Decodes the output of [`encode`]. Returns an error for malformed input.
 pub(crate) fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Result<T, Malformed> {
     if MESSAGE_BYTES_MAX < bytes.len() {
-        return Err(Malformed(format!("it has {} bytes", bytes.len())));
+        return Err(Malformed(format!("its length is {} bytes", bytes.len())));
     }
     match bytes.split_first() {
         Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
             Ok((message, [])) => Ok(message),
-            Ok((_, rest)) => Err(Malformed(format!("{} bytes follow it", rest.len()))),
+            Ok((_, rest)) => Err(Malformed(format!("{} trailing bytes", rest.len()))),
             Err(error) => Err(Malformed(error.to_string())),
         },
-        Some((version, _)) => Err(Malformed(format!("version {version}; this release speaks {VERSION}"))),
+        Some((version, _)) => {
+            Err(Malformed(format!("version {version}; this release supports version {VERSION}")))
+        }
         None => Err(Malformed("it is empty".into())),
     }
 }

@@ -190,9 +190,9 @@ impl Machine for CatalogMachine {
 
     async fn promote(&self, staged: CatalogStaging, place: Bytes) -> Result<(), MachineError> {
         let mut saved: Saved = postcard::from_bytes(&staged.bytes)
-            .map_err(|error| MachineError::Refused(format!("a snapshot of the catalog: {error}")))?;
+            .map_err(|error| MachineError::Refused(format!("catalog snapshot: {error}")))?;
         let sound = saved.content.state.check();
-        sound.map_err(|fault| MachineError::Refused(format!("a snapshot of the catalog: {fault}")))?;
+        sound.map_err(|fault| MachineError::Refused(format!("catalog snapshot: {fault}")))?;
         saved.place = Some(place);
         self.replace(saved).await
     }
@@ -218,7 +218,7 @@ impl View for CatalogView {
             [] => 0,
             from => match <[u8; 8]>::try_from(from).map(u64::from_le_bytes).map(usize::try_from) {
                 Ok(Ok(at)) if at <= self.bytes.len() => at,
-                _ => return Err(MachineError::Refused("no such place in a snapshot of the catalog".into())),
+                _ => return Err(MachineError::Refused("invalid position in the catalog snapshot".into())),
             },
         };
         if at == self.bytes.len() {
@@ -239,8 +239,7 @@ impl Staging for CatalogStaging {
     async fn write(&mut self, chunk: Bytes) -> Result<(), MachineError> {
         let bytes = self.bytes.len() as u64 + chunk.len() as u64;
         if FILE_BYTES_MAX < bytes {
-            let text =
-                format!("a snapshot of the catalog has more than {bytes} bytes, which is over the limit");
+            let text = format!("the catalog snapshot is too large: more than {bytes} bytes");
             return Err(MachineError::Refused(text));
         }
         self.bytes.extend_from_slice(&chunk);

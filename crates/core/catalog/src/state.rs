@@ -312,21 +312,21 @@ impl CatalogState {
             return Err(StateFault("there is an atlas but no bootstrap ID"));
         }
         if !self.atlas.cohorts.len().is_power_of_two() || self.atlas.cohorts.len() != self.cohorts.len() {
-            return Err(StateFault("the number of cohorts"));
+            return Err(StateFault("invalid number of cohorts"));
         }
         if self.atlas.cohorts.iter().any(|cohort| cohort.check().is_err()) {
-            return Err(StateFault("a cohort of the atlas"));
+            return Err(StateFault("invalid cohort in the atlas"));
         }
         let groups: BTreeSet<RaftGroupId> = self.cohorts.iter().map(|cohort| cohort.group).collect();
         let in_range = |group: &RaftGroupId| RaftGroupId::FIRST <= *group && *group < self.next_group;
         if groups.len() != self.cohorts.len() || !groups.iter().all(in_range) {
-            return Err(StateFault("the groups of the cohorts"));
+            return Err(StateFault("invalid Raft group IDs for the cohorts"));
         }
         if self.cohorts.iter().any(|cohort| self.version < cohort.since || cohort.founders.is_empty()) {
-            return Err(StateFault("the facts of a cohort"));
+            return Err(StateFault("invalid cohort metadata"));
         }
         if self.version < self.division {
-            return Err(StateFault("the division of the rows"));
+            return Err(StateFault("invalid partitioning of the rows"));
         }
         let settled = self.atlas.cohorts.iter().map(Cohort::is_settled);
         if settled.zip(&self.cohorts).any(|(settled, facts)| settled && !facts.lingering_voters.is_empty()) {
@@ -372,7 +372,7 @@ pub fn wanted(cohort: &Cohort) -> &BTreeSet<HostId> {
 
 /// A catalog read from disk or received from another peer is inconsistent, and was ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the catalog contradicts itself: {0}")]
+#[error("the catalog is inconsistent: {0}")]
 pub struct StateFault(pub &'static str);
 
 /// The serialised form, with full copies of the data that is shared or parsed in memory.

@@ -188,18 +188,16 @@ pub fn describe_wait(step: &Reconcile) -> Option<String> {
     match step {
         Reconcile::Done => None,
         Reconcile::Added(replicas) => {
-            Some(format!("{} to begin", names(replicas.iter().map(|it| it.host).collect())))
+            Some(format!("{} to start replicating", names(replicas.iter().map(|it| it.host).collect())))
         }
         Reconcile::CatchingUp(members) => {
             Some(format!("{} to catch up", names(members.iter().map(|it| it.replica.host).collect())))
         }
-        Reconcile::Changing { silent } if silent.is_empty() => {
-            Some("a change of voters to be committed".into())
-        }
+        Reconcile::Changing { silent } if silent.is_empty() => Some("a membership change to commit".into()),
         Reconcile::Changing { silent } => {
-            Some(format!("an answer of {}", names(silent.iter().map(|it| it.host).collect())))
+            Some(format!("a response from {}", names(silent.iter().map(|it| it.host).collect())))
         }
-        Reconcile::HandedOver(to) => Some(format!("{} to continue it", to.host)),
+        Reconcile::HandedOver(to) => Some(format!("{} to continue the change as the new leader", to.host)),
         Reconcile::Waiting(why) => Some(why.clone()),
     }
 }

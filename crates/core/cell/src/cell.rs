@@ -382,7 +382,9 @@ impl Cell {
                     Ok(RowResponse::Written(outcome)) => return self.finish_write(outcome),
                     Ok(other) => return Err(unexpected(&other)),
                     Err(RequestError::Fenced) => {
-                        ambiguous = Some("the group of its table changed while it was sent".to_owned());
+                        ambiguous = Some(
+                            "the table's replication group changed while the write was in flight".to_owned(),
+                        );
                         RequestError::Fenced
                     }
                     Err(error) => error,

@@ -46,7 +46,10 @@ pub enum FileError {
         detail: String,
     },
     /// The file was written by a newer release.
-    #[error("{file} has format {found}; this release reads up to {known}; start the newer release")]
+    #[error(
+        "{file} has format {found}, but this release only supports formats up to {known}; start the newer \
+         release"
+    )]
     Newer {
         /// The affected file.
         file: String,
@@ -114,19 +117,19 @@ impl Kind {
         }
         let end = file.iter().take(HEADER_BYTES_MAX as usize).position(|b| *b == b'\n');
         let Some((end, format)) = end.and_then(|end| Some((end, self.named_format(&file[..end])?))) else {
-            return Err(damaged(format!("its first line names no format of {}", self.name)));
+            return Err(damaged(format!("its first line is not a valid header for {}", self.name)));
         };
         let (line, body) = file.split_at(end + 1);
         // Verify the checksum before trusting the format number, so that a flipped bit is not
         // reported as a newer release.
         if line != self.first_line(format, body).as_bytes() {
-            return Err(damaged("its length or checksum is not what its first line says".to_owned()));
+            return Err(damaged("its length or checksum does not match its first line".to_owned()));
         }
         if self.format < format {
             return Err(FileError::Newer { file: path.to_owned(), found: format, known: self.format });
         }
         if format < self.format {
-            return Err(damaged(format!("format {format} is no longer read")));
+            return Err(damaged(format!("format {format} is no longer supported")));
         }
         Ok(body)
     }

@@ -269,7 +269,7 @@ impl Health {
 
     fn accused(&mut self, by: HostId, item: HealthItem, now: Time) -> Result<(), Refused> {
         if item.host == by {
-            return Err(Refused::Implausible("a peer that accuses itself"));
+            return Err(Refused::Implausible("a peer reported itself as suspect"));
         }
         if item.age > self.config.window {
             return Err(Refused::Stale);
@@ -335,7 +335,7 @@ impl Health {
 
     fn refuted(&mut self, by: HostId, item: HealthItem, now: Time) -> Result<(), Refused> {
         if by != item.host {
-            return Err(Refused::Implausible("a refutation for another"));
+            return Err(Refused::Implausible("a peer sent a refutation on behalf of another peer"));
         }
         let at = self.open(item.host, now)?;
         let case = &mut self.cases[at];

@@ -170,7 +170,7 @@ pub enum Input {
 #[non_exhaustive]
 pub enum Refused {
     /// The bytes are not a valid message in this protocol version.
-    #[error("not a message: {0}")]
+    #[error("invalid message: {0}")]
     Malformed(#[from] DecodeError),
     /// Only neighbours may send this message.
     #[error("{0} is not a neighbour")]
@@ -180,13 +180,13 @@ pub enum Refused {
     #[error("{0}")]
     Implausible(&'static str),
     /// The message is a duplicate, or arrived too late to be useful.
-    #[error("said before")]
+    #[error("duplicate or outdated message")]
     Stale,
     /// The sender exceeded its rate limit.
-    #[error("more than its share")]
+    #[error("the sender exceeded its rate limit")]
     Flood,
     /// The caller's payload is too large. Nothing was sent.
-    #[error("{what} has {bytes} bytes, and at most {max} fit")]
+    #[error("{what} is {bytes} bytes, exceeding the limit of {max}")]
     TooLarge {
         /// A description of the oversized item.
         what: &'static str,
@@ -196,7 +196,7 @@ pub enum Refused {
         max: usize,
     },
     /// A limit on the number of items was reached; nothing was sent.
-    #[error("there are {max} {what} already, and no more fit")]
+    #[error("the limit of {max} {what} has been reached")]
     TooMany {
         /// The kind of item.
         what: &'static str,

@@ -326,7 +326,7 @@ impl GossipNode {
 
     fn receive(&mut self, from: Peer, bytes: Frame, step: &mut Step<'_>) -> Result<(), Refused> {
         if from.id == self.membership.me.id || from.addr == self.membership.me.addr {
-            return Err(Refused::Implausible("it comes from this peer itself"));
+            return Err(Refused::Implausible("the message claims to come from this peer"));
         }
         let (tag, reader) = Reader::new(bytes)?;
         let link = self.membership.heard(from, step.now);

@@ -141,8 +141,7 @@ impl Queries {
     pub fn ask(&mut self, question: &Question, me: Peer) -> Result<Bytes, Refused> {
         let fault = question.filter.fault().or_else(|| question.aggregate.fault());
         let within = self.config.within_min..=self.config.within_max;
-        let fault =
-            fault.or((!within.contains(&question.within)).then_some("the time given is out of range"));
+        let fault = fault.or((!within.contains(&question.within)).then_some("the timeout is out of range"));
         if let Some(fault) = fault {
             self.counters.implausible += 1;
             return Err(Refused::Implausible(fault));
@@ -211,7 +210,7 @@ impl Queries {
         let within = asked.question.within;
         if asked.asker.id != id.origin || id.origin == cx.me.id || within > self.config.within_max {
             self.counters.implausible += 1;
-            return Err(Refused::Implausible("a question that its asker cannot have asked"));
+            return Err(Refused::Implausible("the query cannot have come from its stated origin"));
         }
         let parent = from.and_then(|link| cx.links.get(link)).map(|neighbour| neighbour.peer);
         let up = parent.map_or(Up::Orphan, Up::Parent);
@@ -359,10 +358,10 @@ impl Queries {
         }
         let partial = sound(&body, &run.asked)?;
         if !partial.peers.has(from.id) && !partial.lost.has(from.id) {
-            return Err(Refused::Implausible("a partial answer without its sender"));
+            return Err(Refused::Implausible("the partial result does not include its sender"));
         }
         if !partial.peers.is_disjoint(&run.partial.peers) {
-            return Err(Refused::Implausible("a partial answer that counts others again"));
+            return Err(Refused::Implausible("the partial result counts some peers twice"));
         }
         child.standing = ChildState::Answered;
         self.counters.partials_in += 1;
@@ -391,7 +390,9 @@ impl Queries {
         let at = self.find(id).ok_or(Refused::Stale)?;
         let run = &self.running[at];
         if run.up != Up::Asker {
-            return Err(Refused::Implausible("a stray to a peer that did not ask"));
+            return Err(Refused::Implausible(
+                "a partial result was sent directly to a peer that did not start the query",
+            ));
         }
         let partial = sound(&body, &run.asked)?;
         let own = partial.peers.has(from.id);
@@ -490,7 +491,7 @@ fn sound(body: &Bytes, asked: &Asked) -> Result<Partial, Refused> {
     match partial.tally.fault(&partial.peers, aggregate) {
         Some(fault) => Err(Refused::Implausible(fault)),
         None if partial.peers.has(asked.asker.id) => {
-            Err(Refused::Implausible("a partial answer that counts the asker"))
+            Err(Refused::Implausible("the partial result includes the peer that started the query"))
         }
         None => Ok(partial),
     }

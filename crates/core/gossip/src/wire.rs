@@ -37,10 +37,10 @@ pub enum DecodeError {
     #[error("tag {0:#04x} is unknown")]
     Tag(u8),
     /// Bytes are left over after the message.
-    #[error("{0} bytes follow the message")]
+    #[error("{0} trailing bytes after the message")]
     Trailing(usize),
     /// Longer than [`MESSAGE_BYTES_MAX`].
-    #[error("{0} bytes are more than a message may have")]
+    #[error("a message of {0} bytes exceeds the size limit")]
     TooLong(usize),
 }
 

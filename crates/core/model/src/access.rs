@@ -112,9 +112,9 @@ impl AccessList {
 
 impl fmt::Display for AccessList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, rights) in &self.roles {
+        for (name, granted) in &self.roles {
             write!(f, "role {name} {{ ")?;
-            rights.iter().try_for_each(|right| write!(f, "{right}; "))?;
+            granted.iter().try_for_each(|right| write!(f, "{right}; "))?;
             f.write_str("};\n")?;
         }
         for (name, rules) in &self.users {

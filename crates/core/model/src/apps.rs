@@ -227,15 +227,15 @@ impl AppState {
         let handlers = &version.manifest.handlers;
         for table in handlers.values().flat_map(|it| &it.tables).chain(&version.manifest.table) {
             let found = schema.table(table);
-            let found =
-                found.ok_or_else(|| format!("there is no table {table}; skein table create makes it"))?;
+            let found = found
+                .ok_or_else(|| format!("there is no table {table}; create it with `skein table create`"))?;
             if found.memory.is_some() {
-                return Err(format!("table {table} is kept in memory, so it takes no part in transactions"));
+                return Err(format!("table {table} is kept in memory, so it cannot be used in transactions"));
             }
         }
         let before = self.apps.remove(name);
         if APPS_MAX <= self.apps.len() {
-            return Err(format!("a cell can have {APPS_MAX} apps at most; remove one first"));
+            return Err(format!("a cell can have at most {APPS_MAX} apps; remove one first"));
         }
         let before = before.as_deref();
         let earlier: Vec<_> = before.into_iter().flat_map(App::versions).cloned().collect();
@@ -256,7 +256,7 @@ impl AppState {
         }
         if QUEUES_MAX < queues.len() {
             return Err(format!(
-                "the handlers of {name} have had more than {QUEUES_MAX} names; remove the app first"
+                "app {name} has used more than {QUEUES_MAX} different handler names; remove the app first"
             ));
         }
         let app = App {

@@ -95,7 +95,7 @@ pub enum CohortFault {
     #[error("An empty cohort should not have hosts, origin or target")]
     NotEmpty,
     /// The cohort is empty, so no peer would store its rows.
-    #[error("A submitted cohort cannot be empty; name the hosts that shall hold its rows.")]
+    #[error("A submitted cohort cannot be empty; list the hosts that should store its rows.")]
     Empty,
 }
 
@@ -141,11 +141,11 @@ impl Cohort {
         matches!(self, Cohort::Settled { .. })
     }
 
-    /// Whether the peers in `answered` form a quorum: a majority of the hosts or, while the cohort
+    /// Whether the peers in `responded` form a quorum: a majority of the hosts or, while the cohort
     /// is issuing or moving, a majority of the origin and a majority of the target. Peers outside
     /// the cohort do not count.
-    pub fn has_quorum(&self, answered: &BTreeSet<HostId>) -> bool {
-        is_majority(self.origin(), answered) && is_majority(self.target(), answered)
+    pub fn has_quorum(&self, responded: &BTreeSet<HostId>) -> bool {
+        is_majority(self.origin(), responded) && is_majority(self.target(), responded)
     }
 
     /// Validates a submitted cohort. It must not be empty, its peer counts must be odd, and its
@@ -191,8 +191,8 @@ impl Cohort {
     }
 }
 
-fn is_majority(hosts: &BTreeSet<HostId>, answered: &BTreeSet<HostId>) -> bool {
-    hosts.len() < 2 * hosts.intersection(answered).count()
+fn is_majority(hosts: &BTreeSet<HostId>, responded: &BTreeSet<HostId>) -> bool {
+    hosts.len() < 2 * hosts.intersection(responded).count()
 }
 
 /// The versioned array of cohorts; its length is a power of two. The binary form is for peers; the

@@ -42,7 +42,7 @@ impl Cost {
 
 /// A [`Budget`] is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the limit on work or memory is exceeded")]
+#[error("the CPU or memory limit was exceeded")]
 pub struct OverBudget;
 
 /// A running total of costs, with a limit.

@@ -6,7 +6,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// The syntax is invalid.
-    #[error("a duration is a whole number with the unit ms, s, m, h, d or w, as in 500ms or 1h 30m")]
+    #[error("a duration must be an integer with the unit ms, s, m, h, d or w, as in 500ms or 1h 30m")]
     Malformed,
     /// The number of seconds does not fit in 64 bits.
     #[error("the duration is too long")]

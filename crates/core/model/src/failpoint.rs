@@ -9,32 +9,32 @@ named! {
     /// A step at which a task can stop.
     Step {
         /// Some participants have responded, and others have not.
-        PartlyAnswered = "coordinators lost when partly answered",
+        PartlyAnswered = "coordinators lost after only some cohorts had responded",
         /// The transaction has committed, but neither the client nor any participant has been
         /// notified.
-        Committed = "coordinators lost when committed",
+        Committed = "coordinators lost after the commit",
         /// The client has received its response, but no participant has been notified of the
         /// outcome.
-        Answered = "coordinators lost when the client was told",
+        Answered = "coordinators lost after the client was notified",
         /// The anchor has recorded the outcome, but the other participants have not been notified.
-        Recorded = "coordinators lost when the end was recorded",
+        Recorded = "coordinators lost after the outcome was recorded",
         /// All participants have been notified of the outcome, but the anchor is not yet aware of
         /// this.
-        Informed = "coordinators lost when all were told",
+        Informed = "coordinators lost after all cohorts were notified",
         /// A leader has started a voter change.
-        VotersChanging = "leaders lost when voters were changing",
+        VotersChanging = "leaders lost while voters were changing",
         /// The rows to import are frozen at their old cohort, and not yet open at the new one.
-        Frozen = "leaders lost between seal and opening",
+        Frozen = "leaders lost between freezing and opening a slice",
         /// The rows are open at the new cohort, but the catalog has not been updated.
-        Opened = "leaders lost when rows were open",
+        Opened = "leaders lost after a slice was opened",
         /// A replica's rows have been copied to a second drive, and the replica is still running.
-        RowsCopied = "peers lost when rows were copied to another drive",
+        RowsCopied = "peers lost after rows were copied to another drive",
         /// The replica has stopped and the copy is complete. The table still points to the old
         /// drive.
-        LogCopied = "peers lost when a log was copied to another drive",
+        LogCopied = "peers lost after a log was copied to another drive",
         /// The table points to the new drive, but the replica has not been removed from the old
         /// drive.
-        DriveSwitched = "peers lost when a replica had switched drives",
+        DriveSwitched = "peers lost after a replica had switched drives",
     }
 }
 

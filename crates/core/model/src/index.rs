@@ -170,7 +170,7 @@ impl IndexKey {
     }
 
     /// The key length in bytes.
-    #[expect(clippy::len_without_is_empty, reason = "no term is empty")]
+    #[expect(clippy::len_without_is_empty, reason = "an index key is never empty")]
     pub fn len(&self) -> usize {
         self.0.len()
     }

@@ -344,7 +344,7 @@ mod tests {
         assert!(answer.try_grow(20) && !answer.try_grow(1) && budget.try_reserve_for_answer(1).is_none());
         let body = budget.try_reserve(50).unwrap();
         drop(answer);
-        assert!(budget.try_reserve(40).is_some(), "what was given back is there for everybody");
+        assert!(budget.try_reserve(40).is_some(), "released memory can be reserved again");
         drop(body);
         let _bodies = budget.try_reserve(80).unwrap();
         assert!(budget.try_reserve_for_answer(21).is_none());

@@ -13,7 +13,7 @@ pub enum NumberError {
     #[error("the number does not fit in 64 bits")]
     TooLarge,
     /// A timestamp begins like a date, but does not follow RFC 3339.
-    #[error("a date needs a time and a time zone, as in 2026-03-01T12:00:00Z")]
+    #[error("a date must include a time and a time zone, as in 2026-03-01T12:00:00Z")]
     BadDate,
 }
 

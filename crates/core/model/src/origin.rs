@@ -54,7 +54,7 @@ impl fmt::Display for Origin {
 
 /// An error from parsing an [`Origin`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("an origin timestamp is TIME@SITE, as in the header Origin-TxClock")]
+#[error("an origin timestamp must have the form TIME@SITE, as in the Origin-TxClock header")]
 pub struct OriginError;
 
 impl FromStr for Origin {

@@ -59,29 +59,29 @@ pub enum PatchFault {
     #[error("its value is not JSON")]
     NotJson,
     /// Bytes cannot be appended to a JSON value.
-    #[error("its value is JSON, and only other values can be changed as bytes")]
+    #[error("its value is JSON, and byte operations apply only to non-JSON values")]
     IsJson,
     /// The target of the addition is not a 64-bit integer.
-    #[error("it has no whole number of 64 bits there")]
+    #[error("the target of the addition is not a 64-bit integer")]
     NotANumber,
     /// The result is outside the allowed range.
     #[error("the result would be out of bounds")]
     OutOfBounds,
     /// A path does not exist in the value.
-    #[error("it has no such member")]
+    #[error("its value has no such field")]
     NoMember,
     /// A JSON Patch `test` operation failed.
-    #[error("a test of the patch failed")]
+    #[error("a test operation in the patch failed")]
     TestFailed,
     /// The result exceeds the limits on values.
-    #[error("the result would be too long or nest too deeply")]
+    #[error("the result would be too large or too deeply nested")]
     TooLarge,
     /// The [`Budget`] is exhausted. This rejects the whole transaction, even if the operation may
     /// be skipped.
-    #[error("the transaction exceeds its limit on work or memory")]
+    #[error("the transaction exceeds its CPU or memory limit")]
     TooMuchWork,
     /// The result has too many keys for an index.
-    #[error("an indexed member would have more than {} distinct elements", crate::limits::INDEX_KEYS_MAX)]
+    #[error("an indexed field would have more than {} distinct elements", crate::limits::INDEX_KEYS_MAX)]
     TooManyIndexKeys,
     /// The new value violates a unique index. Also applies to whole-value writes.
     #[error("another row has the same value in a unique index")]
@@ -91,7 +91,7 @@ pub enum PatchFault {
     },
     /// The new value is JSON and contains a uniquely indexed field, but has a non-JSON media type
     /// and would bypass the index. Also applies to whole-value writes.
-    #[error("a unique index cannot see JSON that has another media type than application/json")]
+    #[error("a unique index requires JSON values to have the media type application/json")]
     HiddenFromIndex {
         /// The [number](crate::index::Index::number) of the index.
         index: u32,
@@ -226,7 +226,7 @@ pub fn check_json_patch(patch: &str) -> Result<(), String> {
             PatchFault::NoMember
         })
     });
-    checked.map_err(|_| error.unwrap_or_else(|| "a JSON Patch is an array of operations".to_owned()))
+    checked.map_err(|_| error.unwrap_or_else(|| "a JSON Patch must be an array of operations".to_owned()))
 }
 
 /// Whether a merge patch was possibly intended as a JSON Patch or a replacement value. This is the
@@ -440,29 +440,29 @@ impl<'a> Step<'a> {
             }
             Ok(())
         });
-        parsed.map_err(|_| "it is not an object")?;
+        parsed.map_err(|_| "the operation is not an object")?;
         if is_ambiguous {
-            return Err("it repeats op, path, from or value");
+            return Err("the operation repeats `op`, `path`, `from` or `value`");
         }
         let raw = |name: &str| fields[position(name.as_bytes())?];
         let text = |name| raw(name).and_then(|member| serde_json::from_str::<String>(member).ok());
         let pointer = |name| text(name).filter(|text| is_pointer(text)).map(|text| tokens(&text));
-        let path = pointer("path").ok_or("its path is not a JSON Pointer, such as /a/0")?;
+        let path = pointer("path").ok_or("`path` must be a JSON Pointer, such as /a/0")?;
         let value = raw("value").ok_or("it has no value");
-        let from = pointer("from").ok_or("its from is not a JSON Pointer, such as /a/0");
+        let from = pointer("from").ok_or("`from` must be a JSON Pointer, such as /a/0");
         Ok(match text("op").as_deref() {
             Some("add") => Step::Edit(path, Edit::Add(value?.into())),
             Some("replace") => Step::Edit(path, Edit::Replace(value?.into())),
             Some("remove") => Step::Edit(path, Edit::Remove),
             Some("move") => match from? {
                 from if from.len() < path.len() && path.starts_with(&from) => {
-                    return Err("it moves a value into one of its own children");
+                    return Err("a value cannot be moved into one of its own children");
                 }
                 from => Step::Move { from, to: path },
             },
             Some("copy") => Step::Copy { from: from?, to: path },
             Some("test") => Step::Test(path, value?),
-            _ => return Err("its op is none of add, remove, replace, move, copy and test"),
+            _ => return Err("`op` must be add, remove, replace, move, copy or test"),
         })
     }
 }

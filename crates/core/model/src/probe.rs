@@ -6,70 +6,70 @@ named! {
     /// A rare code path.
     Probe {
         /// A follower truncated entries that conflicted with the leader's log.
-        EntriesCut = "a follower gave up entries that its leader does not have",
+        EntriesCut = "a follower truncated entries that its leader does not have",
         /// A replica installed a snapshot that conflicted with its log.
-        CopyOverOther = "a copy took the place of a log that said something else",
+        CopyOverOther = "a snapshot replaced a conflicting log",
         /// A replica that had lost data was rebuilt from scratch.
-        ReplicaRebuilt = "a replica that had lost something was rebuilt",
+        ReplicaRebuilt = "a replica that had lost data was rebuilt",
         /// A replica moved to another drive on the same peer.
         ReplicaRelocated = "a replica moved to another drive",
         /// A replica's log had no room for new entries.
-        LogFull = "a log took nothing of what a replica was to write",
+        LogFull = "a replica's log had no room for new entries",
         /// A leader completed a voter change that removed it from the voters.
-        LeaderWithoutVote = "a leader without a vote handed over",
+        LeaderWithoutVote = "a leader that was no longer a voter transferred leadership",
         /// A leader lost an entry and resumed leadership in the same term.
-        LeadershipResumed = "a leader lost an entry, and led on",
+        LeadershipResumed = "a leader lost an entry and resumed leadership",
         /// A transaction timed out while it waited for locked rows.
         LockedOut = "a transaction waited too long for locked rows",
         /// A write was rejected because earlier writes were waiting for space in the store.
-        StoreFull = "a write was refused as the store had no room",
+        StoreFull = "a write was rejected because the store was full",
         /// A crash during a checkpoint left a store ahead of its recorded position in the log.
         Replayed = "a version was applied a second time",
         /// A read of the latest version used a timestamp just before an undecided write.
-        ReadBefore = "a read went just before an undecided write",
+        ReadBefore = "a read used a timestamp just before an undecided write",
         /// A read of the latest version waited for an undecided write, because a scan may have
         /// returned it.
-        ReadWaited = "a read waited for an undecided write that a scan may have shown",
+        ReadWaited = "a read waited for an undecided write that a scan may have returned",
         /// The change log at an old cohort overflowed while its rows were copied.
-        ChangeLogLost = "an old cohort gave up what it kept for a new one",
+        ChangeLogLost = "an old cohort's change log overflowed",
         /// A new cohort requested the same chunk of rows twice.
         ChunkAgain = "a new cohort asked for a chunk of rows twice",
         /// An attempt to import a slice continued from the progress of an earlier attempt.
-        ImportResumed = "a part was taken on from where another attempt had come to",
+        ImportResumed = "a slice import resumed from an earlier attempt",
         /// A slice was frozen for the cohort that imports it.
-        SliceFrozen = "a part was sealed",
+        SliceFrozen = "a slice was frozen",
         /// A slice was frozen, and could not be opened in time.
-        FreezeUndone = "a seal was to be taken back",
+        FreezeUndone = "a frozen slice could not be opened in time",
         /// A resharding was aborted when a slice was already open at its new cohort.
-        OpenedAfterAll = "a part was open when the change was cancelled",
+        OpenedAfterAll = "a slice was already open when resharding was cancelled",
         /// A transaction's rows moved to other cohorts while it was running.
-        PlannedAnew = "a transaction over cohorts was planned anew",
+        PlannedAnew = "a multi-cohort transaction was replanned",
         /// A transaction was submitted twice, and another coordinator was already running it.
-        Followed = "a coordinator waited for another one of the same transaction",
+        Followed = "a coordinator waited for another coordinator of the same transaction",
         /// A coordinator took over a transaction after its other coordinator gave up.
-        TakenOver = "a coordinator went on for another one of the same transaction",
+        TakenOver = "a coordinator took over a transaction from another coordinator",
         /// Recovery found that an orphaned transaction had committed.
         FoundCommitted = "an orphaned transaction was found to be committed",
         /// Recovery aborted an orphaned transaction.
-        FoundNothing = "an orphaned transaction came to nothing",
+        FoundNothing = "an orphaned transaction was aborted",
         /// Rows were requested from their new cohort before the catalog was updated.
-        AskedAhead = "rows were asked for at their new cohort before the catalog said so",
+        AskedAhead = "rows were requested from their new cohort before the catalog was updated",
         /// A scan chunk came from several cohorts, because a cohort was split during the scan.
-        ScanSplit = "a scan went on over cohorts that had been one",
+        ScanSplit = "a scan continued after its cohort was split",
         /// A scan read from a follower because there was no leader.
-        ScanAlone = "a scan went on at a follower while nobody led",
+        ScanAlone = "a scan continued on a follower while there was no leader",
         /// Two peers tried to bootstrap the cell at the same time.
-        BootstrapsMet = "two peers were about to found the cell",
+        BootstrapsMet = "two peers tried to bootstrap the cell at the same time",
         /// The process that bootstrapped the cell crashed, and the next one resumed.
-        BootstrapResumed = "a founding was gone on with after a crash",
+        BootstrapResumed = "a bootstrap resumed after a crash",
         /// A watcher fell behind the retained changes.
-        WatcherBehind = "a watcher fell behind what is remembered",
+        WatcherBehind = "a watcher fell behind the retained changes",
         /// After a crash, complete records followed the first missing one in the log.
         TornTail = "a torn tail was cut off a log",
         /// A crash interrupted a write to the control file.
         HalfControl = "half of a log's control file was damaged",
         /// A snapshot was postponed because the last one did not fit.
-        CopyPutOff = "a copy was put off for want of room",
+        CopyPutOff = "a snapshot was postponed for lack of space",
     }
 }
 

@@ -32,7 +32,7 @@ impl FromStr for TimeOfDay {
         let seconds = match numbers.as_deref() {
             Some(&[hours @ 0..24, minutes @ 0..60]) => hours * 3600 + minutes * 60,
             Some(&[hours @ 0..24, minutes @ 0..60, seconds @ 0..60]) => hours * 3600 + minutes * 60 + seconds,
-            _ => return Err("the time of day is in UTC, from 00:00 to 23:59".into()),
+            _ => return Err("the time of day must be in UTC, from 00:00 to 23:59".into()),
         };
         Ok(TimeOfDay { seconds })
     }

@@ -124,8 +124,8 @@ pub struct TtlRule {
 
 impl TtlRule {
     /// The accepted forms, for error messages.
-    pub const FORMS: &str = "a positive number of seconds, 30m, 30m idle, 30m if-new, keep, never, or until \
-                             and a timestamp in RFC 3339 or in microseconds";
+    pub const FORMS: &str = "a positive number of seconds, 30m, 30m idle, 30m if-new, keep, never, or until followed by a \
+         timestamp in RFC 3339 format or in microseconds";
 
     /// September 2001. An earlier deadline is probably in seconds or milliseconds, and would delete
     /// the row at once.

@@ -259,7 +259,8 @@ impl Core {
     }
 
     fn diverged(&mut self, index: u64) {
-        let text = format!("entry {index} is committed here, but the leader has a different one");
+        let text =
+            format!("entry {index} is committed on this replica, but the leader has a different entry");
         self.effects.push_back(Effect::Diverged(text));
     }
 

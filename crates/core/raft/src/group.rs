@@ -53,19 +53,20 @@ pub use status::{MemberStatus, RaftGroupStatus};
 #[non_exhaustive]
 pub enum GroupError {
     /// This replica is not the leader, or is transferring leadership. Nothing was done.
-    #[error("this replica does not lead the group{}", match leader { Some(l) => format!("; {} does", l.host), None => String::new() })]
+    #[error("this replica is not the group's leader{}", match leader { Some(l) => format!("; the leader is \
+         {}", l.host), None => String::new() })]
     NotLeader {
         /// The current leader, as far as this replica knows.
         leader: Option<ReplicaAddr>,
     },
     /// Too few replicas responded.
-    #[error("too few replicas of the group respond: {0}")]
+    #[error("too few replicas of the group are responding: {0}")]
     NoQuorum(String),
     /// A membership change is already in progress, or the requested change is not possible.
     #[error("the group cannot change its members or its leader now: {0}")]
     Membership(String),
     /// A message from a peer is invalid or not meant for this replica. Nothing was done.
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Refused(String),
     /// This replica has stopped permanently.
     #[error(transparent)]
@@ -235,7 +236,7 @@ impl<M: Machine> Group<M> {
         let members: BTreeMap<u64, ReplicaAddr> =
             members.iter().map(|replica| (ReplicaId::of_store(replica.store).0, *replica)).collect();
         if !members.contains_key(&self.inner.replica_id.0) {
-            let text = format!("{} is not among the first members", self.inner.me.host);
+            let text = format!("{} is not one of the initial members", self.inner.me.host);
             return Err(GroupError::Membership(text));
         }
         self.check()?;

@@ -13,7 +13,7 @@ use std::future::Future;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MachineError {
     /// There is no space. Nothing was changed, and the group retries the call until there is space.
-    #[error("no room: {0}")]
+    #[error("out of space: {0}")]
     Full(String),
     /// Stored data failed an integrity check. The replica stops.
     #[error("damaged: {0}")]
@@ -26,7 +26,7 @@ pub enum MachineError {
     Closing,
     /// A chunk or a snapshot from another replica is invalid. The group discards it and fetches it
     /// again.
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Refused(String),
 }
 

@@ -28,7 +28,7 @@ pub enum PeerError {
     #[error("did not respond: {0}")]
     NoAnswer(String),
     /// The peer rejected the request: it has no such replica, or is shutting down.
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Refused(String),
 }
 

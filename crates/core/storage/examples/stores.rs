@@ -87,7 +87,7 @@ fn many(dir: &Path, stores: u64) -> Result<(), Box<dyn Error>> {
         std::thread::sleep(Duration::from_secs(1));
         let (before, began) = (ticks()?, Instant::now());
         std::thread::sleep(Duration::from_secs(5));
-        println!("idle for {:.1?}: {} ms of processor time", began.elapsed(), 10 * (ticks()? - before));
+        println!("idle for {:.1?}: {} ms of CPU time", began.elapsed(), 10 * (ticks()? - before));
         if what != "make" {
             let (began, each) = (Instant::now(), 200);
             for round in 0..each {

@@ -87,7 +87,7 @@ pub(crate) fn at_low_priority<T: Send>(urgency: Urgency, work: impl FnOnce() -> 
 ///
 /// The thread may be preempted at any time, so it must not hold a lock that requests wait for,
 /// except very briefly.
-pub(crate) fn throttle(urgency: Urgency) {
+fn throttle(urgency: Urgency) {
     /// The lowest possible priority.
     const LOWEST: i32 = 19;
     let more = match urgency {

@@ -461,7 +461,7 @@ fn check_blob(blob: &Bytes) -> Result<(), LogError> {
 }
 
 /// Space in the log that is unavailable to other reservations; see [`GroupLog::hold`].
-#[must_use = "dropping it gives the room back"]
+#[must_use = "dropping the reservation releases its space"]
 pub struct Reservation {
     shared: Arc<Shared>,
     bytes: u64,

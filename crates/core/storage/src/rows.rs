@@ -58,7 +58,7 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
 #[non_exhaustive]
 pub enum RowsError {
     /// The requested timestamp is outside the retention window. Read at `oldest` or later.
-    #[error("the history of table {table} begins at {oldest}, after the requested time {asked}")]
+    #[error("the history of table {table} begins at {oldest}, after the requested timestamp {asked}")]
     Gone {
         /// The table.
         table: TableId,
@@ -68,7 +68,7 @@ pub enum RowsError {
         oldest: TxClock,
     },
     /// The table has been dropped.
-    #[error("table {table} is dropped")]
+    #[error("table {table} has been dropped")]
     Dropped {
         /// The table.
         table: TableId,

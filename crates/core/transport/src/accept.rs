@@ -62,7 +62,7 @@ pub(crate) async fn listen(
         let ((sender, evicted), max) = (oneshot::channel(), board.options.limits.half_open_max);
         handshakes.0.push((from, sender));
         if let Some(from) = handshakes.evict(max) {
-            let text = format!("too many connections, {max}, have not completed their handshake");
+            let text = format!("too many connections ({max}) have not completed their handshake");
             board.refusals.note(By::Us, Reason::Full, from, &text);
         }
         let board = board.clone();
@@ -84,7 +84,7 @@ async fn greet(board: Arc<Connections>, io: Box<dyn Io>, from: SocketAddr, evict
         Ok(Ok(None)) => return,
         Ok(Err(Refused { by, reason, text })) => return board.refusals.note(by, reason, from, &text),
         Err(_) => {
-            let text = format!("it did not complete the handshake within {patience:?}");
+            let text = format!("the remote peer did not complete the handshake within {patience:?}");
             return board.refusals.note(By::Us, Reason::Slow, from, &text);
         }
     };

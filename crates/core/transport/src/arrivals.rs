@@ -134,7 +134,7 @@ impl Arrivals {
                 let awaited = self.conn.queues().item(id, cost);
                 match awaited {
                     Some(true) => self.reply(id, total, chunk, ReplyKind::Item)?,
-                    Some(false) => return Err(End::Broke("sent more of a stream than permitted")),
+                    Some(false) => return Err(End::Broke("exceeded the flow control limit of a stream")),
                     None => {}
                 }
             }
@@ -219,21 +219,21 @@ impl Arrivals {
 
     fn call(&mut self, id: u64, total: u32, chunk: &[u8], kind: CallKind) -> Result<(), End> {
         if self.calls.contains_key(&id) {
-            return Err(End::Broke("used the ID of a request twice"));
+            return Err(End::Broke("reused a request ID"));
         }
         let limits = &self.conn.limits;
         let bytes = total as usize;
         let (serving, serving_bytes) = self.conn.queues().served();
         let held = self.partial_bytes.saturating_add(serving_bytes);
         let no = if limits.body_bytes_max < bytes {
-            format!("the request has {total} bytes; the limit is {}", limits.body_bytes_max)
+            format!("the request is {total} bytes; the limit is {}", limits.body_bytes_max)
         } else if limits.inbound_bytes_max < held.saturating_add(bytes) {
-            format!("the requests on this connection already use {held} bytes; this one has {total}")
+            format!("requests on this connection already use {held} bytes, and this request needs {total}")
         } else if 2 * limits.calls_max <= serving + self.calls.len() {
             // The factor of two allows for cancelled calls that have not finished yet.
             format!("this connection already has {} requests in progress", serving + self.calls.len())
         } else if self.board.closing() {
-            "it is shutting down".to_owned()
+            "the peer is shutting down".to_owned()
         } else if chunk.len() == bytes {
             return self.serve(id, kind, Bytes::copy_from_slice(chunk));
         } else {
@@ -275,12 +275,12 @@ impl Arrivals {
                 queues.serve(id, Serving { abort, bytes, credit: i64::from(credit), waits: None })
             }
         };
-        if done { Ok(()) } else { Err(End::Broke("used the ID of a request twice")) }
+        if done { Ok(()) } else { Err(End::Broke("reused a request ID")) }
     }
 
     fn reply(&mut self, id: u64, total: u32, chunk: &[u8], kind: ReplyKind) -> Result<(), End> {
         if self.replies.contains_key(&id) {
-            return Err(End::Broke("began a response within another one"));
+            return Err(End::Broke("started a response in the middle of another response"));
         }
         let bytes = total as usize;
         if chunk.len() == bytes {

@@ -47,11 +47,13 @@ impl Asked {
         CallError::NoAnswer { peer: self.0, why: why.into() }
     }
 
-    fn result(self, answer: Answer) -> Result<Bytes, CallError> {
-        match answer {
+    fn result(self, response: Answer) -> Result<Bytes, CallError> {
+        match response {
             Answer::Done(bytes) => Ok(bytes),
             Answer::Failed(bytes) => Err(CallError::Failed(Failure::decode(bytes))),
-            Answer::NotTaken(why) => Err(self.not_sent(format!("it did not accept the request: {why}"))),
+            Answer::NotTaken(why) => {
+                Err(self.not_sent(format!("the peer did not accept the request: {why}")))
+            }
             Answer::Lost { sent: false, why } => {
                 Err(self.not_sent(format!("the connection was lost: {why}")))
             }
@@ -59,7 +61,8 @@ impl Asked {
                 Err(self.no_answer(format!("the connection was lost: {why}")))
             }
             Answer::TooLarge { bytes } => Err(self.no_answer(format!(
-                "there is no memory for the response of {bytes} bytes; other responses may be arriving"
+                "not enough memory for a response of {bytes} bytes; other responses may be using the \
+                 memory"
             ))),
         }
     }
@@ -77,10 +80,10 @@ async fn start(
     let asked = Asked(to);
     let max = board.options.limits.body_bytes_max;
     if max < body.len() {
-        return Err(asked.not_sent(format!("the request has {} bytes; the limit is {max}", body.len())));
+        return Err(asked.not_sent(format!("the request is {} bytes; the limit is {max}", body.len())));
     }
     if to == board.options.identity.host {
-        return Err(asked.not_sent("it is this host"));
+        return Err(asked.not_sent("the destination is this host"));
     }
     if deadline <= Instant::now() {
         return Err(asked.not_sent("the deadline had already passed"));
@@ -96,7 +99,8 @@ async fn start(
                 Err(_) => {
                     let max = board.options.limits.calls_max;
                     return Err(asked.not_sent(format!(
-                        "the connection had {max} requests in progress until the deadline"
+                        "the connection stayed at its limit of {max} concurrent requests until the \
+                         deadline"
                     )));
                 }
             },
@@ -116,22 +120,22 @@ pub(crate) async fn request(
     deadline: Instant,
 ) -> Result<Bytes, CallError> {
     let asked = Asked(to);
-    let mut answer = None;
+    let mut response = None;
     let waiter = || {
         let (sender, receiver) = oneshot::channel();
-        answer = Some(receiver);
+        response = Some(receiver);
         Waiter::Request(sender)
     };
     let ticket =
         start(&board, to, &body, deadline, waiter, |id| Kind::Request { id, service, deadline }).await?;
-    let Some(answer) = answer else { return Err(asked.not_sent("it was not started")) };
+    let Some(response) = response else { return Err(asked.not_sent("the request was not started")) };
     // Release the body while waiting.
     drop(body);
-    match timeout_at(deadline, answer).await {
-        Ok(Ok(answer)) => asked.result(answer),
+    match timeout_at(deadline, response).await {
+        Ok(Ok(response)) => asked.result(response),
         Ok(Err(_)) => Err(asked.no_answer("the connection was lost")),
         Err(_) => match ticket.take_back() {
-            Some(false) => Err(asked.not_sent("the connection was too slow to send it in time")),
+            Some(false) => Err(asked.not_sent("the connection was too slow to send the request in time")),
             _ => Err(asked.no_answer("no response in time")),
         },
     }
@@ -173,7 +177,7 @@ pub(crate) fn stream(board: Arc<Connections>, from: HostId, service: u8, body: B
                     open.took(item.len());
                     Some((Ok(item), Reading::Open(open)))
                 }
-                Some(Arrival::End(answer)) => match open.asked.result(answer) {
+                Some(Arrival::End(response)) => match open.asked.result(response) {
                     Ok(_) => {
                         reading = Reading::Ended;
                         continue;
@@ -201,7 +205,7 @@ async fn ask(board: Arc<Connections>, from: HostId, service: u8, body: Bytes) ->
     let ticket =
         start(&board, from, &body, deadline, waiter, |id| Kind::Stream { id, service, credit }).await?;
     let asked = Asked(from);
-    let Some(arrivals) = receiver else { return Err(asked.not_sent("it was not started")) };
+    let Some(arrivals) = receiver else { return Err(asked.not_sent("the request was not started")) };
     Ok(Open { asked, ticket, arrivals, taken: 0, window })
 }
 

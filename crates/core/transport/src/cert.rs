@@ -33,13 +33,13 @@ pub enum CertError {
         source: rcgen::Error,
     },
     /// A name is reserved for the hosts of a cell.
-    #[error("{name:?} cannot be added: names in .skein say which host a certificate is for")]
+    #[error("{name:?} cannot be added: names ending in .skein are reserved for identifying hosts")]
     Reserved {
         /// The reserved name.
         name: String,
     },
     /// Key generation or signing failed.
-    #[error("make a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Make(rcgen::Error),
 }
 

@@ -80,14 +80,14 @@ pub(crate) struct Conn {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum End {
     /// Both ends had agreed to close it.
-    #[error("it was closed cleanly")]
+    #[error("the connection was closed cleanly")]
     Retired,
     /// The transport is closing.
     #[error("the transport is shutting down")]
     Closed,
-    #[error("the other end closed it")]
+    #[error("the other end closed the connection")]
     Eof,
-    #[error("the other end sent nothing for too long")]
+    #[error("timed out waiting for data from the other end")]
     Silent,
     #[error("{0}")]
     Io(#[from] io::Error),
@@ -98,7 +98,7 @@ pub(crate) enum End {
     Broke(&'static str),
     #[error("the other end is no longer trusted")]
     Revoked,
-    #[error("the other end refused it: {text}")]
+    #[error("the other end refused the connection: {text}")]
     Refused { reason: Reason, text: String },
 }
 
@@ -209,7 +209,7 @@ impl Conn {
             tokio::time::sleep(GUARD_PERIOD).await;
             round = round.wrapping_add(1);
             if handler.is_revoked(&self.peer) {
-                break "it was revoked".to_owned();
+                break "the host was revoked".to_owned();
             }
             let tls = board.options.tls.as_ref().filter(|_| round.is_multiple_of(VERIFY_EVERY));
             if let Some(Err(error)) = tls.map(|tls| tls.verify(&self.chain)) {

@@ -256,9 +256,9 @@ impl Connections {
             return Ok(());
         };
         let text = format!(
-            "another running process, at {}, uses the host ID {host}: if this server runs on a copy of \
-             its directory, create a new one with skein init; after a restart, this error disappears by \
-             itself",
+            "another running process, at {}, uses the host ID {host}: if this server is running on a \
+             copied directory, create a new directory with skein init; if it has just restarted, this \
+             error will clear automatically",
             other.peer.addr
         );
         for conn in &peer.conns {

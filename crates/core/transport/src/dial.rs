@@ -190,7 +190,7 @@ impl Connections {
             match timeout_at(deadline, changed.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err("the transport is shutting down".into()),
-                Err(_) => return Err(format!("no connection to {addr} in time")),
+                Err(_) => return Err(format!("could not connect to {addr} in time")),
             }
         }
     }
@@ -226,7 +226,7 @@ impl Connections {
                 }
             }
             if !matches!(timeout_at(deadline, changed.changed()).await, Ok(Ok(()))) {
-                return Err("no connection in time".into());
+                return Err("no connection was established in time".into());
             }
         }
     }
@@ -307,8 +307,13 @@ impl Connections {
             }
             Ok(Err(refused)) => refused,
             Err(_) => {
-                let text = "it did not complete the handshake in time".into();
-                self.refusals.note(By::Us, Reason::Slow, to, "it did not complete the handshake in time");
+                let text = "the remote peer did not complete the handshake in time".into();
+                self.refusals.note(
+                    By::Us,
+                    Reason::Slow,
+                    to,
+                    "the remote peer did not complete the handshake in time",
+                );
                 return Err(DialFailure::new(Unreachable::TimedOut, text));
             }
         };
@@ -352,7 +357,7 @@ impl State {
         let wait = backoff(times, timeouts.backoff_min, timeouts.backoff_max, &mut self.rng_state);
         let dial = self.dial(to);
         if !dial.running {
-            tracing::debug!(addr = %to, times, ?wait, "no connection: {text}");
+            tracing::debug!(addr = %to, times, ?wait, "cannot connect: {text}");
             let (until, why) = (Instant::now() + wait, Unreachable::Lost);
             dial.failed = Some(Failed { times, until, why, text, is_oneself: false });
         }

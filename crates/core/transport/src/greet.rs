@@ -71,7 +71,10 @@ impl From<io::Error> for Refused {
     fn from(error: io::Error) -> Refused {
         use rustls::Error;
         let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
-            return Refused::us(Reason::Other, format!("the connection was lost in the handshake: {error}"));
+            return Refused::us(
+                Reason::Other,
+                format!("the connection was lost during the handshake: {error}"),
+            );
         };
         match tls {
             Error::InvalidCertificate(
@@ -81,11 +84,15 @@ impl From<io::Error> for Refused {
                 | CertificateError::NotValidYetContext { .. },
             ) => Refused::us(
                 Reason::Certificate,
-                format!("its certificate is expired or not valid yet, or a clock is wrong: {tls}"),
+                format!(
+                    "the remote peer's certificate is expired or not valid yet, or a clock is wrong: \
+                     {tls}"
+                ),
             ),
-            Error::InvalidCertificate(_) | Error::NoCertificatesPresented => {
-                Refused::us(Reason::Certificate, format!("its certificate cannot be trusted: {tls}"))
-            }
+            Error::InvalidCertificate(_) | Error::NoCertificatesPresented => Refused::us(
+                Reason::Certificate,
+                format!("the remote peer's certificate cannot be trusted: {tls}"),
+            ),
             Error::AlertReceived(
                 AlertDescription::BadCertificate
                 | AlertDescription::UnsupportedCertificate
@@ -99,11 +106,12 @@ impl From<io::Error> for Refused {
             ) => Refused {
                 by: By::Them,
                 reason: Reason::Certificate,
-                text: format!("it does not trust this peer's certificate: {tls}"),
+                text: format!("the remote peer does not trust this peer's certificate: {tls}"),
             },
-            Error::InvalidMessage(_) => {
-                Refused::us(Reason::Tls, format!("it does not use TLS, which this peer requires: {tls}"))
-            }
+            Error::InvalidMessage(_) => Refused::us(
+                Reason::Tls,
+                format!("the remote peer does not use TLS, which this peer requires: {tls}"),
+            ),
             _ => Refused::us(Reason::Tls, format!("TLS failed: {tls}")),
         }
     }
@@ -215,14 +223,15 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Optio
             io = Box::new(stream);
         }
         (Some(_), byte) if byte == MAGIC[0] => {
-            let text =
-                "it does not use TLS, which this peer requires: create certificates for it with skein cert";
+            let text = "the remote peer does not use TLS, which this peer requires: create its certificates \
+                 with skein cert";
             hear(&mut io, heard).await?;
             refuse(&mut io, Reason::Tls, text, patience).await;
             return Err(Refused::us(Reason::Tls, text));
         }
         (None, HANDSHAKE_BYTE) => {
-            let text = "it uses TLS, but this peer does not: configure certificates on all peers, or on none";
+            let text = "the remote peer uses TLS, but this peer does not: configure certificates on all \
+                 peers, or on none";
             refuse(&mut io, Reason::Tls, text, patience).await;
             return Err(Refused::us(Reason::Tls, text));
         }
@@ -245,11 +254,11 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Optio
             (Some(challenges), theirs)
         }
         (Greeting::Hello(_), Some(_)) => {
-            let why = "the connecting peer has no secret, which the accepting peer requires";
+            let why = "the connecting peer has no secret, but the accepting peer requires one";
             return Err(refuse_for_secret(board, &mut io, why).await);
         }
         (Greeting::Challenge(_), None) => {
-            let why = "the connecting peer has a secret, and the accepting peer has none";
+            let why = "the connecting peer has a secret, but the accepting peer has none";
             return Err(refuse_for_secret(board, &mut io, why).await);
         }
         (other, _) => return Err(unexpected(other)),
@@ -421,7 +430,10 @@ async fn hear(io: &mut Box<dyn Io>, first: Option<u8>) -> Result<Greeting, Refus
         }
         let read = io.read(&mut head[filled..]).await?;
         if read == 0 {
-            return Err(Refused::us(Reason::Other, "it closed the connection in the handshake"));
+            return Err(Refused::us(
+                Reason::Other,
+                "the remote peer closed the connection during the handshake",
+            ));
         }
         filled += read;
     }
@@ -485,8 +497,9 @@ fn check(
     let Hello { identity, .. } = *theirs;
     if identity.cell != ours.cell {
         let text = format!(
-            "different cells: host {} belongs to cell {}, but host {} to cell {}: correct the address in \
-             --hail, or start the wrong host with a new directory for the other cell (--cell)",
+            "different cells: host {} belongs to cell {}, but host {} belongs to cell {}: correct the \
+             address in --hail, or start the misconfigured host with a new directory and the correct \
+             --cell",
             identity.host, identity.cell, ours.host, ours.cell
         );
         return Err(Refused::us(Reason::Cell, text));
@@ -497,8 +510,8 @@ fn check(
         return Err(Refused::us(
             Reason::Version,
             format!(
-                "no common protocol version: its build {:?} supports {} to {}, this one supports {min} to \
-                 {max}",
+                "no common protocol version: the remote build {:?} supports {} to {}, but this build \
+                 supports {min} to {max}",
                 theirs.build, theirs.version_min, theirs.version_max
             ),
         ));
@@ -511,8 +524,8 @@ fn check(
             Refused::us(
                 Reason::Duplicate,
                 format!(
-                    "another process uses this peer's host ID, {host}: create a directory with a new ID \
-                     for one of them with skein init"
+                    "another process uses this peer's host ID, {host}: run skein init to give one of the \
+                     two processes a directory with a new ID"
                 ),
             )
         });
@@ -530,7 +543,7 @@ fn check(
         && !certificate.is_some_and(|certificate| Tls::names(certificate, identity.host))
     {
         let text = format!(
-            "it claims to be host {}, but its certificate does not have the DNS name {}",
+            "the remote peer claims to be host {}, but its certificate does not have the DNS name {}",
             identity.host,
             crate::host_name(identity.host)
         );

@@ -109,16 +109,16 @@ pub enum Greeting {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GreetingError {
     /// The other end is not a Skein peer.
-    #[error("it does not use the protocol of Skein peers")]
+    #[error("the other end does not use the Skein peer protocol")]
     Magic,
     /// The body exceeds the maximum greeting length.
-    #[error("a handshake message has {bytes} bytes; the limit is {BODY_BYTES_MAX}")]
+    #[error("a handshake message is {bytes} bytes; the limit is {BODY_BYTES_MAX}")]
     TooLong {
         /// The announced length in bytes.
         bytes: usize,
     },
     /// The bytes were corrupted in transit.
-    #[error("a handshake message has a wrong checksum")]
+    #[error("checksum mismatch in a handshake message")]
     Checksum,
     /// The fields are invalid.
     #[error("a handshake message is invalid: {0}")]
@@ -267,7 +267,7 @@ impl Hello {
         let version_min = u16::from_le_bytes(body.take("versions")?);
         let version_max = u16::from_le_bytes(body.take("versions")?);
         if version_max < version_min {
-            return Err(GreetingError::Malformed("its newest version is older than its oldest"));
+            return Err(GreetingError::Malformed("its maximum version is lower than its minimum version"));
         }
         let mut number = |what| body.take(what).map(u64::from_le_bytes);
         let identity = Identity {
@@ -282,7 +282,7 @@ impl Hello {
         let advertised = SocketAddr::new(ip, u16::from_le_bytes(body.take("port")?));
         let len = usize::from(body.take::<1>("length of build")?[0]);
         if BUILD_BYTES_MAX < len {
-            return Err(GreetingError::Malformed("its build text is too long"));
+            return Err(GreetingError::Malformed("its build string is too long"));
         }
         let build = body.text(len, BUILD_BYTES_MAX, "build")?;
         let (mark, known) = (body.mark(), body.mark());
@@ -342,7 +342,7 @@ pub fn fuzz(data: &[u8]) {
             if let Ok(greeting) = Greeting::decode(head, body) {
                 let bytes = greeting.encode();
                 let (head, body) = bytes.split_first_chunk().map_or_else(
-                    || panic!("a greeting is at least a head"),
+                    || panic!("a handshake message always includes a header"),
                     |(head, body)| (Head::decode(head), body),
                 );
                 assert_eq!(head.and_then(|head| Greeting::decode(head, body)), Ok(greeting));

@@ -201,7 +201,8 @@ impl Lan {
                     && error.kind() != io::ErrorKind::AddrInUse
                     && warned.insert(ip)
                 {
-                    tracing::warn!(%error, %ip, "peers with --find lan cannot find this one on {name}");
+                    tracing::warn!(%error, %ip, "peers that use --find lan cannot discover this peer on \
+                         {name}");
                 }
             }
             sleep(JOIN_EVERY).await;
@@ -216,7 +217,8 @@ impl Lan {
                 continue;
             };
             let Some(request) = Request::decode(&packet[..len], self.me.cell, &self.secret) else {
-                tracing::debug!(%from, "ignored a multicast packet of another cell, or with another secret");
+                tracing::debug!(%from, "ignored a multicast packet from another cell, or with a \
+                     different secret");
                 continue;
             };
             if !self.reaches(from.ip()) || !locked(&self.limit).admit(request.nonce, Instant::now()) {
@@ -232,7 +234,7 @@ impl Lan {
                 socket.send(&answer.encode(&request, &self.secret)).await
             };
             if let Err(error) = sent.await {
-                tracing::debug!(%from, %error, "cannot answer a peer that looks for this cell");
+                tracing::debug!(%from, %error, "cannot respond to a discovery request");
             }
         }
     }

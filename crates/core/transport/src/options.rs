@@ -172,7 +172,7 @@ impl Options {
         within("connections_max", limits.connections_max, 1..=1_000_000)?;
         within("length of build", self.build.len(), 0..=crate::hello::BUILD_BYTES_MAX)?;
         if self.versions.is_empty() {
-            return Err(format!("versions is empty ({:?})", self.versions));
+            return Err(format!("`versions` is empty ({:?})", self.versions));
         }
         for (name, value) in [
             ("connect", timeouts.connect),
@@ -186,8 +186,8 @@ impl Options {
         }
         if timeouts.dead < 2 * timeouts.ping {
             return Err(format!(
-                "dead is {:?}; it must be at least twice ping, {:?}, or a single lost response would end \
-                 a connection",
+                "`dead` is {:?}; it must be at least twice `ping` ({:?}), or a single lost response \
+                 would close a connection",
                 timeouts.dead, timeouts.ping
             ));
         }
@@ -220,7 +220,7 @@ mod tests {
     fn what_is_out_of_range_is_named_with_what_would_do() {
         let mut wrong = options();
         wrong.timeouts.dead = Duration::from_secs(3);
-        assert!(wrong.check().unwrap_err().contains("at least twice ping, 2s"));
+        assert!(wrong.check().unwrap_err().contains("at least twice `ping` (2s)"));
         let mut wrong = options();
         wrong.limits.calls_max = 0;
         assert_eq!(wrong.check().unwrap_err(), "calls_max is 0; it must be from 1 to 1000000");

@@ -32,7 +32,7 @@ impl Secret {
     pub fn new(contents: &[u8]) -> Result<Secret, String> {
         match contents.trim_ascii() {
             short if short.len() < BYTES_MIN => {
-                Err(format!("the secret has {} bytes, and needs at least {BYTES_MIN}", short.len()))
+                Err(format!("the secret is {} bytes long, but must be at least {BYTES_MIN}", short.len()))
             }
             secret => Ok(Secret(hmac::Key::new(hmac::HMAC_SHA256, secret))),
         }
@@ -64,6 +64,8 @@ fn message(purpose: Purpose, parts: &[&[u8]]) -> Vec<u8> {
 /// Generates a nonce with the system's random number generator.
 pub(crate) fn nonce() -> io::Result<Nonce> {
     let mut nonce = Nonce::default();
-    SystemRandom::new().fill(&mut nonce).map_err(|_| io::Error::other("the system has no random numbers"))?;
+    SystemRandom::new()
+        .fill(&mut nonce)
+        .map_err(|_| io::Error::other("the system's random number generator failed"))?;
     Ok(nonce)
 }

@@ -59,7 +59,7 @@ struct Broken<'a> {
 impl Drop for Broken<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let text = "the request failed because of a bug; see the log of the other end".into();
+            let text = "the request failed because of a bug; see the remote peer's log".into();
             let failure = Failure { code: HANDLER_BROKE, text, detail: Bytes::new() };
             finish(self.conn, self.id, Err(failure));
         }
@@ -70,7 +70,7 @@ fn finish(conn: &Conn, id: u64, result: Result<Bytes, Failure>) {
     let max = conn.limits.body_bytes_max;
     let (status, body) = match result {
         Ok(body) if max < body.len() => {
-            let text = format!("the response has {} bytes; the limit is {max}", body.len());
+            let text = format!("the response is {} bytes; the limit is {max}", body.len());
             (Status::Failed, Failure { code: HANDLER_BROKE, text, detail: Bytes::new() }.encode())
         }
         Ok(body) => (Status::Done, body),
@@ -119,7 +119,7 @@ pub(crate) async fn stream(conn: Arc<Conn>, id: u64, mut chunks: Chunks<Failure>
             Some(Ok(item)) if item.len() <= conn.limits.body_bytes_max => item,
             Some(Ok(item)) => {
                 let (len, max) = (item.len(), conn.limits.body_bytes_max);
-                let text = format!("a chunk of the stream has {len} bytes; the limit is {max}");
+                let text = format!("a stream chunk is {len} bytes; the limit is {max}");
                 return finish(&conn, id, Err(Failure { code: HANDLER_BROKE, text, detail: Bytes::new() }));
             }
             Some(Err(failure)) => {

@@ -104,7 +104,7 @@ impl Resolver {
         for (target, found) in targets.iter().zip(found) {
             match found {
                 Ok(found) => addrs.extend(found),
-                Err(error) => failure = Some(format!("its SRV record names {}: {error}", target.host)),
+                Err(error) => failure = Some(format!("the SRV record points to {}: {error}", target.host)),
             }
         }
         failure.filter(|_| addrs.is_empty()).map_or(Ok(addrs), Err)
@@ -121,14 +121,14 @@ impl Resolver {
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => {
                         servers.retain(|other| *other != server);
-                        "no answer in time".to_owned()
+                        "the DNS lookup timed out".to_owned()
                     }
                 };
                 failure = Some(format!("; name server {}: {why}", server.ip()));
             }
         }
         let failure = failure.unwrap_or_default();
-        Err(format!("found no SRV records (for the addresses of a host, add its port){failure}"))
+        Err(format!("found no SRV records (to look up a host name instead, add its port){failure}"))
     }
 }
 
@@ -166,7 +166,7 @@ async fn ask(server: SocketAddr, name: &str) -> io::Result<Vec<SrvTarget>> {
 fn targets_in(reply: &[u8]) -> io::Result<Vec<SrvTarget>> {
     let reply = Packet::parse(reply).map_err(io::Error::other)?;
     if !matches!(reply.rcode(), RCODE::NoError | RCODE::NameError) {
-        return Err(io::Error::other(format!("it answers {:?}", reply.rcode())));
+        return Err(io::Error::other(format!("the query returned {:?}", reply.rcode())));
     }
     let targets = reply.answers.iter().filter_map(|record| match &record.rdata {
         RData::SRV(it) => {

@@ -62,10 +62,10 @@ pub enum TlsError {
         host: HostId,
     },
     /// The certificate is not yet valid, or has expired.
-    #[error("the certificate is out of date, or this machine's clock is wrong")]
+    #[error("the certificate is expired or not valid yet, or this machine's clock is wrong")]
     OutOfDate,
     /// The certificate is for a different name from the certificate that it would replace.
-    #[error("the certificate does not name {name}")]
+    #[error("the certificate is not valid for {name}")]
     OtherName {
         /// The hostname that clients use to reach the server.
         name: String,

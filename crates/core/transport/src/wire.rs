@@ -70,10 +70,10 @@ pub enum Frame<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length is zero or too large.
-    #[error("a frame has {0} bytes; it must have 1 to {FRAME_BYTES_MAX}")]
+    #[error("a frame is {0} bytes; it must be 1 to {FRAME_BYTES_MAX}")]
     Length(usize),
     /// The bytes were corrupted in transit.
-    #[error("a frame has a wrong checksum")]
+    #[error("frame checksum mismatch")]
     Checksum,
     /// The frame kind is not defined in this wire version.
     #[error("a frame has the unknown type {0}")]

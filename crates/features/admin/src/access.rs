@@ -36,7 +36,7 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let text = String::from_utf8(body.to_vec()).map_err(|why| {
         let valid = why.utf8_error().valid_up_to();
-        let detail = format!("The access list is not UTF-8 from byte {valid} on. Nothing changed.");
+        let detail = format!("The access list contains invalid UTF-8 at byte {valid}. Nothing changed.");
         Problem::new(Kind::InvalidAccess, detail)
     })?;
     Ok(told(&change_access(view, AccessChange::PutList { text, if_version }).await?))
@@ -80,7 +80,9 @@ pub(crate) async fn add_token(
     let limit = BodyLimit { what: "A token", bytes_max: TOKEN_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let body: NewTokenBody = serde_json::from_slice(&body).map_err(|why| {
-        Problem::bad_request(format!("The body describes no token: {why}. Nothing changed."))
+        Problem::bad_request(format!(
+            "The request body is not a valid token definition: {why}. Nothing changed."
+        ))
     })?;
     let replaces = match (&body.replaces, body.until) {
         (Some(id), until) => Some(Replaced { id: token_id(id)?, ends: until.map_or(view.now(), TxClock) }),
@@ -90,7 +92,7 @@ pub(crate) async fn add_token(
         id: token_id(&body.id)?,
         user: body.user,
         hash: SecretHash::from_hex(&body.sha256)
-            .ok_or_else(|| Problem::bad_request("sha256 has 64 hexadecimal digits. Nothing changed."))?,
+            .ok_or_else(|| Problem::bad_request("sha256 must be 64 hexadecimal digits. Nothing changed."))?,
         ends: body.ends.map(TxClock),
         replaces,
     };
@@ -99,7 +101,7 @@ pub(crate) async fn add_token(
 
 fn token_id(text: &str) -> Answer<TokenId> {
     text.parse().map_err(|why| {
-        Problem::bad_request(format!("Bad ID of a token: {} ({why}). Nothing changed.", clip(text)))
+        Problem::bad_request(format!("Invalid token ID: {} ({why}). Nothing changed.", clip(text)))
     })
 }
 
@@ -115,7 +117,8 @@ pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> Answer {
         (None, Some(user)) => AccessChange::RevokeUser { user },
         _ => {
             return Err(Problem::bad_request(
-                "Name either one token, as in ?id=ID, or all tokens of a user, as in ?user=NAME. Nothing changed.",
+                "Specify either one token with ?id=ID, or all of a user's tokens with ?user=NAME. \
+                 Nothing changed.",
             ));
         }
     };
@@ -126,9 +129,9 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> Answer<AccessCh
     if !view.server_config().trusts_peers && !view.catalog().access.has_users() {
         return Err(Problem::new(
             Kind::PeersUnguarded,
-            "Anyone who reaches this server's peer port could join the cell, and read and change everything. Before it gets \
-             users, let the peers join with tickets (skein tickets), or start them with --open if you trust the network. \
-             Nothing changed.",
+            "Anyone who can reach this server's peer port could join the cell, and read or modify all \
+             data. Before adding users, join the peers with tickets (skein tickets), or start them \
+             with --open if you trust the network. Nothing changed.",
         ));
     }
     // Adding the first administrator revokes the anonymous user's permissions.

@@ -72,7 +72,7 @@ impl Job for BalanceAtlas {
             None => None,
             Some(is_due) => Balancer { cell: cell.clone() }.balance_if_due().await.unwrap_or_else(|error| {
                 if is_due {
-                    tracing::warn!(%error, "cannot begin to balance the atlas; trying again");
+                    tracing::warn!(%error, "cannot start balancing the atlas; retrying");
                 }
                 report.error(error);
                 None
@@ -95,7 +95,7 @@ impl Balancer {
         let read = self.cell.read_boxed(BALANCE_SCHEDULE, KEY, None, deadline).await?;
         let stored = read.value.map_or(Ok(Balancing::default()), |it| serde_json::from_slice(&it.bytes));
         let balancing = stored.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the schedule of balancing; set it again with skein atlas balance");
+            tracing::warn!(%error, "cannot read the balancing schedule; set it again with skein atlas balance");
             Balancing::default()
         });
         Ok((balancing, read.read_time))
@@ -131,7 +131,7 @@ impl Balancer {
                 return Ok(balancing);
             }
         }
-        Err(RequestError::overloaded("other requests keep changing the schedule of balancing".to_owned()))
+        Err(RequestError::overloaded("concurrent requests keep changing the balancing schedule".to_owned()))
     }
 
     /// Returns the time until the next run, if there is a schedule.
@@ -143,7 +143,7 @@ impl Balancer {
         {
             let outcome = match turn {
                 Ok(schedule) => self.balance(schedule).await,
-                Err(missed) => Err(format!("nothing moves, because {missed}")),
+                Err(missed) => Err(format!("nothing was moved, because {missed}")),
             };
             match &outcome {
                 Ok(text) => tracing::info!("scheduled balancing: {text}"),
@@ -164,7 +164,7 @@ impl Balancer {
 
     /// Rebalances once. Returns a description of the change, or the reason for making none.
     async fn balance(&self, schedule: BalanceSchedule) -> Result<String, String> {
-        let nothing = |why: &dyn std::fmt::Display| format!("nothing moves, because {why}");
+        let nothing = |why: &dyn std::fmt::Display| format!("nothing was moved, because {why}");
         self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;
         let (mut status, patience) = (self.cell.monitor().status(step_deadline()).await, step_deadline());
         // A cohort briefly reports no size during a leader change.

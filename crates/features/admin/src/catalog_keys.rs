@@ -53,7 +53,7 @@ impl<'a> Params<'a> {
             None | Some("false") => Ok(Freshness::Linearizable),
             Some("" | "true") => Ok(Freshness::Local),
             Some(other) => Err(Problem::bad_request(format!(
-                "Bad value for local: {}. It is true or false.",
+                "Invalid value for local: {}. It must be true or false.",
                 clip(other)
             ))),
         }
@@ -65,13 +65,14 @@ impl<'a> Params<'a> {
             return match self.timeout {
                 None => Ok(None),
                 Some(_) => Err(Problem::bad_request(
-                    "The parameter timeout belongs to watch, as in ?watch=7&timeout=30s.",
+                    "The timeout parameter requires watch, as in ?watch=7&timeout=30s.",
                 )),
             };
         };
         let version = parse_u64(known).map_err(|_| {
             Problem::bad_request(format!(
-                "Bad version for watch: {}. It is the number in an ETag of this key, or 0 for a key without value.",
+                "Invalid version for watch: {}. Use the number in the key's ETag, or 0 for a key that \
+                 has no value.",
                 clip(known)
             ))
         })?;
@@ -83,7 +84,8 @@ impl<'a> Params<'a> {
         match text.parse::<usize>() {
             Ok(limit @ 1..) => Ok(limit.min(PAGE_KEYS_MAX)),
             _ => Err(Problem::bad_request(format!(
-                "Bad integer for limit: {}. It is at least 1; a page has at most {PAGE_KEYS_MAX} keys.",
+                "Bad integer for limit: {}. It must be at least 1; a page contains at most \
+                 {PAGE_KEYS_MAX} keys.",
                 clip(text)
             ))),
         }
@@ -94,7 +96,8 @@ impl<'a> Params<'a> {
 fn span(text: &str) -> Answer<Duration> {
     skein_model::duration::parse_or_seconds(text).map_err(|_| {
         Problem::bad_request(format!(
-            "Bad time for timeout: {}. Write for example 30s, 500ms or 1m; a watch waits at most 60s.",
+            "Invalid duration for timeout: {}. Use a value such as 30s, 500ms or 1m; a watch waits at \
+             most 60s.",
             clip(text)
         ))
     })
@@ -109,12 +112,12 @@ fn text(what: &str, raw: &str, place: Place) -> Answer<String> {
     let bytes = decoded(what, raw, place)?;
     let text = std::str::from_utf8(&bytes).map_err(|why| {
         Problem::bad_request(format!(
-            "A key of the catalog is UTF-8, and {what} is not from byte {} on.",
+            "Catalog keys must be UTF-8, but {what} contains invalid UTF-8 at byte {}.",
             why.valid_up_to()
         ))
     })?;
     if KEY_BYTES_MAX < text.len() {
-        return Err(Problem::too_large("A key of the catalog", KEY_BYTES_MAX, "bytes"));
+        return Err(Problem::too_large("A catalog key", KEY_BYTES_MAX, "bytes"));
     }
     Ok(text.to_owned())
 }
@@ -154,7 +157,7 @@ pub(crate) async fn get(
                 () = view.stopped() => {
                     return Err(Problem::new(
                         Kind::ShuttingDown,
-                        "The server is stopping, so the watch ends. Watch at another peer.",
+                        "The watch has ended because the server is stopping. Resume it on another peer.",
                     )
                     .closing());
                 }
@@ -207,8 +210,8 @@ fn expect(headers: &RequestHeaders<'_>) -> Answer<KeyExpect> {
         (Some(Tags::Listed(versions)), None) if versions.len() == 1 => Ok(KeyExpect::Version(versions[0].0)),
         (None, Some(Tags::Any)) => Ok(KeyExpect::Absent),
         _ => Err(Problem::bad_request(
-            "A change of a key takes one condition: If-Match with * or one version, or If-None-Match: *. \
-             Nothing was changed.",
+            "A catalog write accepts only one condition: If-Match with * or a single version, or \
+             If-None-Match: *. Nothing was changed.",
         )),
     }
 }
@@ -225,7 +228,7 @@ pub(crate) async fn put(
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
     let expect = expect(headers)?;
     let content_type = content_type(headers.content_type)?;
-    let limit = BodyLimit { what: "A value of the catalog", bytes_max: VALUE_BYTES_MAX };
+    let limit = BodyLimit { what: "A catalog value", bytes_max: VALUE_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = checked_value(content_type, body)?;
     let outcome = put_key(view, &key, value, expect).await?;
@@ -246,8 +249,8 @@ pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> An
     let params = Params::parse(query);
     let freshness = params.freshness()?;
     let limit = params.limit()?;
-    let prefix = text("the parameter prefix", params.prefix.unwrap_or_default(), Place::Query)?;
-    let mut after = params.after.map(|raw| text("the parameter after", raw, Place::Query)).transpose()?;
+    let prefix = text("the prefix parameter", params.prefix.unwrap_or_default(), Place::Query)?;
+    let mut after = params.after.map(|raw| text("the after parameter", raw, Place::Query)).transpose()?;
     let deadline = view.deadline();
     let mut permit =
         view.config().memory.try_reserve_for_answer(0).ok_or_else(Problem::no_memory_for_answer)?;

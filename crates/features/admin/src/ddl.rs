@@ -116,7 +116,7 @@ impl Tables {
     /// Rejects an ID whose rows a new table would hide, or could not use.
     async fn check_id(&self, id: TableId, in_memory: bool, deadline: Instant) -> Result<(), TableError> {
         if self.dropped_table(id, deadline).await?.is_some() {
-            return Err(TableError::IdInUse { id, by: "a dropped table; restore or purge that first" });
+            return Err(TableError::IdInUse { id, by: "a dropped table; restore or purge that table first" });
         }
         if in_memory && self.has_versions(id, deadline).await? {
             return Err(TableError::IdInUse { id, by: "rows on disk; choose another ID" });
@@ -185,15 +185,15 @@ impl Tables {
 pub enum TableError {
     /// The table name is invalid.
     #[error(
-        "{name:?} cannot be a table's name: names have letters, digits, _ and $, begin with no digit, and are none of those that the \
-         server uses itself"
+        "invalid table name {name:?}: a name may contain only letters, digits, _ and $, must not \
+         start with a digit, and must not be reserved by the server"
     )]
     Name {
         /// The invalid name.
         name: String,
     },
     /// The table already exists, but the request required a new table or a different ID.
-    #[error("table {name} exists already, with ID {id}")]
+    #[error("table {name} already exists, with ID {id}")]
     Exists {
         /// The table name.
         name: String,
@@ -223,13 +223,13 @@ pub enum TableError {
         by: &'static str,
     },
     /// A concurrent request has restored or purged the table.
-    #[error("another request has restored or purged table {id} meanwhile")]
+    #[error("a concurrent request has restored or purged table {id}")]
     Overtaken {
         /// The table ID.
         id: TableId,
     },
     /// There is no free ID.
-    #[error("no unused table ID was found: choose one")]
+    #[error("no unused table ID was found; specify an ID explicitly")]
     NoId,
     /// A request to the cohorts failed.
     #[error(transparent)]

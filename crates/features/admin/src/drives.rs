@@ -26,7 +26,7 @@ pub(crate) async fn post(
     body: &mut RequestBody,
 ) -> Answer {
     let host = relay::host_or_own(view, parameter(query, "host"))?;
-    let limit = BodyLimit { what: "A change of drives", bytes_max: 64 << 10 };
+    let limit = BodyLimit { what: "A drive change request", bytes_max: 64 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = serde_json::from_slice(&body)
         .map_err(|why| Problem::bad_request(format!("The body is not JSON: {why}. Nothing changed.")))?;
@@ -56,7 +56,8 @@ pub(crate) async fn change(view: &View<'_>, value: &Value) -> Answer<()> {
             Err(DriveChangeError::Invalid(errors)) => (Kind::InvalidDrives, errors),
             Err(DriveChangeError::NoPlace(why)) => (Kind::LastDrive, vec![why]),
             Err(DriveChangeError::Disk(why)) => {
-                let detail = format!("The change is not in effect, but a restart may find it made: {why}.");
+                let detail =
+                    format!("The change is not in effect, but may take effect after a restart: {why}.");
                 return Err(Problem::new(Kind::DiskFailed, detail));
             }
         }
@@ -88,8 +89,7 @@ impl DrivesParser {
         // Ignoring a typo such as `"drian"` would suggest that a drain had started.
         let unknown = object.keys().filter(|name| !known.contains(&name.as_str()));
         self.errors.extend(
-            unknown
-                .map(|name| format!("Unknown member {}; expected one of {}", clip(name), known.join(", "))),
+            unknown.map(|name| format!("Unknown field {}; expected one of {}", clip(name), known.join(", "))),
         );
         Some(object)
     }
@@ -139,7 +139,7 @@ impl DrivesParser {
         }
         let rebalance = object.get("rebalance").map_or(Some(false), Value::as_bool);
         change.rebalance =
-            self.require(rebalance, "Expected rebalance be true or false".into()) == Some(true);
+            self.require(rebalance, "Expected rebalance to be true or false".into()) == Some(true);
         change
     }
 }

@@ -28,9 +28,10 @@ pub(crate) fn ready(view: &View<'_>) -> Answer {
     if !view.user().allows(&Action::Observe) {
         return match is_ready {
             true => Ok(whole(TEXT, "ready\n")),
-            false => {
-                Err(Problem::new(Kind::NotReady, "Rows are not being served. The right observe shows why."))
-            }
+            false => Err(Problem::new(
+                Kind::NotReady,
+                "Rows are not being served. The observe permission is required to see the reason.",
+            )),
         };
     }
     match view.readiness() {
@@ -73,7 +74,7 @@ fn all_metrics(view: &View<'_>, cell: &Cell) -> String {
     }
     if !lines.is_empty() {
         text.push_str(
-            "# HELP skein_fact A fact that another program has published.\n# TYPE skein_fact gauge\n",
+            "# HELP skein_fact A node attribute published by another program.\n# TYPE skein_fact gauge\n",
         );
     }
     for line in lines {

@@ -51,6 +51,6 @@ pub fn install(cell: &Cell, server: &mut Extensions, log: RecentLog) {
     let cell = cell.clone();
     server.on_start.push(Box::new(move |server| {
         cell.start_job(monitor::RecordSeries::new(server.clone(), history));
-        cell.serve(Service::Relay, move |request| Box::pin(relay::answer(server.clone(), request.body)));
+        cell.serve(Service::Relay, move |request| Box::pin(relay::respond(server.clone(), request.body)));
     }));
 }

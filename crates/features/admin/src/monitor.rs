@@ -50,8 +50,8 @@ async fn ask_some<T: DeserializeOwned>(
     request: PeerRequest,
 ) -> Answer<(Vec<T>, Value)> {
     if host == Some("all") {
-        let (answers, missing) = relay::ask_all(view, &request).await?;
-        return Ok((answers, json!({ "host": "all", "missing": missing })));
+        let (responses, missing) = relay::ask_all(view, &request).await?;
+        return Ok((responses, json!({ "host": "all", "missing": missing })));
     }
     let host = relay::host_or_own(view, host)?;
     Ok((vec![relay::ask(view, host, request).await?], json!({ "host": host, "missing": [] })))
@@ -62,7 +62,7 @@ fn chosen(raw: &str, known: &[&str]) -> Answer<Vec<String>> {
     let check = |name: &str| match known.contains(&name) {
         true => Ok(name.to_owned()),
         false => Err(Problem::bad_request(format!(
-            "The parameter of names {:?}, which does not exist. Choose from {}.",
+            "Unknown value {:?} for the `of` parameter. Choose from {}.",
             clip(name),
             known.join(", ")
         ))),

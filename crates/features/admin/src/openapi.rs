@@ -28,8 +28,8 @@ pub fn document(routes: &Routes, port: Port) -> String {
 
 fn path_item(resource: &Resource) -> Value {
     let options = json!({
-        "summary": "List the methods.",
-        "responses": { "204": { "description": "The header Allow lists the methods." }, "default": problem() },
+        "summary": "List the supported methods.",
+        "responses": { "204": { "description": "The Allow header lists the supported methods." }, "default": problem() },
     });
     let mut item = json!({ "options": options });
     let described = || resource.routes.iter().flat_map(|route| &route.description.parameters);
@@ -49,7 +49,7 @@ fn path_item(resource: &Resource) -> Value {
     if resource.path == "/admin/treode/drives" {
         // TreodeDB's clients expect a plain list of errors.
         item["post"]["responses"]["400"] =
-            json!({ "description": "What is wrong.", "content": content((JSON, "Value")) });
+            json!({ "description": "The validation errors.", "content": content((JSON, "Value")) });
     }
     item
 }
@@ -87,7 +87,7 @@ fn parameter(Parameter { name, place, is_required, repeats, description }: &Para
 }
 
 fn problem() -> Value {
-    json!({ "description": "What went wrong.", "content": content(("application/problem+json", "Problem")) })
+    json!({ "description": "A description of the error.", "content": content(("application/problem+json", "Problem")) })
 }
 
 fn content((media_type, schema): (&str, &str)) -> Value {

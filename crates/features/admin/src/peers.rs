@@ -24,12 +24,14 @@ pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Ans
 pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     let host = host(query)?.ok_or_else(|| {
         Problem::bad_request(
-            "The parameter host is missing, as in /admin/forget?host=0xF47F4AA7602F3857. Nothing changed.",
+            "The host parameter is required, as in /admin/forget?host=0xF47F4AA7602F3857. Nothing changed.",
         )
     })?;
     let (revokes, cell) = (flag("revoke", parameter(query, "revoke"))?, view.cell()?);
     if revokes && host == view.host() {
-        return Err(Problem::bad_request("A peer cannot revoke itself. Ask another peer. Nothing changed."));
+        return Err(Problem::bad_request(
+            "A peer cannot revoke itself. Send the request to another peer. Nothing changed.",
+        ));
     }
     // This also checks that the cohorts can tolerate losing the host.
     let mut forgotten = cell.admin().forget(host, view.deadline()).await?;
@@ -49,7 +51,8 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
     };
     if confirms && confirmed.is_none() {
         return Err(Problem::bad_request(
-            "The parameter plan is missing. GET /admin/recovery returns the plan and its ID. Nothing changed.",
+            "The plan parameter is required. GET /admin/recovery returns the plan and its ID. Nothing \
+             changed.",
         ));
     }
     let keep = keep.iter().flat_map(|hosts| hosts.split(',')).map(relay::parse_host);
@@ -65,14 +68,16 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
                 (Kind::NotReady, "Nothing changed. Retry, or stop that host.")
             }
             RecoveryError::Rejected(_) => {
-                (Kind::NotInCell, "Nothing changed. Ask a peer of the running cell.")
+                (Kind::NotInCell, "Nothing changed. Send the request to a peer of the running cell.")
             }
             RecoveryError::CannotKeep(_) => {
-                (Kind::BadRequest, "Nothing changed. Start it, or name another host.")
+                (Kind::BadRequest, "Nothing changed. Start that host, or specify another host.")
             }
             RecoveryError::PlanChanged => (Kind::Stale, "Nothing changed. Review the new plan."),
             RecoveryError::Obstacle(_) => (Kind::LastCopies, "Nothing changed."),
-            RecoveryError::Incomplete(_) => (Kind::OutcomeUnknown, "A new plan shows what is left to do."),
+            RecoveryError::Incomplete(_) => {
+                (Kind::OutcomeUnknown, "Request a new plan to see the remaining steps.")
+            }
         };
         Problem::new(kind, format!("{error}. {next}"))
     })?;

@@ -93,7 +93,7 @@ pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> 
         return Ok(host);
     }
     Err(Problem::bad_request(format!(
-        "The cell has no peer {host}; /admin/status lists them. Nothing changed."
+        "The cell has no peer {host}; /admin/status lists all peers. Nothing changed."
     )))
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> 
 pub(crate) fn parse_host(raw: &str) -> Answer<HostId> {
     let text = text("host", raw)?;
     text.parse().map_err(|why| {
-        Problem::bad_request(format!("Bad host ID: {} ({why}). Nothing changed.", clip(&text)))
+        Problem::bad_request(format!("Invalid host ID: {} ({why}). Nothing changed.", clip(&text)))
     })
 }
 
@@ -123,10 +123,14 @@ pub(crate) async fn ask_all<T: DeserializeOwned>(
     let deadline = Instant::now() + ALL_WITHIN;
     let hosts: Vec<HostId> = view.cell()?.monitor().peers().iter().map(|peer| peer.host).collect();
     let asked = hosts.iter().map(|host| ask_until::<T>(view, *host, request.clone(), deadline));
-    let answers = futures_util::future::join_all(asked).await;
-    let missing =
-        hosts.iter().zip(&answers).filter(|(_, answer)| answer.is_err()).map(|(host, _)| *host).collect();
-    Ok((answers.into_iter().flatten().collect(), missing))
+    let responses = futures_util::future::join_all(asked).await;
+    let missing = hosts
+        .iter()
+        .zip(&responses)
+        .filter(|(_, response)| response.is_err())
+        .map(|(host, _)| *host)
+        .collect();
+    Ok((responses.into_iter().flatten().collect(), missing))
 }
 
 async fn ask_until<T: DeserializeOwned>(
@@ -137,7 +141,7 @@ async fn ask_until<T: DeserializeOwned>(
 ) -> Answer<T> {
     let unreadable = |why: serde_json::Error| {
         let detail =
-            format!("The answer of {host} has an unknown form: {why}. Give all peers the same release.");
+            format!("Cannot parse the response from {host}: {why}. Run the same release on all peers.");
         Problem::new(Kind::Internal, detail)
     };
     if host == view.host() {
@@ -150,9 +154,9 @@ async fn ask_until<T: DeserializeOwned>(
         view.check(&Action::Operate)?;
     }
     let relayed = Relayed { request, user: view.user().name().to_owned(), from: view.host(), access };
-    let answer = ask_server(view, host, json!(relayed).to_string().into(), deadline).await?;
-    let answer: Result<T, RelayedProblem> = serde_json::from_slice(&answer).map_err(unreadable)?;
-    answer.map_err(|RelayedProblem { kind, detail, errors }| {
+    let response = ask_server(view, host, json!(relayed).to_string().into(), deadline).await?;
+    let response: Result<T, RelayedProblem> = serde_json::from_slice(&response).map_err(unreadable)?;
+    response.map_err(|RelayedProblem { kind, detail, errors }| {
         let kind = Kind::ALL.iter().copied().find(|it| it.name() == kind).unwrap_or(Kind::Internal);
         let mut problem = Problem::new(kind, detail);
         problem.members.extend(errors.map(|errors| ("errors", errors.into())));
@@ -161,31 +165,32 @@ async fn ask_until<T: DeserializeOwned>(
 }
 
 /// Handles a request forwarded by another peer.
-pub(crate) async fn answer(state: Weak<State>, body: Bytes) -> Bytes {
-    let answer = run_relayed(&state, &body).await.map_err(|problem| RelayedProblem {
+pub(crate) async fn respond(state: Weak<State>, body: Bytes) -> Bytes {
+    let response = run_relayed(&state, &body).await.map_err(|problem| RelayedProblem {
         kind: problem.kind.name().to_owned(),
         errors: drives::errors(&problem).map(|errors| String::from_utf8_lossy(&errors).into_owned()),
         detail: problem.detail,
     });
-    json!(answer).to_string().into()
+    json!(response).to_string().into()
 }
 
 async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
-    let state = state.upgrade().ok_or_else(|| Problem::new(Kind::ShuttingDown, "That peer is stopping."))?;
+    let state =
+        state.upgrade().ok_or_else(|| Problem::new(Kind::ShuttingDown, "The target peer is stopping."))?;
     let Relayed { request, user, from, access } = serde_json::from_slice(body).map_err(|why| {
         Problem::bad_request(format!(
-            "That peer does not know the request: {why}. Give all peers the same release."
+            "The target peer does not recognise the request: {why}. Run the same release on all peers."
         ))
     })?;
     let principal = Principal::internal(&user);
     let view = state.internal_view(&principal);
     if access < view.catalog().access.version() {
-        let detail =
-            "The rights were checked by an older access list than that peer has. Nothing changed. Try again.";
+        let detail = "Permissions were checked against an older access list than the target peer has. Nothing \
+             changed. Try again.";
         return Err(Problem::new(Kind::AccessChanged, detail));
     }
     if request.changes() {
-        tracing::info!(target: "audit", user, via = %from, ?request, "a change of this peer");
+        tracing::info!(target: "audit", user, via = %from, ?request, "received a relayed request to modify this peer");
     }
     request.run(&view).await
 }
@@ -193,13 +198,13 @@ async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
 /// Sends a request to another peer's server.
 async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instant) -> Answer<Bytes> {
     let cell = view.cell()?;
-    let answer = tokio::time::timeout_at(deadline, cell.ask(Service::Relay, host, body, deadline)).await;
-    let unknown = "If the request was for a change, the peer may have made it.";
-    let detail = match answer {
-        Ok(Ok(answer)) => return Ok(answer),
+    let response = tokio::time::timeout_at(deadline, cell.ask(Service::Relay, host, body, deadline)).await;
+    let unknown = "If the request was for a change, the change may have been applied.";
+    let detail = match response {
+        Ok(Ok(response)) => return Ok(response),
         Ok(Err(error @ CallError::NotSent { .. })) => format!("{error}. Nothing changed."),
         Ok(Err(error @ CallError::NoAnswer { .. })) => format!("{error}. {unknown}"),
-        Ok(Err(CallError::Failed(why))) => format!("{host} cannot answer: {why}."),
+        Ok(Err(CallError::Failed(why))) => format!("{host} cannot respond: {why}."),
         Err(_) => format!("{host} did not respond in time. {unknown}"),
     };
     Err(Problem::new(Kind::PeerUnreachable, format!("The peer {detail} /admin/status shows its health.")))

@@ -51,7 +51,7 @@ pub(crate) async fn put(
     let text = std::str::from_utf8(&body).map_err(|why| {
         Problem::new(
             Kind::InvalidSchema,
-            format!("The schema is not UTF-8 from byte {} on. Nothing changed.", why.valid_up_to()),
+            format!("The schema contains invalid UTF-8 at byte {}. Nothing changed.", why.valid_up_to()),
         )
     })?;
     let schema = Schema::parse(text).map_err(PutSchemaError::from)?;
@@ -103,9 +103,9 @@ async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> Answe
     Err(Problem::new(
         Kind::MissingTables,
         format!(
-            "The text leaves out tables that have rows: {}. Nothing changed. A PUT replaces the whole \
-             schema. To add one table, PUT /admin/tables/NAME. To take the names away, send the text with \
-             If-Match: \"{version}\"; the rows stay, and are then at /table/ID.",
+            "The new schema omits tables that have rows: {}. Nothing changed. A PUT replaces the \
+             whole schema. To add one table, use PUT /admin/tables/NAME. To remove the table names, \
+             resend the schema with If-Match: \"{version}\"; the rows remain accessible at /table/ID.",
             missing.join(", ")
         ),
     )
@@ -135,8 +135,8 @@ pub(crate) async fn changing_schema<T, E>(
     if changed.is_ok() && !(before.configs().is_empty() && view.schema().configs().is_empty()) {
         values.settle_indexes(Instant::now() + BUILT_WITHIN).await.map_err(|error| {
             let detail = format!(
-                "The schema has changed, but its indexes are not in force yet: {error}. The cell keeps trying, and \
-                 `skein table list` shows them."
+                "The schema has changed, but its indexes are not in effect yet: {error}. The cell \
+                 keeps retrying; `skein table list` shows the state of each index."
             );
             Problem::new(Kind::IndexBuilding, detail)
         })?;

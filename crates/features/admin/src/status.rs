@@ -19,7 +19,8 @@ pub(crate) async fn status(view: &View<'_>) -> Answer {
     let status = view.cell()?.monitor().status(view.deadline()).await;
     let body = serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status });
     // Serialising strings, numbers and lists to JSON cannot fail.
-    let body = body.map_err(|error| Problem::new(Kind::Internal, format!("write the status: {error}")))?;
+    let body =
+        body.map_err(|error| Problem::new(Kind::Internal, format!("cannot serialise the status: {error}")))?;
     Ok(whole(JSON, body))
 }
 

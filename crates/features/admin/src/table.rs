@@ -23,7 +23,7 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// A field in the request body. Indexes are keyed by name, as in `"index": {"city":
 /// "/address/city"}`.
 #[derive(serde::Deserialize)]
-#[serde(untagged, expecting = "a setting is a string, null, or an object of these")]
+#[serde(untagged, expecting = "a setting must be a string, null, or an object containing such values")]
 enum Setting {
     One(Option<String>),
     Named(Fields<Option<String>>),
@@ -60,7 +60,8 @@ fn spec(body: &[u8]) -> Answer<TableSpec> {
     }
     let Fields::<Setting>(given) = serde_json::from_slice(body).map_err(|why| {
         Problem::bad_request(format!(
-            "The body is not like {{\"retain\":\"7d\"}}: {why}. It may also be empty. Nothing changed."
+            "Invalid table settings: {why}. The body must be empty, or an object such as \
+             {{\"retain\":\"7d\"}}. Nothing changed."
         ))
     })?;
     let mut settings = TableSettings::new();
@@ -102,8 +103,8 @@ pub(crate) async fn put(
         ([any], []) if *any == "*" => Some(true),
         ([], [any]) if *any == "*" => Some(false),
         _ => {
-            let what =
-                "A table has no version: only If-Match: * and If-None-Match: * work here. Nothing changed.";
+            let what = "Tables have no version, so only If-Match: * and If-None-Match: * are supported. \
+                 Nothing changed.";
             return Err(Problem::bad_request(what));
         }
     };
@@ -198,7 +199,7 @@ async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
     if 1 < found.len() {
         let ids = found.iter().map(|table| table.id.to_string()).collect::<Vec<_>>().join(", ");
         return Err(Problem::bad_request(format!(
-            "Several dropped tables were called {name}: {ids}, the latest last. Name one by its ID."
+            "Several dropped tables were called {name}: {ids} (most recent last). Specify one by its ID."
         )));
     }
     found.pop().ok_or_else(|| {

@@ -114,8 +114,9 @@ pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> A
         empty(StatusCode::NOT_MODIFIED)
     } else {
         // Serialising strings, numbers and lists to JSON cannot fail.
-        let bytes = serde_json::to_vec(&body)
-            .map_err(|error| Problem::new(Kind::Internal, format!("write the flock: {error}")))?;
+        let bytes = serde_json::to_vec(&body).map_err(|error| {
+            Problem::new(Kind::Internal, format!("cannot serialise the topology: {error}"))
+        })?;
         whole("application/json", bytes)
     };
     // The ETag is weak, because two responses with the same tag may differ in the commit index.

@@ -39,11 +39,11 @@ pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body
     let known = schema.tables().filter(|(_, table)| user.knows(TableRef::Table(table.id)));
     let tables: Vec<&str> = known.map(|(name, _)| name).collect();
     let status = match view.readiness() {
-        Readiness::Ready => "This server serves rows.".to_owned(),
+        Readiness::Ready => "This server is serving rows.".to_owned(),
         Readiness::NotReady(_) if !user.allows(&Action::Observe) => {
-            "This server does not serve rows.".to_owned()
+            "This server is not serving rows.".to_owned()
         }
-        Readiness::NotReady(why) => format!("This server does not serve rows: {}.", escaped(&why)),
+        Readiness::NotReady(why) => format!("This server is not serving rows: {}.", escaped(&why)),
     };
     let mut list = String::new();
     for table in tables.iter().take(TABLES_MAX) {
@@ -51,7 +51,9 @@ pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body
         let _ = write!(list, "<li><a href=\"//{rows_at}/{table}?limit=20\">{table}</a></li>");
     }
     match tables.len().checked_sub(TABLES_MAX) {
-        None | Some(0) if list.is_empty() => list.push_str("<li>none has a name yet; any ID works</li>"),
+        None | Some(0) if list.is_empty() => {
+            list.push_str("<li>There are no named tables yet, but you can use any table ID.</li>")
+        }
         None | Some(0) => {}
         Some(more) => list.push_str(&format!("<li>and {more} more</li>")),
     }

@@ -20,8 +20,11 @@ use skein_server::route::{
 };
 
 const ANY: &str = "*/*";
-const CALLED: &[(u16, &str)] =
-    &[(200, "Done."), (202, "Durable, and not over yet."), (204, "Done, without a reply.")];
+const CALLED: &[(u16, &str)] = &[
+    (200, "Done."),
+    (202, "The run is stored durably, but has not finished yet."),
+    (204, "The run finished without a reply."),
+];
 const SEE: Needs = Needs::OneOf(&[Observe]);
 /// An app runs as a user, so its code, log and events may expose any of that user's rows.
 const ACCESS: Needs = Needs::OneOf(&[Access]);
@@ -30,18 +33,20 @@ const OF_APP: Needs = Needs::User;
 
 const APP: Parameter = Parameter::path("app", "The app's name.");
 const HANDLER: Parameter =
-    Parameter::path("handler", "The name of a handler, or of an event that handlers are on.");
-const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; a slash is %2F.");
-const DELAY: Parameter = Parameter::query("in", "Run it after this time, such as 10m.");
-const DUE: Parameter = Parameter::query("at", "Run it at this time.");
-const RUN: Parameter = Parameter::query("run", "The ID of the run, from the header Location.");
-const RUN_WAIT: Parameter = Parameter::query("wait", "How many seconds to wait for the end of the run.");
-const CALL: Parameter = Parameter::header("Call", "The attempt that the body reports on.");
-const LOG_AFTER: Parameter = Parameter::query("after", "Only lines after this time.");
-const TO_VERSION: Parameter = Parameter::query("to", "The version. Without it, the previous one.");
-const DEAD_ID: Parameter = Parameter::query("id", "Only this event.");
-const TRIGGER: Parameter = Parameter::query("handler", "The handler.").required();
-const TRIGGER_TABLE: Parameter = Parameter::query("table", "The table, if the handler is on several.");
+    Parameter::path("handler", "The name of a handler, or of an event that handlers subscribe to.");
+const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; encode a slash as %2F.");
+const DELAY: Parameter = Parameter::query("in", "Run the handler after this delay, such as 10m.");
+const DUE: Parameter = Parameter::query("at", "Run the handler at this timestamp.");
+const RUN: Parameter = Parameter::query("run", "The run ID, from the Location header.");
+const RUN_WAIT: Parameter = Parameter::query("wait", "How many seconds to wait for the run to finish.");
+const CALL: Parameter =
+    Parameter::header("Call", "The attempt whose result is reported in the request body.");
+const LOG_AFTER: Parameter = Parameter::query("after", "Return only lines logged after this timestamp.");
+const TO_VERSION: Parameter = Parameter::query("to", "The app version. Defaults to the previous version.");
+const DEAD_ID: Parameter = Parameter::query("id", "Restrict the operation to the event with this ID.");
+const TRIGGER: Parameter = Parameter::query("handler", "The handler's name.").required();
+const TRIGGER_TABLE: Parameter =
+    Parameter::query("table", "The table, if the handler subscribes to several tables.");
 
 /// This crate's entries in the route table.
 fn routes() -> Vec<Route> {
@@ -49,7 +54,7 @@ fn routes() -> Vec<Route> {
         Route::new(DATA, READ, &["/{app}@{handler}", "/{app}@{handler}/{key}"], OF_APP, |r| {
             Box::pin(call(r))
         })
-        .summary("Run a handler that only reads. The parameters are its data.")
+        .summary("Run a read-only handler, with the query parameters as its input.")
         .parameters(&[APP, HANDLER, KEY, READ_TXCLOCK])
         .takes_any_query()
         .responses(CALLED)
@@ -67,14 +72,14 @@ fn routes() -> Vec<Route> {
         .label("call")
         .takes_timestamps(),
         Route::new(DATA, READ, &["/{app}@"], OF_APP, |r| Box::pin(run(r)))
-            .summary("The replies of a run, or the status of the app.")
+            .summary("Get the replies of a run, or the status of the app.")
             .parameters(&[APP, RUN, RUN_WAIT])
             .responses(CALLED)
             .returns(ANY, "Value")
             .label("run")
             .may_wait(),
         Route::new(DATA, &[Delete], &["/{app}@"], OF_APP, |r| Box::pin(run(r)))
-            .summary("Drop the remaining events of a run.")
+            .summary("Cancel a run and discard its remaining events.")
             .parameters(&[APP, RUN])
             .responses(CALLED)
             .returns(ANY, "Value")
@@ -83,38 +88,38 @@ fn routes() -> Vec<Route> {
         Route::new(ADMIN, &[Post], &["/admin/work/{app}"], OF_APP, |r| {
             Box::pin(work::work(r.view, r.name, r.headers, r.body))
         })
-        .summary("For external workers: report on a call, and take the next one.")
+        .summary("Report the result of a call and receive the next call (for external workers).")
         .parameters(&[APP, CALL])
         .body(ANY, "Value")
-        .responses(&[(200, "Done."), (204, "No call has come.")])
+        .responses(&[(200, "Done."), (204, "No call is available.")])
         .returns(ANY, "Value")
         .may_wait(),
         Route::new(ADMIN, READ, &["/admin/apps"], SEE, |r| Box::pin(admin::answer(Operation::List, r)))
-            .summary("The apps.")
+            .summary("List the apps.")
             .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/apps/{app}"], SEE, |r| {
             Box::pin(admin::answer(Operation::Document, r))
         })
-        .summary("The manifest and the versions of an app.")
+        .summary("Get an app's manifest and versions.")
         .parameters(&[APP])
         .refreshes_catalog(),
         Route::new(ADMIN, &[Put], &["/admin/apps/{app}"], OF_APP, |r| {
             Box::pin(admin::answer(Operation::Document, r))
         })
-        .summary("Upload JavaScript, WebAssembly or a manifest.")
+        .summary("Deploy an app from JavaScript, WebAssembly or a manifest.")
         .parameters(&[APP, IF_MATCH, IF_ABSENT])
         .body(ANY, "Value")
         .refreshes_catalog(),
         Route::new(ADMIN, &[Delete], &["/admin/apps/{app}"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Document, r))
         })
-        .summary("Remove an app, and drop its events.")
+        .summary("Remove an app and discard its events.")
         .parameters(&[APP])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/code"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Code, r))
         })
-        .summary("The code of an app.")
+        .summary("Download an app's code.")
         .parameters(&[APP])
         .returns("application/octet-stream", "Value")
         .label("apps")
@@ -123,25 +128,25 @@ fn routes() -> Vec<Route> {
         Route::new(ADMIN, READ, &["/admin/apps/{app}/status"], SEE, |r| {
             Box::pin(admin::answer(Operation::Status, r))
         })
-        .summary("The queues, rates and durations of an app's handlers.")
+        .summary("Get the queue lengths, rates and durations of an app's handlers.")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, READ, &["/admin/apps/{app}/log"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Log, r))
         })
-        .summary("The latest lines of an app's log.")
+        .summary("Get the most recent lines of an app's log.")
         .parameters(&[APP, LOG_AFTER])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/rollback"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Rollback, r))
         })
-        .summary("Put an earlier version in force again.")
+        .summary("Roll back an app to an earlier version.")
         .parameters(&[APP, TO_VERSION])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/pause"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Pause(true), r))
         })
-        .summary("Reject an app's calls, and let its events wait.")
+        .summary("Pause an app: reject its calls and keep its events queued.")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/resume"], ACCESS, |r| {
@@ -153,25 +158,25 @@ fn routes() -> Vec<Route> {
         Route::new(ADMIN, READ, &["/admin/apps/{app}/dead"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Dead, r))
         })
-        .summary("The events that have failed for good.")
+        .summary("List dead letters (events that have failed permanently).")
         .parameters(&[APP])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/dead"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Dead, r))
         })
-        .summary("Retry dead events.")
+        .summary("Retry dead letters.")
         .parameters(&[APP, DEAD_ID])
         .label("apps"),
         Route::new(ADMIN, &[Delete], &["/admin/apps/{app}/dead"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Dead, r))
         })
-        .summary("Drop dead events.")
+        .summary("Discard dead letters.")
         .parameters(&[APP, DEAD_ID])
         .label("apps"),
         Route::new(ADMIN, &[Post], &["/admin/apps/{app}/replay"], ACCESS, |r| {
             Box::pin(admin::answer(Operation::Replay, r))
         })
-        .summary("Send the next old rows to a trigger.")
+        .summary("Replay the next page of existing rows through a trigger.")
         .parameters(&[APP, TRIGGER, TRIGGER_TABLE, SINCE, FROM_PAGE])
         .label("apps")
         .refreshes_catalog(),

@@ -79,7 +79,7 @@ impl Platform for Machine {
                 Ok(Ok(manifest)) => manifest,
                 Ok(Err(error)) => {
                     return Err(format!(
-                        "the worker has ended while it loaded the code: {}",
+                        "the worker exited while loading the code: {}",
                         process.cause(error).await
                     ));
                 }
@@ -124,7 +124,7 @@ impl Process {
     async fn receive(&mut self) -> io::Result<Bytes> {
         let length = self.socket.read_u32_le().await? as usize;
         if REPORT_BYTES_MAX < length {
-            return Err(io::Error::other(format!("its report has more than {REPORT_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!("the worker's report exceeds {REPORT_BYTES_MAX} bytes")));
         }
         let mut frame = vec![0; length];
         self.socket.read_exact(&mut frame).await?;

@@ -134,7 +134,7 @@ impl Apps {
             let found = self.app(app, step_deadline()).await?;
             if found.versions().all(|version| version.code.is_some()) {
                 return Err(AppError::BadRequest(format!(
-                    "app {app} has code, so its peers run it themselves"
+                    "app {app} has deployed code that runs on the peers, so it cannot use external workers"
                 )));
             }
             let (id, pool) = (self.random_u128(), self.pool(app, None));

@@ -28,47 +28,48 @@ use skein_server::{Extensions, View};
 const PAGE_RESERVED_BYTES: usize = 8 << 20;
 
 const SEE: Needs = Needs::OneOf(&[Observe, Backup]);
-const TO: Parameter = Parameter::query("to", "A time in the past, in microseconds since 1970.");
+const TO: Parameter = Parameter::query("to", "A timestamp in the past, in microseconds since 1970.");
 const EXPIRED: Parameter = Parameter::query(
     "expired",
-    "Instead of to: restore rows that a wrong clock has expired. Needs no value.",
+    "Restore rows that expired early because of an incorrect clock. Used instead of `to`; takes no value.",
 );
-const DRY_RUN: Parameter = Parameter::query("dry-run", "Only count the changes. Needs no value.");
-const SKIP_TRIGGERS: Parameter = Parameter::query("skip-triggers", "Fire no triggers. Needs no value.");
-const TARGET: Parameter = Parameter::query("target", "The address of the target.").required();
+const DRY_RUN: Parameter =
+    Parameter::query("dry-run", "Count the changes without applying them. Takes no value.");
+const SKIP_TRIGGERS: Parameter = Parameter::query("skip-triggers", "Do not fire triggers. Takes no value.");
+const TARGET: Parameter = Parameter::query("target", "The address of the backup target.").required();
 
 /// This crate's entries in the route table.
 fn routes() -> Vec<Route> {
     vec![
         Route::new(ADMIN, READ, &["/admin/backups"], SEE, |r| Box::pin(status(r.view)))
-            .summary("The state of each target of scheduled backups."),
+            .summary("Get the status of each scheduled backup target."),
         Route::new(ADMIN, &[Post], &["/admin/backups"], Needs::OneOf(&[Backup]), |r| {
             Box::pin(source(r.view, r.headers, r.body))
         })
-        .summary("For skein backup create: a part of a backup.")
+        .summary("Read part of a backup (used by skein backup create).")
         .body("application/octet-stream", "Value")
         .returns("application/octet-stream", "Value"),
         Route::new(ADMIN, &[Delete], &["/admin/backups"], Needs::OneOf(&[Backup]), |r| {
             Box::pin(forget(r.view, r.query))
         })
-        .summary("Stop expecting backups in a target. Its files stay.")
+        .summary("Stop monitoring a backup target. Its files are not deleted.")
         .parameters(&[TARGET])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/backup-schedule"], SEE, |r| {
             Box::pin(async move { schedule(r.view) })
         })
-        .summary("The schedule of backups.")
+        .summary("Get the backup schedule.")
         .label("backups"),
         Route::new(ADMIN, &[Put], &["/admin/backup-schedule"], Needs::OneOf(&[Backup]), |r| {
             Box::pin(put_schedule(r.view, r.headers, r.body))
         })
-        .summary("Replace the schedule of backups.")
+        .summary("Replace the backup schedule.")
         .body(JSON, "Value")
         .label("backups"),
         Route::new(ADMIN, &[Post], &["/admin/tables/{table}/rewind"], Needs::OneOf(&[Schema]), |r| {
             Box::pin(rewind::rewind(r.view, r.name, r.query))
         })
-        .summary("Give the rows the values that they had at a time.")
+        .summary("Restore rows to their values at an earlier timestamp.")
         .parameters(&[TABLE, TO, EXPIRED, SCAN_KEY, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
         Route::new(ADMIN, &[Put], &["/admin/tables/{table}/rows"], Needs::OneOf(&[Schema]), |r| {
@@ -76,7 +77,7 @@ fn routes() -> Vec<Route> {
                 rewind::replace(r.view, newest_id(r.view, r.name).await?, r.query, r.headers, r.body).await
             })
         })
-        .summary("For skein restore: the rows of a range.")
+        .summary("Restore a range of rows (used by skein restore).")
         .body("application/octet-stream", "Value")
         .parameters(&[TABLE, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
@@ -104,7 +105,8 @@ async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     let address = text("target", parameter(query, "target").unwrap_or_default())?;
     let address = address.trim_end_matches('/').to_owned();
     if view.catalog().backups.expected.iter().all(|it| it.address != address) {
-        let detail = "The cell expects no backups at this address; skein backup status lists the targets. Nothing changed.";
+        let detail = "The cell has no backup target at this address; run skein backup status to list the \
+             targets. Nothing changed.";
         return Err(Problem::new(Kind::NotFound, detail));
     }
     CellSource::new(view.cell()?)
@@ -142,7 +144,8 @@ async fn message<T: DeserializeOwned>(
 
 fn not_from_skein() -> Box<Problem> {
     Problem::bad_request(
-        "This request is for `skein backup` and `skein restore` of the same release as the server. Nothing changed.",
+        "This endpoint accepts requests only from `skein backup` and `skein restore` of the same release \
+         as the server. Nothing changed.",
     )
 }
 
@@ -155,7 +158,7 @@ async fn put_schedule(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut 
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let schedule = serde_json::from_slice(&body).map_err(|why| {
         Problem::bad_request(format!(
-            "The body is not a schedule, as a GET shows it: {why}. Nothing changed."
+            "The body is not a schedule in the format that GET returns: {why}. Nothing changed."
         ))
     })?;
     CellSource::new(view.cell()?).put_backup_schedule(schedule, view.deadline()).await?;

@@ -358,7 +358,7 @@ fn unless_damaged<T: Default>(result: Result<T, BackupError>) -> Result<T, Backu
 }
 
 fn odd_answer() -> BackupError {
-    SourceError::Refused("the server's answer does not fit the request".into()).into()
+    SourceError::Refused("the server's response does not match the request".into()).into()
 }
 
 /// The progress of a backup.

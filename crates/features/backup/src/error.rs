@@ -46,14 +46,14 @@ pub enum BackupError {
     /// The target previously contained backups of this cell, but no longer does. Nothing was
     /// written.
     #[error(
-        "{0} had backups of this cell and is empty now; mount its disk or, if they were deleted on purpose, \
-         start again with skein backup create {0} --full"
+        "{0} previously contained backups of this cell, but is empty now; mount its disk or, if the \
+         backups were deleted on purpose, start again with skein backup create {0} --full"
     )]
     Emptied(String),
     /// Continuing another cell's backups would mix two histories.
     #[error(
-        "this cell did not write the backup {0}, so it is a copy of another directory, or a copy of it \
-         writes to the same target; give it a target of its own"
+        "this cell did not write the backup {0}: either this cell runs on a copied directory, or a copy \
+         of this cell writes to the same target; use a separate target for each cell"
     )]
     Foreign(String),
 }

@@ -80,11 +80,11 @@ impl Framing {
     pub(crate) fn open(&self, offset: u64, mut frame: Bytes) -> Result<Bytes, BackupError> {
         let damaged = |why| BackupError::damaged(&self.file, format!("the frame at byte {offset} {why}"));
         if frame.len() != Framing::length(&frame) {
-            return Err(damaged("has a wrong length"));
+            return Err(damaged("has the wrong length"));
         }
         frame.advance(4);
         if frame.get_u64_le() != self.checksum(offset, &frame) {
-            return Err(damaged("has a wrong checksum"));
+            return Err(damaged("has the wrong checksum"));
         }
         let Some(cipher) = &self.cipher else { return Ok(frame) };
         let mut payload = frame.to_vec();

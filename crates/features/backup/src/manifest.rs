@@ -95,7 +95,7 @@ impl From<BackupId> for String {
 impl TryFrom<String> for BackupId {
     type Error = &'static str;
     fn try_from(name: String) -> Result<BackupId, Self::Error> {
-        BackupId::parse(&name).ok_or("not the name of a backup")
+        BackupId::parse(&name).ok_or("not a valid backup name")
     }
 }
 
@@ -191,13 +191,14 @@ pub(crate) fn decode<T: DeserializeOwned>(
     match words[..] {
         ["skein-backup", format, ..] if format.parse().is_ok_and(|format: u32| FORMAT < format) => {
             return Err(BackupError::Config(format!(
-                "{file} has format {format}, and this release reads format {FORMAT}; use a later release"
+                "{file} has format {format}, but this release supports format {FORMAT}; use a later \
+                 release"
             )));
         }
         ["skein-backup", format, used] if matches!(format.parse(), Ok(1..=FORMAT)) => {
             check_key(file, used, key)?
         }
-        _ => return Err(BackupError::damaged(file, "its first line is not that of a manifest")),
+        _ => return Err(BackupError::damaged(file, "its first line is not a manifest header")),
     }
     let payload = Framing::new(file.to_owned(), key).open(line.len() as u64, bytes)?;
     let json = decompress(&payload, MANIFEST_BYTES_MAX).unwrap_or_default();
@@ -213,9 +214,9 @@ fn fingerprint(key: Option<&Key>) -> String {
 fn check_key(file: &str, used: &str, key: Option<&Key>) -> Result<(), BackupError> {
     let why = match (used, &*fingerprint(key)) {
         (used, given) if used == given => return Ok(()),
-        (NO_KEY, _) => "is not encrypted; leave the key file out, or use another target".to_owned(),
-        (used, NO_KEY) => format!("is encrypted with the key {used}; name its key file"),
-        (used, given) => format!("is encrypted with the key {used}, and the key file has {given}"),
+        (NO_KEY, _) => "is not encrypted; omit the key file, or use another target".to_owned(),
+        (used, NO_KEY) => format!("is encrypted with the key {used}; specify the key file"),
+        (used, given) => format!("is encrypted with the key {used}, but the key file contains {given}"),
     };
     Err(BackupError::Config(format!("{file} {why}")))
 }

@@ -121,7 +121,7 @@ async fn fill(
     let task = Checkpoint::task(&options, snapshot, shape);
     let (drives, mut checkpoint): (Arc<dyn Drives>, _) = match Checkpoint::read(&options) {
         Some(checkpoint) if checkpoint.task != task => {
-            return Err("the backups have changed meanwhile".into());
+            return Err("the backups have changed in the meantime".into());
         }
         Some(checkpoint) => (Arc::new(RealDrives::open(&options.dir, Default::default())?), checkpoint),
         None => prepare(&options, snapshot, shape, task).await?,
@@ -203,7 +203,7 @@ async fn prepare(
     let closed = cell.shutdown(WITHIN).await;
     let empty = founded?;
     if !closed {
-        return Err("the disk does not respond".into());
+        return Err("the disk is not responding".into());
     }
     let (horizons, mut groups) = (horizons(snapshot, shape.history, start)?, Vec::new());
     for (group, replaced) in empty {
@@ -230,7 +230,10 @@ async fn set_up(options: CellOptions) -> Result<(), RestoreError> {
     let marked = async {
         if !cell.state().apps.triggers.is_empty() {
             let markers = cell.state().apps.markers(&cell.slices(step_deadline()).await?);
-            cell.write_ops(markers, step_deadline()).await?.committed().ok_or("the triggers were not set")?;
+            cell.write_ops(markers, step_deadline())
+                .await?
+                .committed()
+                .ok_or("the triggers could not be installed")?;
         }
         if has_unique_index(&cell) {
             Values::new(cell.clone()).build_indexes().await?;

@@ -63,7 +63,7 @@ impl skein_cell::Job for BackUp {
             Scheduler { cell, report, job, repository, expected, reports, status, newest, is_check_due };
         match scheduler.renew_lease(true).await {
             Ok(true) => {
-                tracing::info!(to = target.address(), "this peer backs the cell up");
+                tracing::info!(to = target.address(), "this peer is now running the cell's backups");
                 tokio::select! {
                     () = scheduler.hold_lease() => {}
                     () = scheduler.archive() => {}
@@ -72,7 +72,7 @@ impl skein_cell::Job for BackUp {
                 }
                 scheduler.report(&BackupStatus::default(), Duration::ZERO);
             }
-            Ok(false) => report.progress("another peer has the lease"),
+            Ok(false) => report.progress("another peer holds the backup lease"),
             Err(error) => report.error(error),
         }
         Ok(Next::After(RENEW_EVERY))

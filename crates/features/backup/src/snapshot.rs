@@ -123,9 +123,9 @@ impl Snapshot {
         let at = skein_api::format::moment(self.at);
         Err(BackupError::NoSuchMoment(match tables[..] {
             [table] => return Ok(table),
-            [] => format!("the backups have no table {name} at {at}; choose another moment with --at"),
+            [] => format!("the backups have no table {name} at {at}; choose another timestamp with --at"),
             _ => format!(
-                "around {at} the name {name} passed from {} to {}; name the table by its ID",
+                "around {at}, the name {name} was reassigned from {} to {}; specify the table by its ID",
                 named[0].unwrap_or(tables[0]),
                 named[1].unwrap_or(tables[1])
             ),
@@ -277,7 +277,7 @@ impl TableBackupReader {
                 true => Ok(None),
                 false => Err(BackupError::damaged(
                     &self.repository.manifest_file(self.id),
-                    "its rows have another digest",
+                    "its rows do not match the recorded digest",
                 )),
             };
         };
@@ -290,7 +290,7 @@ impl TableBackupReader {
             if more.len() <= self.fetched.len() {
                 return Err(BackupError::damaged(
                     &framing.file,
-                    format!("the frame at byte {} is cut short", left.start),
+                    format!("the frame at byte {} is truncated", left.start),
                 ));
             }
             self.fetched = more;

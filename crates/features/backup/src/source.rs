@@ -131,10 +131,10 @@ pub struct Replacement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum SourceError {
     /// The requested history is no longer retained.
-    #[error("a table was purged, or lost its history, while the backup ran; run it again")]
+    #[error("a table or its history was purged during the backup; run the backup again")]
     Gone,
     /// The table was dropped at this timestamp. Its earlier history can be read.
-    #[error("a table is dropped")]
+    #[error("a table has been dropped")]
     Dropped(TxClock),
     /// A transient failure; a retry may succeed.
     #[error("{0}")]

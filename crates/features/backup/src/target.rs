@@ -54,7 +54,7 @@ impl Target {
         };
         let (store, address): (Arc<dyn ObjectStore>, _) = match address.split_once("://") {
             Some((_, rest)) if rest.contains(['@', '?']) => {
-                let why = "it takes no credentials or parameters".to_owned();
+                let why = "the address must not contain credentials or parameters".to_owned();
                 return Err(BackupError::WrongTarget { target: "this address".to_owned(), why });
             }
             Some(("s3", rest)) => {
@@ -75,7 +75,7 @@ impl Target {
                 )
             }
             Some(_) => {
-                return Err(wrong(&"it is neither a directory nor s3://"));
+                return Err(wrong(&"the address is neither a directory nor an s3:// URL"));
             }
             None => {
                 if create {
@@ -201,11 +201,11 @@ fn check_s3(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> 
         text.parse::<::http::Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
     };
     if !is_name(bucket) {
-        return Err(format!("{bucket:?} is not the name of a bucket"));
+        return Err(format!("{bucket:?} is not a valid bucket name"));
     }
     for (name, value) in variables {
         let fault = match &*name {
-            "AWS_REGION" | "AWS_DEFAULT_REGION" if !is_name(&value) => "is not the name of a region",
+            "AWS_REGION" | "AWS_DEFAULT_REGION" if !is_name(&value) => "is not a valid region name",
             "AWS_ENDPOINT" | "AWS_ENDPOINT_URL" | "AWS_ENDPOINT_URL_S3" if !is_url(&value) => {
                 "is not a URL such as https://s3.example:3900"
             }
@@ -256,7 +256,7 @@ impl Repository {
 
     /// The error for a backup that is marked as damaged.
     pub(crate) fn known_damage(&self, id: BackupId) -> BackupError {
-        let why = format!("a check has recorded the details in {}", self.damage_file(id));
+        let why = format!("an earlier verification recorded the details in {}", self.damage_file(id));
         BackupError::damaged(&self.manifest_file(id), why)
     }
 
@@ -292,7 +292,9 @@ impl Repository {
     pub fn about_earlier_cells(&self) -> String {
         self.earlier
             .iter()
-            .map(|cell| format!("\nfor the backups from before a restore, add --from-cell {cell}"))
+            .map(|cell| {
+                format!("\nto use backups taken before the cell was restored, add --from-cell {cell}")
+            })
             .collect()
     }
 
@@ -369,7 +371,9 @@ impl Repository {
         if opened_on.is_some() && *opened_on != device(address) && !has_backups() {
             // Otherwise the directory would be recreated on whichever disk is under the mount
             // point.
-            let why = "the directory is gone, or on another disk; mount it again".to_owned();
+            let why =
+                "the directory is missing, or is now on a different disk; mount the original disk again"
+                    .to_owned();
             return Err(BackupError::Target { target: self.target.address.clone(), why, passing: false });
         }
         self.target

@@ -118,7 +118,7 @@ impl Timeline {
             let nearest: Vec<String> = before.into_iter().chain(after).map(moment).collect();
             let nearest = if nearest.is_empty() { "none".to_owned() } else { nearest.join(" and ") };
             BackupError::NoSuchMoment(format!(
-                "no complete backup has the moment {}; nearest moments: {nearest}",
+                "no complete backup covers {}; nearest restore points: {nearest}",
                 moment(at)
             ))
         })

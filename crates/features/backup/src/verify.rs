@@ -114,8 +114,10 @@ impl Repository {
             return Err(self.known_damage(id));
         }
         if !timeline.is_complete(&id) {
-            let why =
-                format!("it continues a backup of {}, which is missing or incomplete", moment(id.since));
+            let why = format!(
+                "it depends on the backup taken at {}, which is missing or incomplete",
+                moment(id.since)
+            );
             return Err(BackupError::damaged(&self.manifest_file(id), why));
         }
         for (run, expected) in manifest.runs.iter().enumerate() {
@@ -125,7 +127,7 @@ impl Repository {
                 Some(size) => {
                     return Err(BackupError::damaged(
                         &file,
-                        format!("it has {size} bytes instead of {expected}"),
+                        format!("its size is {size} bytes, expected {expected}"),
                     ));
                 }
                 None => return Err(BackupError::damaged(&file, "it is missing")),
@@ -174,7 +176,8 @@ impl Repository {
             }
             if digest != saved.digest {
                 let why = format!(
-                    "its chain has other rows of table {} than the full backup of the same time",
+                    "the rows of table {} in its incremental chain differ from the full backup with the \
+                     same timestamp",
                     saved.id
                 );
                 return Err(BackupError::damaged(&self.manifest_file(id), why));

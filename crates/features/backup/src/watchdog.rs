@@ -84,13 +84,14 @@ impl BackupStatus {
     }
 
     fn why_late(&self, now: TxClock, is_paused: bool) -> Option<String> {
-        let behind = format!("the writes of the last {} s are not backed up", self.lag(now).as_secs());
+        let behind = format!("writes from the last {} s are not backed up", self.lag(now).as_secs());
         let behind = Some(behind).filter(|_| LATE_AFTER < self.lag(now));
         let trouble = self.backup_trouble.clone().or(self.archive_trouble.clone());
         match behind {
             Some(behind) if LEASE < Duration::from_micros(now.0.saturating_sub(self.reported)) => {
                 Some(format!(
-                    "{behind}, and no peer reports on this target; start one with --backup-to, or run skein backup forget {}",
+                    "{behind}, and no peer reports on this target; start a peer with --backup-to, or run \
+                     skein backup forget {}",
                     self.target
                 ))
             }

@@ -47,13 +47,16 @@ const ACCESS: Needs = Needs::OneOf(&[Access]);
 const GROUP: Parameter = Parameter::path("group", "The group's name.");
 const ROW_KEY: Parameter = Parameter::query("key", "The row's key.").required();
 const TO_CELL: Parameter = Parameter::query("to", "The name of the new writer.").required();
-const GROUP_TABLE: Parameter = Parameter::query("table", "Only the ranges of this table.");
+const GROUP_TABLE: Parameter =
+    Parameter::query("table", "Restrict the operation to the ranges of this table.");
 const AT_CELL: Parameter =
-    Parameter::query("at", "The name of this cell. Any other cell refuses the request.").required();
+    Parameter::query("at", "The name of this cell. Any other cell rejects the request.").required();
 const LOST: Parameter =
     Parameter::query("lost", "The names of the lost cells, separated by commas.").required();
-const SUMS_AT: Parameter =
-    Parameter::query("at", "The time of the rows. Without it, the answer only names a time.");
+const SUMS_AT: Parameter = Parameter::query(
+    "at",
+    "The timestamp at which to read the rows. If omitted, the response contains only a timestamp.",
+);
 
 /// This crate's entries in the route table.
 fn routes() -> Vec<Route> {
@@ -63,12 +66,12 @@ fn routes() -> Vec<Route> {
                 json_answer(&geo(r.view)?.groups().iter().map(|it| geo_line(it)).collect::<Vec<_>>())
             })
         })
-        .summary("The groups of this cell.")
+        .summary("List this cell's replication groups.")
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/groups/{group}"], SEE, |r| {
             Box::pin(async move { get(r.view, r.name, r.headers) })
         })
-        .summary("The document of a group; ETag is its version.")
+        .summary("Get a group's document. The ETag header contains its version.")
         .parameters(&[GROUP, IF_NONE_MATCH])
         .refreshes_catalog(),
         Route::new(ADMIN, &[Put], &["/admin/groups/{group}"], ACCESS, |r| {
@@ -81,18 +84,18 @@ fn routes() -> Vec<Route> {
         Route::new(ADMIN, &[Delete], &["/admin/groups/{group}"], ACCESS, |r| {
             Box::pin(remove(r.view, r.name))
         })
-        .summary("Leave a group. The rows stay.")
+        .summary("Leave a group. No rows are deleted.")
         .parameters(&[GROUP])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/status"], SEE, |r| {
             Box::pin(async move { json_answer(&geo(r.view)?.group_status(r.name, r.view.deadline()).await?) })
         })
-        .summary("The writers of a group, and its links into this cell.")
+        .summary("Get a group's writers and the status of its links to this cell.")
         .parameters(&[GROUP]),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/plan"], ACCESS, |r| {
             Box::pin(plan(r.view, r.name, r.headers, r.body))
         })
-        .summary("What a document would copy. Changes nothing.")
+        .summary("Preview the data that a group document would copy, without changing anything.")
         .parameters(&[GROUP])
         .body(JSON, "Value"),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/routes"], SEE, |r| {
@@ -100,36 +103,36 @@ fn routes() -> Vec<Route> {
                 async move { json_answer(&geo(r.view)?.group_routes(r.name, group_deadline(r.view)).await?) },
             )
         })
-        .summary("The cohorts, leaders and lag of all cells of a group.")
+        .summary("Get the cohorts, leaders and replication lag of every cell in a group.")
         .parameters(&[GROUP]),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/hand-over"], Needs::OneOf(&[Operate]), |r| {
             Box::pin(hand_over(r.view, r.name, r.query))
         })
-        .summary("Make another cell the writer.")
+        .summary("Switch over: make another cell the writer.")
         .parameters(&[GROUP, TO_CELL, GROUP_TABLE])
         .refreshes_catalog(),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/take-over"], Needs::OneOf(&[Operate]), |r| {
             Box::pin(take_over(r.view, r.name, r.query))
         })
-        .summary("Make this cell the writer in place of lost ones.")
+        .summary("Fail over: make this cell the writer in place of lost cells.")
         .parameters(&[GROUP, AT_CELL, LOST, GROUP_TABLE])
         .refreshes_catalog(),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/check"], ACCESS, |r| {
             Box::pin(checks::step(r.view, false, r.name, r.headers, r.body))
         })
-        .summary("Compare the next rows with those of another cell.")
+        .summary("Compare the next range of rows with another cell.")
         .parameters(&[GROUP])
         .body(JSON, "Value")
         .unaudited(),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/sums"], ACCESS, |r| {
             Box::pin(checks::sums(r.view, r.name, r.query))
         })
-        .summary("Sums of the rows in this peer's own replicas.")
+        .summary("Get checksums of the rows in this peer's replicas.")
         .parameters(&[GROUP, SUMS_AT]),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/repair"], ACCESS, |r| {
             Box::pin(checks::step(r.view, true, r.name, r.headers, r.body))
         })
-        .summary("Fetch the next rows that this cell lacks or has older.")
+        .summary("Fetch the next batch of rows that are missing or outdated in this cell.")
         .parameters(&[GROUP])
         .body(JSON, "Value"),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/allow-deletions"], ACCESS, |r| {
@@ -137,22 +140,22 @@ fn routes() -> Vec<Route> {
                 json_answer(&for_user(r.view)?.allow_deletions(r.name, r.view.deadline()).await?)
             })
         })
-        .summary("Let waiting merges delete their rows.")
+        .summary("Allow full syncs that are awaiting confirmation to delete rows.")
         .parameters(&[GROUP]),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/conflicts"], ACCESS, |r| {
             Box::pin(checks::list(r.view, true, r.name, r.query))
         })
-        .summary("A page of the conflicts in all cells.")
+        .summary("List the conflicts in all cells, one page at a time.")
         .parameters(&[GROUP, FROM_PAGE]),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/strays"], ACCESS, |r| {
             Box::pin(checks::list(r.view, false, r.name, r.query))
         })
-        .summary("A page of the open stray writes in all cells.")
+        .summary("List the unresolved divergent writes in all cells, one page at a time.")
         .parameters(&[GROUP, FROM_PAGE]),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/strays"], ACCESS, |r| {
             Box::pin(checks::decide(r.view, r.name, r.headers, r.body))
         })
-        .summary("Take or drop stray writes.")
+        .summary("Apply or discard divergent writes.")
         .parameters(&[GROUP])
         .body(JSON, "Value"),
     ];
@@ -160,16 +163,16 @@ fn routes() -> Vec<Route> {
     let link = Route::new(DATA, &[Post], &["/flock/groups/{group}/link"], Needs::User, |r| {
         Box::pin(link(r.view, r.name, r.headers, r.body))
     })
-    .summary("For the other cells of a group: its changes.")
+    .summary("Fetch a group's changes (used by the other cells in the group).")
     .parameters(&[GROUP])
     .body(BINARY, "Value")
     .returns(BINARY, "Value")
     .between_cells();
     let latest =
         Route::new(DATA, READ, &["/flock/latest/{table}"], Needs::User, |r| Box::pin(latest::get(r)))
-            .summary("The newest version of a row in any cell of its group that responds.")
+            .summary("Get the newest version of a row from all reachable cells in its group.")
             .parameters(&[TABLE, ROW_KEY])
-            .responses(&[(200, "The value; Copies says which cells have it.")])
+            .responses(&[(200, "The value. The Copies header lists the cells that have it.")])
             .returns("*/*", "Value")
             .label("groups");
     routes.into_iter().map(|route| route.label("groups")).chain([link, latest]).collect()
@@ -215,11 +218,11 @@ fn geo_line(group: &GeoGroup) -> GeoLine {
 
 async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
     view.check(&Action::Copy(name))?;
-    let limit = BodyLimit { what: "A request of a link", bytes_max: QUESTION_BYTES_MAX };
+    let limit = BodyLimit { what: "A replication request", bytes_max: QUESTION_BYTES_MAX };
     let request = read_body(view.config(), body, limit, headers.expects_continue).await?;
     if request.is_empty() {
         return Err(Problem::bad_request(
-            "The request of a link needs a body. This path is for other cells.",
+            "A replication request must have a body. This endpoint is intended for other cells.",
         ));
     }
     let memory = view.config().memory;
@@ -242,12 +245,12 @@ async fn document(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer<GeoDocument> {
-    let limit = BodyLimit { what: "The document of a group", bytes_max: FACT_BYTES_MAX };
+    let limit = BodyLimit { what: "A group document", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     serde_json::from_slice(&body).map_err(|why| {
         Problem::new(
             Kind::InvalidGroup,
-            format!("The body is not the document of a group: {why}. Nothing changed."),
+            format!("The body is not a valid group document: {why}. Nothing changed."),
         )
     })
 }
@@ -295,7 +298,7 @@ fn required(name: &str, raw: Option<&str>) -> Answer<String> {
     match raw.filter(|raw| !raw.is_empty()) {
         Some(raw) => Ok(text(name, raw)?.into_owned()),
         None => Err(Problem::bad_request(format!(
-            "The parameter {name} needs the name of a cell. Nothing changed."
+            "The `{name}` parameter must be the name of a cell. Nothing changed."
         ))),
     }
 }
@@ -316,9 +319,10 @@ impl From<GeoError> for Box<Problem> {
     fn from(error: GeoError) -> Self {
         let said = error.to_string();
         match error {
-            GeoError::NoGroup(name) => {
-                Problem::new(Kind::GroupNotFound, format!("None of its groups has the name {name}."))
-            }
+            GeoError::NoGroup(name) => Problem::new(
+                Kind::GroupNotFound,
+                format!("This cell is not a member of a group named {name}."),
+            ),
             GeoError::Refused(_) => Problem::new(Kind::InGroup, format!("{said}. Nothing changed.")),
             GeoError::Unfinished(_) => Problem::new(Kind::Behind, format!("{said}.")),
             GeoError::Link { cell, .. } => {

@@ -47,7 +47,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 #[derive(Debug, thiserror::Error)]
 pub enum GeoError {
     /// This cell is not a member of the named group.
-    #[error("this cell is in no group {0}; skein group apply adds it to one")]
+    #[error("this cell is not a member of group {0}; use skein group apply to join a group")]
     NoGroup(String),
     /// The request is not valid in the group's current state. Nothing changed.
     #[error("{0}")]
@@ -64,7 +64,7 @@ pub enum GeoError {
         why: String,
     },
     /// The group or its progress was modified concurrently. The step can be retried immediately.
-    #[error("the group changed meanwhile; try again")]
+    #[error("the group changed in the meantime; try again")]
     Changed,
     /// A local read or write failed.
     #[error(transparent)]
@@ -80,7 +80,7 @@ impl GeoError {
     }
 
     fn wrong_answer(cell: &str) -> GeoError {
-        GeoError::link(cell, "its answer does not fit the request")
+        GeoError::link(cell, "the response does not match the request")
     }
 }
 
@@ -167,7 +167,8 @@ impl Geo {
             let group = self.group(name)?;
             self.change_group(name, GeoChange::Remove, deadline).await?;
             if let Err(error) = self.forget_progress(&group).await {
-                tracing::warn!(group = name, %error, "a few rows with the progress of a removed group remain");
+                tracing::warn!(group = name, %error, "cannot delete the progress records of a removed \
+                     group");
             }
             Ok(Some(group))
         })
@@ -213,7 +214,8 @@ impl Geo {
     async fn settled_group(&self, name: &str, deadline: Instant) -> Result<Arc<GeoGroup>, GeoError> {
         self.group_when(name, |group| group.fenced_at.is_some(), deadline).await?.ok_or_else(|| {
             GeoError::Unfinished(format!(
-                "group {name} has changed, and not all cohorts have taken note yet; see skein status"
+                "group {name} has changed, but not all cohorts have applied the change yet; see skein \
+                 status"
             ))
         })
     }
@@ -239,12 +241,14 @@ impl Geo {
         let began = Instant::now();
         let request = pack(&request);
         let sent = request.len();
-        let answer = timeout_at(deadline, self.links.ask(&group.name, cell, member, request)).await;
-        let answer = answer.unwrap_or_else(|_| Err(format!("no answer within {:.1?}", began.elapsed())));
-        let answer = answer.map_err(failed)?;
-        let bytes = (sent + answer.len()) as u64;
+        let response = timeout_at(deadline, self.links.ask(&group.name, cell, member, request)).await;
+        let response =
+            response.unwrap_or_else(|_| Err(format!("no response within {:.1?}", began.elapsed())));
+        let response = response.map_err(failed)?;
+        let bytes = (sent + response.len()) as u64;
         let reply =
-            blocking(move || unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX).flatten()).await;
+            blocking(move || unpack::<Result<LinkReply, String>>(&response, ANSWER_BYTES_MAX).flatten())
+                .await;
         let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
         self.check_history(group, reply.state.seen_of(self.home().site)).await?;
         if let Some(lineage) = &reply.lineage {
@@ -253,7 +257,7 @@ impl Geo {
             if learned != *group {
                 if !learned.lineage().is_bounded() || !lineage.is_bounded() {
                     return Err(failed(
-                        "it names more sites or changes of the writer than a group can have".into(),
+                        "the remote cell reported more sites or writer changes than a group can have".into(),
                     ));
                 }
                 self.change_group(&group.name, GeoChange::Learn(lineage.clone()), step_deadline()).await?;
@@ -302,7 +306,10 @@ impl Geo {
         let chunk = match self.ask_cell(group, source, question, 0, Instant::now() + WITHIN).await?.answer {
             LinkAnswer::Chunk(bytes) if bytes.len() <= CHUNK_BYTES => bytes,
             LinkAnswer::Gone => {
-                return Err(GeoError::link(source, "it no longer has a part of a large value".to_owned()));
+                return Err(GeoError::link(
+                    source,
+                    "part of a large value is no longer available in the remote cell".to_owned(),
+                ));
             }
             _ => return Err(GeoError::wrong_answer(source)),
         };

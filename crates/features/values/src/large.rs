@@ -93,7 +93,7 @@ impl Values {
             }
             if deadline <= Instant::now() {
                 return Err(RequestError::overloaded(
-                    "another request keeps continuing the upload".to_owned(),
+                    "another request is still writing to the upload".to_owned(),
                 ));
             }
         }

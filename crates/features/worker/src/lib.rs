@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `frames` | reads and builds frames |
 //! | `linux/sandbox` | gives up files, the network and other processes |
-//! | `linux/host` | sends reports, and keeps the limit of processor time |
+//! | `linux/host` | sends reports, and enforces the CPU time limit |
 //! | `linux/watchdog` | ends the process when an engine does not keep a limit |
 //! | `linux/script`, `linux/prelude.js` | run JavaScript |
 //! | `linux/wasm` | runs WebAssembly |

@@ -78,9 +78,9 @@ impl Db {
 
     /// Reads a row. Fails if the table does not exist, or the value is not a `T`.
     pub fn get<T: Unpack>(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<Option<T>, Refused> {
-        let answer = self.ask("get", with_key(json!({ "table": table }), key.as_ref()))?;
-        let exists = answer.get("value").or(answer.get("base64")).is_some();
-        exists.then(|| T::unpack(&answer)).transpose()
+        let response = self.ask("get", with_key(json!({ "table": table }), key.as_ref()))?;
+        let exists = response.get("value").or(response.get("base64")).is_some();
+        exists.then(|| T::unpack(&response)).transpose()
     }
 
     /// Reads a range of rows.
@@ -90,15 +90,15 @@ impl Db {
         set(&mut question, "to", options.to);
         set(&mut question, "limit", options.limit);
         set(&mut question, "phantoms", options.allow_phantoms.then_some("allowed"));
-        let answer = self.ask("scan", question)?;
-        let rows = answer["rows"].as_array().into_iter().flatten();
+        let response = self.ask("scan", question)?;
+        let rows = response["rows"].as_array().into_iter().flatten();
         rows.map(|row| Ok(Row { key: key_of(row).unwrap_or_default(), value: T::unpack(row)? })).collect()
     }
 
     /// Generates a new key for the table, located in the same cohort as the call.
     pub fn id(&mut self, table: &str) -> Result<String, Refused> {
-        let answer = self.ask("id", json!(table))?;
-        answer["key"].as_str().map(str::to_owned).ok_or_else(|| Refused::error("the new key is not text"))
+        let response = self.ask("id", json!(table))?;
+        response["key"].as_str().map(str::to_owned).ok_or_else(|| Refused::error("the new key is not text"))
     }
 
     /// Writes a row.
@@ -192,13 +192,13 @@ impl Db {
     fn ask(&mut self, name: &str, question: Value) -> Result<Value, Refused> {
         let mut report = std::mem::replace(&mut self.report, json!({}));
         report[name] = question;
-        let answer = imports::ask(&report);
-        if answer["stop"] == true {
-            return Err(Refused::error("this attempt is over and will be repeated"));
+        let response = imports::ask(&report);
+        if response["stop"] == true {
+            return Err(Refused::error("this attempt has ended and will be retried"));
         }
-        match answer["error"].as_str() {
+        match response["error"].as_str() {
             Some(error) => Err(Refused::error(error)),
-            None => Ok(answer),
+            None => Ok(response),
         }
     }
 

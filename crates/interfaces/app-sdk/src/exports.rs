@@ -19,7 +19,7 @@ pub fn manifest(handlers: &[&str], settings: Value) {
 fn describe(handlers: &[&str], mut settings: Value) -> Result<Value, String> {
     let mut names = settings.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
     if let Some(name) = names.find(|name| !["table", "on", "allow", "limits"].contains(name)) {
-        return Err(format!("app! takes table, on, allow and limits, not {name}"));
+        return Err(format!("app! accepts table, on, allow and limits, not {name}"));
     }
     let given = match settings["on"].take() {
         Value::Null => serde_json::Map::new(),
@@ -28,7 +28,7 @@ fn describe(handlers: &[&str], mut settings: Value) -> Result<Value, String> {
     };
     let mut on: Value = handlers.iter().map(|name| (*name, json!([]))).collect();
     for (name, sources) in given {
-        let list = on.get_mut(&name).ok_or_else(|| format!("`on` names {name}, which is no handler"))?;
+        let list = on.get_mut(&name).ok_or_else(|| format!("`on` names {name}, which is not a handler"))?;
         *list = if sources.is_array() { sources } else { json!([sources]) };
     }
     (settings["on"], settings["workflows"]) = (on, json!([]));
@@ -56,7 +56,7 @@ pub fn run<D: Unpack, R: Pack>(
     call: &Value,
     db: &mut Db,
 ) -> Result<Value, Refused> {
-    let data =
-        D::unpack(call).map_err(|error| refuse(400, format_args!("the data does not fit: {error}")))?;
+    let data = D::unpack(call)
+        .map_err(|error| refuse(400, format_args!("the input does not match the handler's type: {error}")))?;
     handler(data, db)?.pack()
 }

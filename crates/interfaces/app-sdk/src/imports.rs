@@ -38,7 +38,7 @@ pub fn read(length: usize) -> Value {
     let mut message = vec![0; length];
     // SAFETY: the worker writes exactly the number of bytes that it reported.
     unsafe { worker::read(message.as_mut_ptr()) };
-    serde_json::from_slice(&message).expect("the message of the host is JSON of at most 128 levels")
+    serde_json::from_slice(&message).expect("the message from the host is JSON of at most 128 levels")
 }
 
 /// Sends a report that contains a request, and returns the response.

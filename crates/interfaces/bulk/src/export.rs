@@ -17,7 +17,7 @@ pub enum LinesError {
         detail: String,
     },
     /// A row has a large value.
-    #[error("row {row} has a large value, which does not fit into a line")]
+    #[error("row {row} has a large value, which does not fit on one line")]
     Large {
         /// The 1-based row number.
         row: u64,

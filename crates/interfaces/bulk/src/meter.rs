@@ -54,7 +54,7 @@ pub struct Meter {
 
 /// The report for a row that replaced an earlier one with the same key.
 pub fn repeats(line: u64, key: &[u8]) -> BadLine {
-    let reason = format!("key {:?} is also in an earlier line", clip(&String::from_utf8_lossy(key)));
+    let reason = format!("key {:?} also appears on an earlier line", clip(&String::from_utf8_lossy(key)));
     BadLine { line, reason }
 }
 

@@ -153,7 +153,7 @@ pub enum ProgressError {
     #[error(transparent)]
     File(#[from] FileError),
     /// The file is not a valid import progress file.
-    #[error("{path} does not contain the progress of an import: {detail}")]
+    #[error("{path} is not an import progress file: {detail}")]
     Malformed {
         /// The file.
         path: PathBuf,
@@ -199,7 +199,7 @@ impl Progress {
         let malformed = |detail| ProgressError::Malformed { path: path.to_owned(), detail };
         let found: Progress = serde_json::from_slice(&body).map_err(|e| malformed(e.to_string()))?;
         if found.reached.lanes.len() != usize::from(found.deal.lanes) {
-            return Err(malformed("it has the wrong number of lanes".to_owned()));
+            return Err(malformed("the number of parallel streams does not match".to_owned()));
         }
         Ok(Some(found))
     }

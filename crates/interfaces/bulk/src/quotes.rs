@@ -60,8 +60,8 @@ impl<R: Read> Quotes<R> {
             QuotePlace::Quoted { line, .. } => {
                 let most = self.field_bytes_max;
                 return Err(format!(
-                    "the quoted field that begins in line {line} is longer than {most} bytes; check for a \
-                     stray quote"
+                    "the quoted field that begins on line {line} is longer than {most} bytes; check for an \
+                     unmatched quote"
                 ));
             }
             QuotePlace::Behind { line, bytes } if byte == b'"' => {
@@ -71,8 +71,8 @@ impl<R: Read> Quotes<R> {
             QuotePlace::Behind { line, .. } => {
                 let at = self.line;
                 return Err(format!(
-                    "line {at}: there is text after the closing quote of a field that begins in line \
-                     {line}; double each quote within a field"
+                    "line {at}: there is text after the closing quote of a field that begins on line \
+                     {line}; escape quotes within a field by doubling them"
                 ));
             }
         };
@@ -85,7 +85,7 @@ impl<R: Read> Read for Quotes<R> {
         let wrong = |text| io::Error::new(io::ErrorKind::InvalidData, text);
         let count = self.input.read(out)?;
         if let (0, false, QuotePlace::Quoted { line, .. }) = (count, out.is_empty(), &self.place) {
-            return Err(wrong(format!("the quoted field that begins in line {line} has no closing quote")));
+            return Err(wrong(format!("the quoted field that begins on line {line} has no closing quote")));
         }
         out[..count].iter().try_for_each(|byte| self.step(*byte)).map_err(wrong)?;
         Ok(count)
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn a_quote_that_would_swallow_rows_is_named_with_its_line() {
         for (text, said) in [
-            ("id,size\n1,\"5 in\n2,7 in\n", "in line 2 has no closing quote"),
+            ("id,size\n1,\"5 in\n2,7 in\n", "on line 2 has no closing quote"),
             ("id,size\n1,\"5 in\n2,\"7 in\n", "line 3: there is text after"),
             ("a\n\"123456789012345678901\"\n", "longer than 20 bytes"),
         ] {

@@ -59,7 +59,7 @@ pub enum LaneError {
     #[error("cannot read the file")]
     Read(#[from] io::Error),
     /// The server rejected a batch. A retry would also fail.
-    #[error("the server refused a batch: {0}")]
+    #[error("the server rejected a batch: {0}")]
     Refused(String),
     /// No peer was able to accept a batch, so the batch was not written.
     #[error("cannot write a batch: {0}")]
@@ -75,9 +75,7 @@ pub enum LaneError {
         why: String,
     },
     /// The server was restored to an older state during an outage.
-    #[error(
-        "row {key:?} was written a moment ago and is missing: the database was restored to an older state"
-    )]
+    #[error("row {key:?} was just written but is now missing: the database was restored to an older state")]
     PutBack {
         /// Key of a missing row.
         key: String,
@@ -89,10 +87,10 @@ pub enum LaneError {
         key: String,
     },
     /// The import was asked to stop.
-    #[error("it was interrupted")]
+    #[error("the import was interrupted")]
     Stopped,
     /// A task of this process panicked.
-    #[error("internal failure: {0}")]
+    #[error("internal error: {0}")]
     Internal(String),
 }
 
@@ -265,7 +263,7 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
                 end.repeated.extend(replaces(row, time));
             }
             Err(reason) => {
-                let reason = format!("the server refused it: {reason}");
+                let reason = format!("the server rejected the row: {reason}");
                 end.refused.push(BadLine { line: row.line, reason });
             }
         }
@@ -332,5 +330,5 @@ async fn write(run: &Run, batch: &Batch, alone: Option<usize>) -> Result<Result<
             Err(error) => Err(LaneError::Refused(error.to_string())),
         };
     }
-    Err(LaneError::GaveUp("its transactions were aborted repeatedly".to_owned()))
+    Err(LaneError::GaveUp("the transaction was aborted repeatedly".to_owned()))
 }

@@ -137,7 +137,7 @@ impl<R> Lines<R> {
             self.format = Some(Format::Rows);
             return Ok(exported_row(self.line, line));
         }
-        let Some(field) = &self.field else { return Err(no_key("member", "line", &members(&line))) };
+        let Some(field) = &self.field else { return Err(no_key("field", "line", &members(&line))) };
         self.format = Some(Format::Jsonl);
         Ok(object_row(self.line, line, field))
     }
@@ -182,7 +182,7 @@ impl<R: BufRead + Send> Source for Lines<R> {
             let row = match read {
                 LineRead::End => return Ok(None),
                 LineRead::TooLong(bytes) => {
-                    Err(format!("it has {bytes} bytes; the limit is {LINE_BYTES_MAX}"))
+                    Err(format!("the line is {bytes} bytes long; the limit is {LINE_BYTES_MAX}"))
                 }
                 LineRead::Line(mut bytes) => {
                     if self.line == 1 && bytes.starts_with(b"\xef\xbb\xbf") {
@@ -253,18 +253,18 @@ fn read_line(input: &mut impl BufRead, max: usize) -> io::Result<LineRead> {
 fn object_row(number: u64, line: Vec<u8>, field: &str) -> Result<Row, String> {
     let line = Bytes::from(line);
     let text = std::str::from_utf8(&line)
-        .map_err(|e| format!("it is not valid UTF-8 after byte {}", e.valid_up_to()))?;
+        .map_err(|e| format!("the line is not valid UTF-8 after byte {}", e.valid_up_to()))?;
     let mut json = serde_json::Deserializer::from_str(text);
     let found = json.deserialize_any(FieldOf { field }).and_then(|found| json.end().map(|()| found));
     let raw = match found.map_err(|e| describe(&e))? {
         FoundRow::Once(raw) => raw,
         FoundRow::Missing => {
             let names = members(&line);
-            let has = if names.is_empty() { "no members at all".to_owned() } else { some(&names) };
-            return Err(format!("it has no member {field:?}; it has {has}"));
+            let has = if names.is_empty() { "no fields".to_owned() } else { some(&names) };
+            return Err(format!("missing field {field:?}; the object has {has}"));
         }
-        FoundRow::Twice => return Err(format!("it has more than one member {field:?}")),
-        FoundRow::NotAnObject => return Err("it is not a JSON object".to_owned()),
+        FoundRow::Twice => return Err(format!("duplicate field {field:?}")),
+        FoundRow::NotAnObject => return Err("the line is not a JSON object".to_owned()),
     };
     let key = key_text(raw.get()).ok_or_else(|| format!("{field:?} is neither a string nor a number"))?;
     if key.is_empty() {
@@ -303,10 +303,10 @@ fn row(line: u64, key: String, json: Bytes) -> Result<Row, String> {
 
 fn check_sizes(key: usize, value: usize) -> Result<(), String> {
     if KEY_BYTES_MAX < key {
-        return Err(format!("its key has {key} bytes; the limit is {KEY_BYTES_MAX}"));
+        return Err(format!("the key is {key} bytes long; the limit is {KEY_BYTES_MAX}"));
     }
     if VALUE_BYTES_MAX < value {
-        return Err(format!("its value has {value} bytes; the limit is {VALUE_BYTES_MAX}"));
+        return Err(format!("the value is {value} bytes long; the limit is {VALUE_BYTES_MAX}"));
     }
     Ok(())
 }
@@ -453,26 +453,29 @@ fn without_white_space(json: &[u8]) -> impl Iterator<Item = u8> {
 fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
     let bytes = Bytes::from(bytes);
     let text = std::str::from_utf8(&bytes)
-        .map_err(|e| format!("it is not valid UTF-8 after byte {}", e.valid_up_to()))?;
+        .map_err(|e| format!("the line is not valid UTF-8 after byte {}", e.valid_up_to()))?;
     let parsed: Exported<'_> = serde_json::from_str(text).map_err(|e| describe(&e))?;
     let decode = |name: &str, text: &str| {
-        STANDARD.decode(text).map(Bytes::from).map_err(|e| format!("its {name:?} is not valid base64: {e}"))
+        STANDARD.decode(text).map(Bytes::from).map_err(|e| format!("field {name:?} is not valid base64: {e}"))
     };
     if let Some(size) = parsed.clipped {
-        return Err(format!("it lacks the {size} bytes of its value; write that row with skein put"));
+        return Err(format!(
+            "the line does not include the row's value ({size} bytes); write this row with skein put"
+        ));
     }
     if parsed.expires_in.is_some() {
-        return Err("it has \"expiresIn\"; give the timestamp of its expiry as \"expires\"".to_owned());
+        return Err("\"expiresIn\" is not supported; specify the expiry timestamp in \"expires\"".to_owned());
     }
     let json = parsed.value.get();
     let key = match (parsed.key, parsed.key_base64) {
         (Some(key), None) => Bytes::from(key),
         (None, Some(key)) => decode("keyBase64", &key)?,
-        _ => return Err("it must have exactly one of the members \"key\" and \"keyBase64\"".to_owned()),
+        _ => return Err("the line must have exactly one of the fields \"key\" and \"keyBase64\"".to_owned()),
     };
     let value = if parsed.encoded {
-        let encoded: Encoded<'_> = serde_json::from_str(json)
-            .map_err(|e| format!("its value is marked as encoded, but is not: {}", describe(&e)))?;
+        let encoded: Encoded<'_> = serde_json::from_str(json).map_err(|e| {
+            format!("the value is marked as encoded, but cannot be decoded: {}", describe(&e))
+        })?;
         Value {
             content_type: ContentType::Other(encoded.content_type.as_ref().into()),
             bytes: decode("base64", &encoded.base64)?,
@@ -481,14 +484,16 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
         let value = match parsed.value_base64 {
             Some(exact) => Some(decode("valueBase64", &exact)?)
                 .filter(|exact| without_white_space(exact).eq(without_white_space(json.as_bytes())))
-                .ok_or("its \"value\" differs from \"valueBase64\"; remove the latter from an edited line")?,
+                .ok_or(
+                    "\"value\" differs from \"valueBase64\"; if you edited the line, remove \"valueBase64\"",
+                )?,
             None => bytes.slice_ref(json.as_bytes()),
         };
         Value { content_type: ContentType::Json, bytes: value }
     };
     check_sizes(key.len(), value.bytes.len())?;
     let ttl = match (parsed.expires, parsed.idle) {
-        (Some(TxClock::ZERO), _) => return Err("its \"expires\" is zero".to_owned()),
+        (Some(TxClock::ZERO), _) => return Err("\"expires\" must not be zero".to_owned()),
         (deadline, Some(seconds)) => {
             Some(Ttl { deadline: deadline.unwrap_or_default(), ..Ttl::sliding(seconds) })
         }
@@ -538,7 +543,7 @@ impl<R: BufRead + Send> Csv<R> {
             [only] => only,
             [] => {
                 return Err(wrong(format!(
-                    "the CSV header has no column {field:?}; it has {}",
+                    "the CSV header has no column {field:?}; its columns are {}",
                     header.join(", ")
                 )));
             }
@@ -547,7 +552,8 @@ impl<R: BufRead + Send> Csv<R> {
         let mut seen = std::collections::HashSet::new();
         if let Some(name) = header.iter().find(|name| !seen.insert(**name)) {
             return Err(wrong(format!(
-                "the CSV header has more than one column {name:?}, but a JSON object keeps only one; rename them"
+                "the CSV header has more than one column {name:?}, but JSON field names must be unique; \
+                 rename the columns"
             )));
         }
         let names = header.iter().map(serde_json::to_string).collect::<Result<_, _>>()?;
@@ -589,7 +595,7 @@ impl<R: BufRead + Send> Source for Csv<R> {
             }
             Err(e) => match e.kind() {
                 csv::ErrorKind::UnequalLengths { pos, expected_len, len } => {
-                    let reason = format!("it has {len} columns, but the header has {expected_len}");
+                    let reason = format!("the line has {len} columns, but the header has {expected_len}");
                     Ok(Some(Err(BadLine { line: pos.as_ref().map_or(0, csv::Position::line), reason })))
                 }
                 _ => Err(e.into()),

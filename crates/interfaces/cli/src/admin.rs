@@ -5,17 +5,17 @@ use crate::client::{Answer, Call, Connection, Target};
 use crate::error::{CliError, Exit};
 use serde::de::DeserializeOwned;
 
-/// Creates a connection to the admin port given in the arguments. The connection is opened on first
-/// use.
+/// Creates a connection to the admin port of the server given by `--url`. The port is discovered,
+/// and the connection is opened, on first use.
 pub fn connection(admin: &AdminArgs, what: &str) -> Result<Connection, CliError> {
     let target: Target = admin.admin_url.parse().map_err(|e| CliError::new(Exit::Config, what).because(e))?;
-    Ok(Connection::new(target))
+    Ok(Connection::new(target.for_admin()))
 }
 
 /// The error message for a server that did not respond.
 pub fn unreachable(admin: &AdminArgs, what: &str, error: &(dyn std::error::Error + 'static)) -> CliError {
     CliError::new(Exit::Failed, what).because_of(error).next(format!(
-        "check that {} is the admin port of a running server; --admin-url selects another one",
+        "check that a server is running at {}, or select another server with --url",
         admin.admin_url
     ))
 }
@@ -27,18 +27,18 @@ pub async fn request(
     what: &str,
     call: Call,
 ) -> Result<Answer, CliError> {
-    let answer = admin.call(call).await.map_err(|e| unreachable(args, what, &e))?;
-    if answer.status.is_success() {
-        return Ok(answer);
+    let response = admin.call(call).await.map_err(|e| unreachable(args, what, &e))?;
+    if response.status.is_success() {
+        return Ok(response);
     }
-    Err(CliError::new(Exit::Failed, what).because(answer.explanation()))
+    Err(CliError::new(Exit::Failed, what).because(response.explanation()))
 }
 
 /// Parses a JSON response.
-pub fn parse<T: DeserializeOwned>(answer: &Answer, what: &str) -> Result<T, CliError> {
-    serde_json::from_slice(&answer.body).map_err(|e| {
+pub fn parse<T: DeserializeOwned>(response: &Answer, what: &str) -> Result<T, CliError> {
+    serde_json::from_slice(&response.body).map_err(|e| {
         CliError::new(Exit::Failed, what)
-            .because(format!("the server's response has an unknown form: {e}"))
+            .because(format!("cannot parse the server's response: {e}"))
             .next("use a skein binary of the same release as the server")
     })
 }

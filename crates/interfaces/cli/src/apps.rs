@@ -16,16 +16,16 @@ use serde::de::DeserializeOwned;
 use skein_api::apps::{AppInfo, Cleared, DeadEvent, ReplayPage};
 use std::path::Path;
 
-const NO_APPS: &str = "there are no apps; skein app put FILE uploads one";
+const NO_APPS: &str = "there are no apps; deploy one with skein app deploy FILE";
 
 /// Runs `skein app`.
 pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, CliError> {
-    let admin = &mut AppAdmin { connection: connection(&admin, "cannot use --admin-url")?, args: admin };
+    let admin = &mut AppAdmin { connection: connection(&admin, "cannot use --url")?, args: admin };
     let outcome = match &verb {
         AppVerb::Put(file) => put(admin, file).await,
         AppVerb::List { json } => list(admin, *json).await,
         AppVerb::Dev(file) => follow::dev(admin, file).await,
-        AppVerb::Log { app, follow } => follow::log(admin, app, *follow).await,
+        AppVerb::Log { app, follow, json } => follow::log(admin, app, *follow, *json).await,
         AppVerb::Top { app, json } => top::top(admin, app.as_deref(), *json).await,
         AppVerb::Rollback { app, to } => roll_back(admin, app, *to).await,
         AppVerb::Pause { app } => switch(admin, app, "pause").await,
@@ -97,7 +97,7 @@ async fn switch(admin: &mut AppAdmin, app: &str, verb: &str) -> Result<Exit, Cli
 
 async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Result<(), CliError> {
     let name = app_name(args);
-    let what = format!("cannot upload {} as app {name}", args.file.display());
+    let what = format!("cannot deploy {} as app {name}", args.file.display());
     let uploaded = admin.ask(&what, call(Method::PUT, &name, "").body(code)).await;
     let app = uploaded.map_err(|trouble| match skein_model::is_table_name(&name) {
         true => trouble,
@@ -140,7 +140,10 @@ async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<E
     let call = call(Method::POST, app, &format!("/rollback{query}"));
     let app: AppInfo = admin.ask(&format!("cannot roll back app {app}"), call).await?;
     report(&app);
-    output::out(format_args!("it is a copy of version {}", to.unwrap_or(app.version.saturating_sub(2))));
+    output::out(format_args!(
+        "the new version is a copy of version {}",
+        to.unwrap_or(app.version.saturating_sub(2))
+    ));
     Ok(Exit::Done)
 }
 
@@ -154,23 +157,23 @@ async fn dead(
         _ => return list_dead(admin, app, *json).await,
     };
     let query = if id == "all" { String::new() } else { format!("?id={}", path_segment(id)) };
-    let what = format!("cannot {verb} dead events of app {app}");
+    let what = format!("cannot {verb} dead letters of app {app}");
     let Cleared { events } = admin.ask(&what, call(method, app, &format!("/dead{query}"))).await?;
     output::out(format_args!("{app}: {} {done}", output::count(events, "event")));
     Ok(Exit::Done)
 }
 
 async fn list_dead(admin: &mut AppAdmin, app: &str, json: bool) -> Result<Exit, CliError> {
-    let what = format!("cannot list the dead events of app {app}");
+    let what = format!("cannot list the dead letters of app {app}");
     let mut events: Vec<DeadEvent> = admin.ask(&what, call(Method::GET, app, "/dead")).await?;
     events.sort_by_key(|event| event.time);
     if json {
         output::out(serde_json::json!(events));
     } else if events.is_empty() {
-        output::out(format_args!("{app} has no dead events"));
+        output::out(format_args!("{app} has no dead letters"));
     } else {
         events.iter().map(dead_entry).for_each(output::out);
-        output::out(format_args!("\nto run them again:  skein app dead {app} --retry all"));
+        output::out(format_args!("\nto retry them:  skein app dead-letters {app} --retry all"));
     }
     Ok(Exit::Done)
 }
@@ -189,7 +192,7 @@ async fn replay(admin: &mut AppAdmin, args: &ReplayArgs) -> Result<Exit, CliErro
     loop {
         let what = match rows {
             0 => format!("cannot send rows to {app}@{handler}"),
-            _ => format!("cannot send more than {} to {app}@{handler}", output::count(rows, "row")),
+            _ => format!("failed after sending {} to {app}@{handler}", output::count(rows, "row")),
         };
         let page: ReplayPage = admin.ask(&what, call(Method::POST, app, &format!("{path}{from}"))).await?;
         rows += page.rows;
@@ -206,7 +209,8 @@ async fn remove(admin: &mut AppAdmin, app: &str, yes: bool) -> Result<Exit, CliE
         // Report an unknown name before asking for confirmation.
         admin.request(&what, call(Method::GET, app, "")).await?;
         output::err(format_args!(
-            "This removes app {app} with all its versions, and drops its events. The rows of its tables stay."
+            "This removes app {app} with all its versions, and discards its events. The rows of its tables \
+             are kept."
         ));
         if !confirmed()? {
             output::err("nothing changed");

@@ -18,35 +18,56 @@ pub use bulk::{ExportArgs, ImportArgs};
 pub use geo::{GeoArgs, GeoFileArgs, GeoVerb, TakeOverArgs};
 pub use geo_checks::{CompareArgs, DivergentWritesArgs};
 pub use peers::{DrainArgs, ForgetArgs, RecoverArgs, RejoinArgs};
-pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
+pub use rows::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
 pub use security::{AuditArgs, CertArgs, CertVerb, TicketsArgs, UserArgs, UserVerb};
 pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
 
 use clap::Args;
 use skein_model::TxClock;
+use std::time::SystemTime;
 
-/// Parses a timestamp: microseconds since 1970, or a date and time in RFC 3339 form.
+/// Parses a timestamp: microseconds since the Unix epoch, an RFC 3339 date and time in UTC, or a
+/// duration followed by `ago`, which is relative to this machine's clock.
+///
+/// # Errors
+///
+/// Returns a message that lists the accepted formats if `text` is malformed or precedes the epoch.
 pub fn parse_time(text: &str) -> Result<TxClock, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
-    let wrong =
-        || format!("{text:?} is neither microseconds since 1970 nor a time such as 2026-01-31T12:00:00Z");
-    let time = humantime::parse_rfc3339_weak(text).map_err(|_| wrong())?;
-    let since = time.duration_since(std::time::SystemTime::UNIX_EPOCH).map_err(|_| wrong())?;
+    let wrong = || {
+        format!(
+            "{text:?} is not a valid timestamp; expected a value such as '5m ago' (in quotes) or \
+             2026-01-31T12:00:00Z, or microseconds since 1970"
+        )
+    };
+    let time = match text.trim().strip_suffix("ago") {
+        Some(age) => {
+            skein_model::duration::parse(age).ok().and_then(|age| SystemTime::now().checked_sub(age))
+        }
+        None => humantime::parse_rfc3339_weak(text).ok(),
+    };
+    let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).ok_or_else(wrong)?;
     u64::try_from(since.as_micros()).map(TxClock).map_err(|_| wrong())
 }
 
-/// The admin port to use.
+/// The environment variable that supplies `--url` to administrative commands. `SKEIN_ADMIN_URL`
+/// takes precedence if it is set, for deployments in which the admin port cannot be discovered.
+pub fn admin_url_variable() -> &'static str {
+    if std::env::var_os("SKEIN_ADMIN_URL").is_some() { "SKEIN_ADMIN_URL" } else { "SKEIN_URL" }
+}
+
+/// The server that an administrative command connects to.
 #[derive(Debug, Clone, Args)]
 pub struct AdminArgs {
-    /// Admin URL of a peer. Any peer of the cell will do, but drain, rejoin and drive act on this
-    /// one
+    /// URL of a peer's data port or admin port
     #[arg(
-        long,
-        visible_alias = "url",
-        env = "SKEIN_ADMIN_URL",
+        long = "url",
+        alias = "admin-url",
+        value_name = "URL",
+        env = admin_url_variable(),
         default_value = "http://127.0.0.1:9990",
         global = true
     )]
@@ -56,13 +77,13 @@ pub struct AdminArgs {
 /// Arguments of `skein status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    /// Exit with 1 unless the cell is healthy
+    /// Exit with code 1 unless the cell is healthy
     #[arg(long)]
     pub check: bool,
 }

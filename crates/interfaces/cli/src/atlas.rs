@@ -8,10 +8,11 @@ use crate::client::{Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::confirmed;
+use crate::progress;
 use crate::signals::Stops;
 use crate::status::{fetch, named, progress_text, without_catalog};
 use http::Method;
-use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar};
 use serde_json::json;
 use skein_api::alerts::AlertKind;
 use skein_api::format::list;
@@ -37,9 +38,16 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, CliError> {
     let what = "cannot read or change the atlas";
     let mut admin = connection(&args.admin, what)?;
     match args.verb {
-        AtlasVerb::Show => {
+        AtlasVerb::Show { json } => {
             let status = fetch(&mut admin, &args.admin, what).await?;
-            output::out(show(&status).trim_end());
+            match json {
+                true => output::out(format_args!(
+                    r#"{{"version":{},"cohorts":{}}}"#,
+                    status.atlas_version,
+                    serde_json::to_string(&status.cohorts).unwrap_or_default()
+                )),
+                false => output::out(show(&status).trim_end()),
+            }
             Ok(Exit::Done)
         }
         AtlasVerb::Plan { wanted, json } => {
@@ -201,7 +209,8 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
             biased;
             exit = stops.next() => {
                 display.clear();
-                output::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
+                output::out("the move continues in the background; follow it with skein atlas watch, or \
+                    cancel it with skein atlas cancel");
                 return Ok(exit);
             }
             looked = fetch(admin, args, "cannot watch the move") => looked,
@@ -223,7 +232,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
                             display.clear();
                             return Err(CliError::new(
                                 Exit::Failed,
-                                "the atlas is in place, but the cell does not serve all rows",
+                                "the atlas is in place, but the cell is not serving all rows",
                             )
                             .because(why)
                             .next("skein status shows the reason"));
@@ -244,7 +253,8 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
             biased;
             exit = stops.next() => {
                 display.clear();
-                output::out("the move continues; skein atlas watch shows its progress, skein atlas cancel cancels it");
+                output::out("the move continues in the background; follow it with skein atlas watch, or \
+                    cancel it with skein atlas cancel");
                 return Ok(exit);
             }
             () = tokio::time::sleep(WATCH_EVERY) => {}
@@ -322,11 +332,7 @@ impl ProgressDisplay {
                 }
                 continue;
             }
-            let bar = self.shown.entry(cohort.index).or_insert_with(|| {
-                let style = ProgressStyle::with_template("{bar:30} {msg}");
-                let bar = bars.add(ProgressBar::new(0));
-                style.map_or(bar.clone(), |style| bar.with_style(style))
-            });
+            let bar = self.shown.entry(cohort.index).or_insert_with(|| bars.add(progress::stacked_bar()));
             if let Some(moving) = &cohort.moving {
                 bar.set_length(moving.bytes_total.unwrap_or(0));
                 bar.set_position(moving.bytes.min(moving.bytes_total.unwrap_or(0)));

@@ -11,7 +11,7 @@ use skein_api::audit::ChangeBody;
 
 /// Runs `skein audit`.
 pub async fn run(args: AuditArgs) -> Result<Exit, CliError> {
-    let what = "cannot show who changed the cell";
+    let what = "cannot read the audit log";
     let mut admin = connection(&args.admin, what)?;
     let answer = request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/audit")).await?;
     if args.json {
@@ -20,7 +20,9 @@ pub async fn run(args: AuditArgs) -> Result<Exit, CliError> {
     }
     let changes: Vec<ChangeBody> = parse(&answer, what)?;
     match changes.is_empty() {
-        true => output::out("no user has changed the atlas, the schema, the access list or the members"),
+        true => {
+            output::out("no user has changed the atlas, the schema, the access list or the cell's membership")
+        }
         false => changes.iter().for_each(|change| output::out(render(change))),
     }
     Ok(Exit::Done)

@@ -2,6 +2,8 @@
 //! keeps one connection open and never retries. Row requests use `skein-client`, which finds the
 //! leader of each row.
 
+mod discovery;
+
 use crate::local_key;
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
@@ -20,10 +22,10 @@ use tokio::time::timeout;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the usual `request_timeout` of a server, so that its 504 arrives before this client
 /// gives up.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of a buffered response. Buffered responses are schemas and problem documents,
 /// never table contents.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// A server address and its access token.
 #[derive(Debug, Clone)]
@@ -31,6 +33,8 @@ pub struct Target {
     address: Address,
     /// See [`token_for`].
     pub token: Option<Token>,
+    /// Whether the admin port still has to be discovered.
+    needs_admin_port: bool,
 }
 
 /// Looks up a server's token in the environment: `SKEIN_TOKEN` or, for a local server, the local
@@ -45,7 +49,7 @@ fn token_for(address: &str) -> Option<Token> {
 
 /// An invalid server address. The error message includes a valid example.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not a valid server address; write, for example, localhost:7070")]
+#[error("{text:?} is not a valid server address; expected an address such as localhost:7070")]
 pub struct TargetError {
     text: String,
 }
@@ -54,7 +58,7 @@ impl FromStr for Target {
     type Err = TargetError;
     fn from_str(text: &str) -> Result<Target, TargetError> {
         let address = Address::parse(text).ok_or_else(|| TargetError { text: text.to_owned() })?;
-        Ok(Target { token: token_for(&address.host_port), address })
+        Ok(Target { token: token_for(&address.host_port), address, needs_admin_port: false })
     }
 }
 
@@ -64,8 +68,8 @@ impl fmt::Display for Target {
     }
 }
 
-/// The request got no usable response. Except for `Connect`, it is unknown whether the server
-/// processed it.
+/// The request got no usable response. Except for `Connect` and `WrongPort`, it is unknown whether
+/// the server processed the request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The connection could not be opened, so the server has not received the request.
@@ -75,6 +79,17 @@ pub enum ClientError {
         target: Target,
         /// The cause.
         source: io::Error,
+    },
+    /// The request was not sent, because it needs the server's other port, which is unreachable.
+    #[error(
+        "this command needs the server's {wanted} port, which is unreachable ({detail}); if the server is \
+         behind a proxy, a load balancer or a port mapping, set --url to the address of the {wanted} port"
+    )]
+    WrongPort {
+        /// The role of the required port: `data` or `admin`.
+        wanted: &'static str,
+        /// The addresses that were tried, and why each one failed.
+        detail: String,
     },
     /// The connection was lost before the response was complete.
     #[error("the connection to {target} failed")]
@@ -128,14 +143,15 @@ impl Answer {
             Ok(Problem { title, detail }) => title.or(detail).unwrap_or_default(),
             Err(_) => String::from_utf8_lossy(&self.body).trim().chars().take(500).collect(),
         };
-        let way_in = match self.status {
+        let hint = match self.status {
             StatusCode::UNAUTHORIZED => {
-                " Commands send the token in SKEIN_TOKEN or, on the server's machine, the one in the directory SKEIN_DIR."
+                " Set SKEIN_TOKEN to a valid token or, on the server's machine, set SKEIN_DIR to the data \
+                 directory."
             }
             _ => "",
         };
         let colon = if text.is_empty() { "" } else { ": " };
-        format!("{}{colon}{text}{way_in}", self.status)
+        format!("{}{colon}{text}{hint}", self.status)
     }
 
     /// The `type` of the problem document, if there is one.
@@ -155,18 +171,18 @@ pub struct Call {
     path: String,
     headers: Vec<(&'static str, String)>,
     body: Bytes,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Call {
     /// A request without a body. `path` must be percent-encoded.
     pub fn new(method: Method, path: impl Into<String>) -> Call {
-        Call { method, path: path.into(), headers: Vec::new(), body: Bytes::new(), patience: ANSWER_TIMEOUT }
+        Call { method, path: path.into(), headers: Vec::new(), body: Bytes::new(), timeout: RESPONSE_TIMEOUT }
     }
 
     /// Uses a longer timeout, because the server may need to scan a whole table before it responds.
     pub fn slow(self) -> Call {
-        Call { patience: Duration::from_secs(3600), ..self }
+        Call { timeout: Duration::from_secs(3600), ..self }
     }
 
     /// Adds a header. `name` must be lower-case.
@@ -189,13 +205,13 @@ pub struct Connection {
     sender: Option<SendRequest<Full<Bytes>>>,
     /// If `None`, the CA configured in the environment is trusted.
     connector: Option<Connector>,
-    answer_bytes_max: usize,
+    response_bytes_max: usize,
 }
 
 impl Connection {
     /// Creates the connection without opening it.
     pub fn new(target: Target) -> Connection {
-        Connection { target, sender: None, connector: None, answer_bytes_max: ANSWER_BYTES_MAX }
+        Connection { target, sender: None, connector: None, response_bytes_max: RESPONSE_BYTES_MAX }
     }
 
     /// Creates a connection to another cell, ignoring any settings in the environment.
@@ -203,13 +219,13 @@ impl Connection {
         address: Address,
         token: Option<Token>,
         connector: Connector,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> Connection {
         Connection {
-            target: Target { address, token },
+            target: Target { address, token, needs_admin_port: false },
             sender: None,
             connector: Some(connector),
-            answer_bytes_max,
+            response_bytes_max,
         }
     }
 
@@ -220,6 +236,7 @@ impl Connection {
 
     /// Opens the connection now.
     pub async fn open(&mut self) -> Result<(), ClientError> {
+        self.target.discover().await?;
         self.sender = Some(self.connect().await?);
         Ok(())
     }
@@ -231,15 +248,15 @@ impl Connection {
 
     /// Sends a request and reads the complete response. Never retries.
     pub async fn call(&mut self, call: Call) -> Result<Answer, ClientError> {
-        let patience = call.patience;
+        let limit = call.timeout;
         let response = self.start(call).await?;
         let status = response.status();
         let etag = response.headers().get(header::ETAG).and_then(|tag| tag.to_str().ok()).map(str::to_owned);
         let read_time =
             response.headers().get("read-txclock").and_then(|time| time.to_str().ok()?.parse().ok());
         let read_time = TxClock(read_time.unwrap_or_default());
-        let body = Limited::new(response.into_body(), self.answer_bytes_max).collect();
-        match timeout(patience, body).await {
+        let body = Limited::new(response.into_body(), self.response_bytes_max).collect();
+        match timeout(limit, body).await {
             Ok(Ok(body)) => Ok(Answer { status, etag, read_time, body: body.to_bytes() }),
             Ok(Err(e)) => {
                 self.sender = None;
@@ -249,13 +266,19 @@ impl Connection {
                     Err(other) => ClientError::Unusable { target, detail: other.to_string() },
                 })
             }
-            Err(_) => Err(self.timed_out()),
+            Err(_) => Err(self.timed_out(limit)),
         }
     }
 
     /// Sends a request and returns as soon as the response headers arrive. The body is streamed.
     pub async fn start(&mut self, call: Call) -> Result<Response<Incoming>, ClientError> {
-        let patience = call.patience;
+        // Boxed, so that discovery does not enlarge the future of every request.
+        Box::pin(self.target.discover()).await?;
+        self.send(call).await
+    }
+
+    async fn send(&mut self, call: Call) -> Result<Response<Incoming>, ClientError> {
+        let limit = call.timeout;
         let request = self.request(call)?;
         let still_open = match &mut self.sender {
             Some(sender) => sender.ready().await.is_ok(),
@@ -271,19 +294,19 @@ impl Connection {
                 self.sender.insert(sender)
             }
         };
-        match timeout(patience, sender.send_request(request)).await {
+        match timeout(limit, sender.send_request(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(source)) => {
                 self.sender = None;
                 Err(ClientError::Broken { target: self.target.clone(), source })
             }
-            Err(_) => Err(self.timed_out()),
+            Err(_) => Err(self.timed_out(limit)),
         }
     }
 
-    fn timed_out(&mut self) -> ClientError {
+    fn timed_out(&mut self, waited: Duration) -> ClientError {
         self.sender = None;
-        ClientError::TimedOut { target: self.target.clone(), waited: ANSWER_TIMEOUT }
+        ClientError::TimedOut { target: self.target.clone(), waited }
     }
 
     fn request(&self, call: Call) -> Result<Request<Full<Bytes>>, ClientError> {
@@ -353,22 +376,23 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_is_told_in_its_own_words() {
-        let answer = |body: &'static str| Answer {
+    fn a_problem_is_explained_by_its_title_and_detail() {
+        let response = |body: &'static str| Answer {
             status: StatusCode::NOT_FOUND,
             etag: None,
             read_time: TxClock::ZERO,
             body: Bytes::from_static(body.as_bytes()),
         };
-        let problem = answer(r#"{"type":"urn:x:table-not-found","title":"No such table","detail":"add it"}"#);
+        let problem =
+            response(r#"{"type":"urn:x:table-not-found","title":"No such table","detail":"add it"}"#);
         assert_eq!(problem.explanation(), "404 Not Found: No such table: add it");
         assert_eq!(problem.problem_type().as_deref(), Some("urn:x:table-not-found"));
-        assert_eq!(answer("plain\n").explanation(), "404 Not Found: plain");
-        assert_eq!(answer("").explanation(), "404 Not Found");
+        assert_eq!(response("plain\n").explanation(), "404 Not Found: plain");
+        assert_eq!(response("").explanation(), "404 Not Found");
     }
 
     #[test]
-    fn a_path_segment_keeps_slashes_to_itself() {
+    fn a_path_segment_encodes_slashes() {
         assert_eq!(path_segment("a b/c%é"), "a%20b%2Fc%25%C3%A9");
     }
 }

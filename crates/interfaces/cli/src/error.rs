@@ -11,6 +11,8 @@ pub enum Exit {
     Done,
     /// A runtime failure, such as a network error, a disk error or an error response.
     Failed,
+    /// The command line is incomplete: for example, `--yes` is required but missing.
+    Usage,
     /// The configuration is invalid.
     Config,
     /// The directory is in use by another process.
@@ -22,6 +24,8 @@ pub enum Exit {
     /// The command cannot use the directory: it is uninitialised, has different IDs, or is not a
     /// Skein directory.
     WrongDirectory,
+    /// The table exists, but the requested row does not.
+    RowNotFound,
     /// Interrupted by SIGINT or a closed pipe.
     Interrupted,
     /// Terminated by a second SIGTERM, without waiting for in-flight requests.
@@ -33,14 +37,15 @@ pub const EXIT_CODES: &str = "\
 Exit codes:
   0    success
   1    failure: the network, the disk, or an error from the server
-  2    wrong usage: an unknown or malformed flag
-  3    wrong configuration: skein.toml, or settings that contradict each other
-  4    another process uses the directory
+  2    invalid usage: an unknown or malformed flag, or a missing --yes
+  3    invalid configuration: an error in skein.toml, or conflicting settings
+  4    the directory is in use by another process
   5    stored data is damaged
-  6    import finished, but some lines were invalid or had a repeated key
-  7    the directory is not initialised, has other IDs, or is not a Skein directory
+  6    import finished, but some lines were invalid or had duplicate keys
+  7    the directory is uninitialised, has different IDs, or is not a Skein directory
+  8    the row does not exist
   130  interrupted by SIGINT, or the output was closed
-  143  ended by a second SIGTERM, without waiting for requests in progress";
+  143  terminated by a second SIGTERM, without waiting for requests in progress";
 
 impl Exit {
     /// The process exit code, as documented in [`EXIT_CODES`]. On a usage error, clap exits with
@@ -49,11 +54,13 @@ impl Exit {
         match self {
             Exit::Done => 0,
             Exit::Failed => 1,
+            Exit::Usage => 2,
             Exit::Config => 3,
             Exit::InUse => 4,
             Exit::Damaged => 5,
             Exit::BadLines => 6,
             Exit::WrongDirectory => 7,
+            Exit::RowNotFound => 8,
             Exit::Interrupted => 130,
             Exit::Terminated => 143,
         }
@@ -165,11 +172,13 @@ mod tests {
         let all = [
             Exit::Done,
             Exit::Failed,
+            Exit::Usage,
             Exit::Config,
             Exit::InUse,
             Exit::Damaged,
             Exit::BadLines,
             Exit::WrongDirectory,
+            Exit::RowNotFound,
             Exit::Interrupted,
             Exit::Terminated,
         ];

@@ -5,9 +5,11 @@ use crate::args::ExportArgs;
 use crate::client::{Answer, Call, Connection, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::progress;
 use http::{Method, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use indicatif::ProgressBar;
 use skein_bulk::export::{JsonLines, LinesError};
 use skein_files::Draft;
 use skein_model::TxClock;
@@ -53,13 +55,22 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
     if response.status() != StatusCode::OK {
         return Err(refused(response, failed()).await);
     }
+    // A bar would garble rows that reach the terminal, either directly or through a pipe.
+    let writes_file = args.out.is_some() || Path::new("/dev/stdout").is_file();
+    let bar = if writes_file { progress::row_counter() } else { ProgressBar::hidden() };
     let outcome = match &args.out {
-        Some(out) => to_file(response.into_body(), out, args.values_only).await,
+        Some(out) => to_file(response.into_body(), out, args.values_only, &bar).await,
         None => {
             // `Stdout` locks for each write. A `StdoutLock` held across an await would not be
             // `Send`.
-            copy(response.into_body(), &mut BufWriter::new(io::stdout()), "standard output", args.values_only)
-                .await
+            copy(
+                response.into_body(),
+                &mut BufWriter::new(io::stdout()),
+                "standard output",
+                args.values_only,
+                &bar,
+            )
+            .await
         }
     };
     match outcome {
@@ -73,9 +84,9 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
             Ok(Exit::Interrupted)
         }
         Err(error) => Err(failed().because_of(&error).next(match error {
-            ExportError::Write { .. } => "free some space there, then run the command again",
+            ExportError::Write { .. } => "free some space at the destination, then run the command again",
             ExportError::Lines(LinesError::Large { .. }) => {
-                "copy this table with skein backup, or single values with skein get"
+                "copy this table with skein backup, or individual values with skein get"
             }
             _ => "the output is incomplete; run the command again",
         })),
@@ -87,29 +98,34 @@ async fn refused(response: http::Response<Incoming>, trouble: CliError) -> CliEr
     let body = http_body_util::Limited::new(response.into_body(), 1 << 20).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
     let answer = Answer { status, etag: None, read_time: TxClock::ZERO, body };
-    let trouble = trouble.because(format!("the server responded {}", answer.explanation()));
+    let trouble = trouble.because(format!("the server returned {}", answer.explanation()));
     match answer.problem_type() {
         Some(kind) if kind.ends_with("table-not-found") => {
-            trouble.next("list the table names with GET /admin/schema, or use the table's ID: --table 0x1")
+            trouble.next("list the table names with skein table list, or use the table's ID, such as 0x1")
         }
         _ => trouble,
     }
 }
 
 /// Writes the table to `out`. A regular file is replaced only once the export is complete.
-async fn to_file(body: Incoming, out: &Path, values_only: bool) -> Result<u64, ExportError> {
+async fn to_file(
+    body: Incoming,
+    out: &Path,
+    values_only: bool,
+    bar: &ProgressBar,
+) -> Result<u64, ExportError> {
     let to = out.display().to_string();
     let failed = |source| ExportError::Write { to: to.clone(), source };
     let special = fs::metadata(out).is_ok_and(|old| !old.is_file());
     if special {
         // A rename would replace a pipe or `/dev/null` with a regular file.
         let file = OpenOptions::new().write(true).open(out).map_err(failed)?;
-        return copy(body, &mut BufWriter::with_capacity(1 << 16, file), &to, values_only).await;
+        return copy(body, &mut BufWriter::with_capacity(1 << 16, file), &to, values_only, bar).await;
     }
     // Replace the target of a symbolic link, not the link.
     let out = fs::canonicalize(out).unwrap_or_else(|_| out.to_owned());
     let mut file = BufWriter::with_capacity(1 << 16, Draft::begin(&out).map_err(failed)?);
-    let rows = copy(body, &mut file, &to, values_only).await?;
+    let rows = copy(body, &mut file, &to, values_only, bar).await?;
     let draft = file.into_inner().map_err(|e| failed(e.into_error()))?;
     draft.finish().map_err(failed)?;
     Ok(rows)
@@ -120,6 +136,7 @@ async fn copy(
     out: &mut impl Write,
     to: &str,
     values_only: bool,
+    bar: &ProgressBar,
 ) -> Result<u64, ExportError> {
     let mut rows = JsonLines::new(values_only);
     let mut lines = Vec::new();
@@ -133,6 +150,7 @@ async fn copy(
             let converted = rows.write(&data, &mut lines);
             out.write_all(&lines).map_err(failed)?;
             converted?;
+            bar.set_position(rows.rows());
         }
     }
     let rows = rows.finish()?;

@@ -23,7 +23,7 @@ use std::time::{Duration, UNIX_EPOCH};
 /// Runs `skein group`.
 pub async fn run(args: GeoArgs) -> Result<Exit, CliError> {
     match &args.verb {
-        GeoVerb::Plan(file) => apply::plan(CellAdmin::all(&args)?, file).await,
+        GeoVerb::Plan { file, json } => apply::plan(CellAdmin::all(&args)?, file, *json).await,
         GeoVerb::Apply(file) => apply::apply(CellAdmin::all(&args)?, file).await,
         GeoVerb::Status { name, json } => {
             status::status(CellAdmin::all(&args)?, name.as_deref(), *json).await
@@ -54,7 +54,7 @@ struct CellAdmin {
 
 impl CellAdmin {
     fn new(args: AdminArgs) -> Result<CellAdmin, CliError> {
-        Ok(CellAdmin { connection: connection(&args, "cannot use --admin-url")?, args })
+        Ok(CellAdmin { connection: connection(&args, "cannot use --url")?, args })
     }
 
     /// Creates the connection for a command that addresses one cell.
@@ -63,7 +63,7 @@ impl CellAdmin {
         CellAdmin::new(args.admin()?)
     }
 
-    /// Creates a connection for each `--admin-url`. Each cell has its own users, so `SKEIN_TOKEN`
+    /// Creates a connection for each `--url`. Each cell has its own users, so `SKEIN_TOKEN`
     /// may be a list.
     fn all(args: &GeoArgs) -> Result<Vec<CellAdmin>, CliError> {
         let cells = args.admin_url.iter().map(|url| CellAdmin::new(AdminArgs { admin_url: url.clone() }));
@@ -76,7 +76,7 @@ impl CellAdmin {
                     Exit::Config,
                     format!("SKEIN_TOKEN has {} tokens for {} cells", tokens.len(), cells.len()),
                 )
-                .next("give one token for each --admin-url, in the same order"));
+                .next("specify one token for each --url, in the same order"));
             }
             for (cell, token) in cells.iter_mut().zip(tokens) {
                 cell.connection.use_token(Some(token).filter(|it| !it.is_empty()).map(Into::into));
@@ -97,9 +97,11 @@ impl CellAdmin {
         let detail = problem["detail"].as_str().unwrap_or_default().trim_end_matches(" Nothing changed.");
         let trouble = CliError::new(Exit::Failed, what);
         Err(match problem["type"].as_str().and_then(|it| it.rsplit(':').next()) {
-            Some("group-not-found") => trouble
-                .because("the cell is in no group of this name")
-                .next("skein group status lists its groups, and skein group apply adds it to one"),
+            Some("group-not-found") => {
+                trouble.because("the cell does not belong to a group with this name").next(
+                    "list the cell's groups with skein group status, or join a group with skein group apply",
+                )
+            }
             Some("invalid-group") => trouble.because(detail.trim_end_matches('.')),
             _ => trouble.because(answer.explanation()),
         })
@@ -129,7 +131,8 @@ async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit
     if !yes {
         let urls: Vec<&str> = cells.iter().map(|cell| &cell.args.admin_url[..]).collect();
         output::out(format_args!(
-            "At {}, this stops all copies of group {name}. The rows stay, and all of them can be written.",
+            "This stops all replication of group {name} at {}. The rows are kept, and all of them become \
+             writable.",
             urls.join(" and ")
         ));
         if !confirmed()? {
@@ -150,7 +153,7 @@ async fn remove(mut cells: Vec<CellAdmin>, name: &str, yes: bool) -> Result<Exit
     let others = left.first().into_iter().flat_map(|group| &group.others);
     for other in others.filter(|other| left.iter().all(|group| group.cell != **other)) {
         output::out(format_args!(
-            "{other} may still be in it; remove it there, too, or apply a new document"
+            "{other} may still be in the group; remove the group there too, or apply a new group document"
         ));
     }
     Ok(exit)

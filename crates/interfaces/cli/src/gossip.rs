@@ -1,4 +1,4 @@
-//! `skein flock query`: queries the node attributes (facts) of all peers.
+//! `skein gossip query`: queries the node attributes of all peers.
 
 use crate::admin::{connection, parse, request};
 use crate::args::AdminArgs;
@@ -11,19 +11,20 @@ use http::Method;
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The end of `skein flock --help`.
+/// The examples and notes in `skein gossip --help`.
 pub const HELP: &str = "\
 Examples:
-  skein flock query 'top 3 disk.free'
-  skein flock query 'list where disk.free < 10 GB or exists drain'
+  skein gossip query 'top 3 disk.free'
+  skein gossip query 'list where disk.free < 10 GB or exists drain'
   curl -XPUT -d 41.5 localhost:9990/admin/facts/temperature
-  skein flock query 'range temperature where zone = north'
+  skein gossip query 'range temperature where zone = north'
 
-A query is count, list, sum FACT, range FACT, histogram FACT by 10, 20, top N FACT, bottom N FACT or
-trends N FACT, with an optional condition after where. Every peer has the facts disk.free, build and
-http. The last line says which peers the answer covers. The exit code is 1 if some are missing.";
+A query has one of these forms, optionally followed by `where CONDITION`: `count`, `list`, `sum
+ATTR`, `range ATTR`, `histogram ATTR by 10, 20`, `top N ATTR`, `bottom N ATTR` or `trends N ATTR`.
+Every peer has the attributes disk.free, build and http. The last line of the output shows which
+peers responded. The exit code is 1 if any peer is missing from the result.";
 
-/// Arguments of `skein flock`.
+/// Arguments of `skein gossip`.
 #[derive(Debug, Args)]
 pub struct GossipArgs {
     #[command(flatten)]
@@ -34,10 +35,10 @@ pub struct GossipArgs {
 
 #[derive(Debug, Subcommand)]
 enum GossipVerb {
-    /// Ask a question, and show the answer as a table
+    /// Query the node attributes of all peers, and show the result as a table
     #[command(after_help = HELP)]
     Query {
-        /// The question, such as 'top 3 disk.free'
+        /// The query, such as 'top 3 disk.free'
         #[arg(required = true)]
         query: Vec<String>,
         /// Print JSON
@@ -47,7 +48,7 @@ enum GossipVerb {
 }
 
 #[derive(Deserialize)]
-struct QueryAnswer {
+struct QueryResult {
     columns: Vec<String>,
     rows: Vec<Vec<Value>>,
     matched: usize,
@@ -61,7 +62,7 @@ struct QueryCoverage {
     text: String,
 }
 
-/// Runs `skein flock`.
+/// Runs `skein gossip`.
 pub async fn run(args: GossipArgs) -> Result<Exit, CliError> {
     let GossipVerb::Query { query, json } = args.verb;
     let what = "cannot query the peers";
@@ -69,31 +70,34 @@ pub async fn run(args: GossipArgs) -> Result<Exit, CliError> {
     let call =
         Call::new(Method::POST, "/admin/query").header("content-type", "text/plain").body(query.join(" "));
     let reply = request(&mut admin, &args.admin, what, call).await?;
-    let answer: QueryAnswer = parse(&reply, what)?;
+    let result: QueryResult = parse(&reply, what)?;
     match json {
         true => output::out(String::from_utf8_lossy(&reply.body).trim_end()),
-        false => output::out(render(&answer)),
+        false => output::out(render(&result)),
     }
-    Ok(if answer.coverage.complete { Exit::Done } else { Exit::Failed })
+    Ok(if result.coverage.complete { Exit::Done } else { Exit::Failed })
 }
 
-fn render(answer: &QueryAnswer) -> String {
+fn render(result: &QueryResult) -> String {
     let cell = |value: &Value| match value {
         Value::String(text) => text.clone(),
         Value::Null => "-".to_owned(),
         number => number.to_string(),
     };
-    let mut rows: Vec<Vec<String>> = vec![answer.columns.iter().map(|name| name.to_uppercase()).collect()];
-    rows.extend(answer.rows.iter().map(|row| row.iter().map(cell).collect()));
-    let matched = output::count(answer.matched, "peer");
-    let note = match answer.valued {
-        Some(valued) if valued < answer.matched => {
-            format!("{matched} matched, {} of them without such a value\n", answer.matched - valued)
+    let mut rows: Vec<Vec<String>> = vec![result.columns.iter().map(|name| name.to_uppercase()).collect()];
+    rows.extend(result.rows.iter().map(|row| row.iter().map(cell).collect()));
+    let matched = output::count(result.matched, "peer");
+    let note = match result.valued {
+        Some(valued) if valued < result.matched => {
+            format!(
+                "{matched} matched, {} of them without a usable value for the attribute\n",
+                result.matched - valued
+            )
         }
-        None if answer.columns == ["host"] && answer.rows.len() < answer.matched => {
+        None if result.columns == ["host"] && result.rows.len() < result.matched => {
             format!("{matched} matched\n")
         }
         _ => String::new(),
     };
-    format!("{}{note}{}", columns(&rows), answer.coverage.text)
+    format!("{}{note}{}", columns(&rows), result.coverage.text)
 }

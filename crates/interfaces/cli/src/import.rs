@@ -12,7 +12,6 @@ use crate::output;
 use crate::signals::Stops;
 use crate::tables;
 use http::Method;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use once::ImportLock;
 use skein_bulk::meter::{Meter, Summary};
 use skein_bulk::plan::{Deal, RunId};
@@ -43,9 +42,13 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
         return Err(CliError::new(Exit::Config, "cannot import")
             .because("--resume needs a file, because standard input can be read only once"));
     }
+    let target: Target = args.url.parse().map_err(|e| usage(&e))?;
+    let admin: Target = args.admin_url.as_ref().unwrap_or(&args.url).parse().map_err(|e| usage(&e))?;
+    let target =
+        target.data_port().await.map_err(|e| CliError::new(Exit::Failed, "cannot import").because(e))?;
     let import = Import {
-        target: args.url.parse().map_err(|e| usage(&e))?,
-        admin: args.admin_url.parse().map_err(|e| usage(&e))?,
+        target,
+        admin: admin.for_admin(),
         format: args.format.or_else(|| format_of(&args.file)),
         table: args.table,
         create: args.create_table,
@@ -60,7 +63,7 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
     if import.numbers && import.format != Some(Format::Csv) {
         return Err(CliError::new(Exit::Config, "cannot import")
             .because("--numbers applies only to CSV")
-            .next("leave it out, or add --format csv"));
+            .next("omit --numbers, or add --format csv"));
     }
     let mut notes = match args.resume {
         Some(path) => Notes::File(path),
@@ -148,7 +151,7 @@ impl Notes<'_> {
     fn choice(&self) -> String {
         let removal = match self {
             Notes::File(path) => format!("remove {}", path.display()),
-            Notes::None => "run it again".to_owned(),
+            Notes::None => "run the command again".to_owned(),
             Notes::Cell(_) => {
                 return "remove --import, and load the missing rows with skein import".to_owned();
             }
@@ -286,14 +289,17 @@ impl Import {
         let looked = tokio::select! {
             looked = looking => looked.map_err(io::Error::from).and_then(|looked| looked),
             _ = stop.wait_for(|stop| *stop) => {
-                return Err(self.trouble(Exit::Interrupted).because("it was interrupted before its first row"));
+                return Err(self.trouble(Exit::Interrupted).because("the import was interrupted before the first row"));
             }
         };
         let next = "nothing was imported; correct the file or the command, and run it again";
         let source = looked.map_err(|e| cannot_read(e).next(next))?.map_err(|bad| {
             self.trouble(Exit::Failed)
                 .because(format!("none of the first {} lines is a valid row:{bad}", bad.total))
-                .next("nothing was imported; check --key, which names the member or column with the row's key, and --format")
+                .next(
+                    "nothing was imported; check --key, which names the field or column that contains \
+                    the row's key, and --format",
+                )
         })?;
         if source.format() == Format::Rows && self.format.is_none() && self.key.is_some() {
             output::err(format_args!(
@@ -322,7 +328,7 @@ impl Import {
                 let trouble = trouble.because_of(&error);
                 Err(match error {
                     tables::TableError::Client(_) => {
-                        trouble.next("check that the server is running and that --admin-url is the address of its admin port")
+                        trouble.next("check that the server is running and that --url is its address")
                     }
                     tables::TableError::Refused(_) | tables::TableError::OtherId { .. } => trouble,
                 })
@@ -381,7 +387,7 @@ impl Import {
         let Deal { lanes, batch, .. } = earlier.deal;
         if (lanes, batch) != (self.lanes, self.batch) {
             output::err(format_args!(
-                "resuming with --parallel {lanes} and --batch {batch}, like the earlier run"
+                "resuming with --parallel {lanes} and --batch {batch}, as in the earlier run"
             ));
         }
         Ok(Some(earlier))
@@ -410,10 +416,10 @@ impl Import {
             return Ok(answer.read_time);
         }
         let trouble =
-            self.trouble(Exit::Failed).because(format!("the server responded {}", answer.explanation()));
+            self.trouble(Exit::Failed).because(format!("the server returned {}", answer.explanation()));
         Err(match answer.problem_type() {
             Some(kind) if kind.ends_with("table-not-found") => {
-                trouble.next("add --create-table to create the table, or use the table's ID: --table 0x1")
+                trouble.next("add --create-table to create the table, or use the table's ID, such as 0x1")
             }
             _ => trouble,
         })
@@ -451,7 +457,7 @@ impl Import {
         read: &AtomicU64,
     ) -> ProgressError {
         let bytes = progress.job.file.bytes;
-        let bar = io::stderr().is_terminal().then(|| self.bar(bytes));
+        let bar = io::stderr().is_terminal().then(|| crate::progress::bar(bytes));
         let (mut saved, mut reported, started) = (Instant::now(), Instant::now(), Instant::now());
         loop {
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -486,18 +492,6 @@ impl Import {
         }
     }
 
-    fn bar(&self, bytes: u64) -> ProgressBar {
-        let (length, template) = match bytes {
-            0 => (None, "{spinner} {msg} {bytes} {elapsed}"),
-            _ => (Some(bytes), "{bar:40} {percent}% {msg} {bytes_per_sec} {eta} left"),
-        };
-        let bar = ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr());
-        match ProgressStyle::with_template(template) {
-            Ok(style) => bar.with_style(style).with_finish(indicatif::ProgressFinish::AndClear),
-            Err(_) => bar,
-        }
-    }
-
     fn stopped(&self, error: LaneError, notes: &Notes<'_>, noted: bool, summary: &Summary) -> CliError {
         let exit = if matches!(error, LaneError::Stopped) { Exit::Interrupted } else { Exit::Failed };
         let trouble =
@@ -514,7 +508,7 @@ impl Import {
             Notes::None => {
                 trouble.next("an import from standard input cannot be resumed; import from a file instead")
             }
-            _ if matches!(&error, LaneError::Refused(why) if why.contains("unique member")) => trouble
+            _ if matches!(&error, LaneError::Refused(why) if why.contains("unique index")) => trouble
                 .next("remove the duplicate from the file or the table, and run the same command again"),
             _ if matches!(error, LaneError::Read(_)) => trouble.next(
                 "correct the file and run the same command again; a changed file is imported from its \

@@ -15,10 +15,10 @@ use skein_model::HostId;
 /// Arguments of `skein job`.
 #[derive(Debug, Args)]
 pub struct JobArgs {
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: JobVerb,
 }
@@ -28,7 +28,7 @@ pub struct JobArgs {
 pub enum JobVerb {
     /// List each job with its peer, state, progress and last error
     List {
-        /// Only the jobs of this peer
+        /// Show only this peer's jobs
         #[arg(long, value_name = "ID")]
         host: Option<HostId>,
         /// Print JSON
@@ -41,10 +41,11 @@ pub enum JobVerb {
 pub async fn run(JobArgs { admin, verb: JobVerb::List { host, json } }: JobArgs) -> Result<Exit, CliError> {
     let what = "cannot list the jobs";
     let path = host.map_or_else(|| "/admin/jobs".to_owned(), |host| format!("/admin/jobs?host={host}"));
-    let answer = request(&mut connection(&admin, what)?, &admin, what, Call::new(Method::GET, path)).await?;
-    let list: JobList = parse(&answer, what)?;
+    let response =
+        request(&mut connection(&admin, what)?, &admin, what, Call::new(Method::GET, path)).await?;
+    let list: JobList = parse(&response, what)?;
     match json {
-        true => output::out(String::from_utf8_lossy(&answer.body).trim_end()),
+        true => output::out(String::from_utf8_lossy(&response.body).trim_end()),
         false => output::out(render(&list.jobs).trim_end()),
     }
     for host in list.missing {

@@ -23,6 +23,7 @@ pub mod local_site;
 pub mod open_console;
 pub mod output;
 pub mod peers;
+pub mod progress;
 pub mod recover;
 pub mod rows;
 pub mod signals;

@@ -27,7 +27,10 @@ const START_WITHIN: Duration = Duration::from_secs(1);
 
 /// Runs `skein console`.
 pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
-    let mut target = connection(&args.admin, WHAT)?.into_target();
+    let mut admin = connection(&args.admin, WHAT)?;
+    // Opening the connection discovers the admin port, which serves the console.
+    admin.open().await.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
+    let mut target = admin.into_target();
     let page = format!("{target}/console/");
     target.token = None;
     let answer = Connection::new(target).call(Call::new(Method::GET, "/admin/atlas")).await;
@@ -39,21 +42,24 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
                 (format!("{page}#token={token}"), format!(", signed in as {user} for one hour"))
             }
             None => {
-                output::err("making a token needs the right access, so the page asks for your own");
+                output::err(
+                    "creating a token requires the `access` permission, so the console will ask \
+                    for your own token",
+                );
                 (page.clone(), String::new())
             }
         },
         status if status.is_client_error() => {
-            return Err(CliError::new(Exit::Failed, WHAT)
-                .because(answer.explanation())
-                .next("check that --admin-url is the admin port, which is 9990 by default"));
+            return Err(CliError::new(Exit::Failed, WHAT).because(answer.explanation()).next(
+                "check that --url is the address of a Skein server; the admin port is 9990 by default",
+            ));
         }
         _ => (page.clone(), String::new()),
     };
     if !args.print && open_browser(&address) {
         output::out(format_args!("opened {page} in your browser{how}"));
         if address != page {
-            output::err("if the browser may not read local files, run this again with --print");
+            output::err("if the browser cannot read local files, run this command again with --print");
         }
     } else {
         // Scripts read the address from standard output.
@@ -84,9 +90,9 @@ async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     let owner = users.iter().find(|user| user.tokens.iter().any(|token| Some(&token.id) == own.as_ref()));
     match (owner, &users[..]) {
         (Some(user), _) | (None, [user]) => Ok(Some(user.user.clone())),
-        (None, []) => {
-            Err(failed().because("the cell has no users yet").next("skein user add NAME --may all"))
-        }
+        (None, []) => Err(failed()
+            .because("the cell has no users yet")
+            .next("create a user with skein user add NAME --grant all")),
         (None, _) => {
             let names: Vec<&str> = users.iter().map(|user| user.user.as_str()).collect();
             let why = format!("the cell has several users: {}", names.join(", "));

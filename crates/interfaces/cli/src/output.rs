@@ -4,17 +4,51 @@
 pub use skein_api::format::count;
 
 use crate::error::{CliError, Exit};
+use crate::progress;
+use clap::builder::styling::AnsiColor;
 use std::fmt::{Display, Write as _};
 use std::io::{self, IsTerminal as _, Write as _};
 
 /// Writes one or more lines to standard output.
 pub fn out(text: impl Display) {
-    let _ = writeln!(io::stdout(), "{text}");
+    write_out(&text);
 }
 
-/// Writes one or more lines to standard error.
+/// Writes one or more lines to standard error. On a terminal, the first line is coloured if it
+/// begins with `skein:` (an error) or `warning:`.
 pub fn err(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{text}");
+    write_err(&text);
+}
+
+fn write_out(text: &dyn Display) {
+    progress::suspend(&|| drop(writeln!(io::stdout(), "{text}")));
+}
+
+fn write_err(text: &dyn Display) {
+    let mut text = text.to_string();
+    if text.starts_with("skein: ") {
+        text = highlight(&text, AnsiColor::Red, io::stderr().is_terminal());
+    } else if text.starts_with("warning: ") {
+        text = highlight(&text, AnsiColor::Yellow, io::stderr().is_terminal());
+    }
+    progress::suspend(&|| drop(writeln!(io::stderr(), "{text}")));
+}
+
+/// Writes a health report to standard output. On a terminal, the first line is green or red.
+pub fn verdict(is_healthy: bool, text: &str) {
+    let colour = if is_healthy { AnsiColor::Green } else { AnsiColor::Red };
+    write_out(&highlight(text, colour, io::stdout().is_terminal()));
+}
+
+/// Colours the first line for a terminal, unless `NO_COLOR` (<https://no-color.org>) is set.
+fn highlight(text: &str, colour: AnsiColor, is_terminal: bool) -> String {
+    let variable = |name: &str| std::env::var_os(name).unwrap_or_default();
+    if !is_terminal || !variable("NO_COLOR").is_empty() || variable("TERM") == "dumb" {
+        return text.to_owned();
+    }
+    let (first, rest) = text.split_at(text.find('\n').unwrap_or(text.len()));
+    let style = colour.on_default().bold();
+    format!("{style}{first}{style:#}{rest}")
 }
 
 /// Formats rows of text as aligned columns.
@@ -38,7 +72,7 @@ pub fn columns(rows: &[impl AsRef<[String]>]) -> String {
 /// Prompts for confirmation on the terminal.
 pub fn confirmed() -> Result<bool, CliError> {
     if !io::stdin().is_terminal() {
-        return Err(CliError::new(Exit::Config, "cannot ask for confirmation")
+        return Err(CliError::new(Exit::Usage, "cannot ask for confirmation")
             .because("standard input is not a terminal")
             .next("add --yes to continue without confirmation"));
     }
@@ -46,6 +80,6 @@ pub fn confirmed() -> Result<bool, CliError> {
     let mut answer = String::new();
     io::stdin()
         .read_line(&mut answer)
-        .map_err(|e| CliError::new(Exit::Failed, "cannot read the answer").because_of(&e))?;
+        .map_err(|e| CliError::new(Exit::Failed, "cannot read the confirmation").because_of(&e))?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

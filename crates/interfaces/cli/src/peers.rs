@@ -7,6 +7,7 @@ use crate::client::{Answer, Call, Connection};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::confirmed;
+use crate::progress;
 use crate::signals::Stops;
 use crate::status::fetch;
 use http::{Method, StatusCode};
@@ -25,14 +26,14 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
     done(answer.map_err(|e| unreachable(&args.admin, what, &e))?, what)?;
     if !args.wait {
         output::out(
-            "draining: the peer is handing over its leaderships; skein status shows the progress, skein \
-             rejoin ends the drain",
+            "draining: the peer is transferring leadership to other peers; follow the progress with skein \
+             status, or cancel with skein rejoin",
         );
         return Ok(Exit::Done);
     }
     let mut stops = Stops::listen();
     let deadline = Instant::now() + args.within.0;
-    let mut said = String::new();
+    let spinner = progress::spinner("");
     loop {
         let held = Held::of(&fetch(&mut admin, &args.admin, what).await?);
         if held.is_nothing() {
@@ -40,24 +41,24 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             return Ok(Exit::Done);
         }
         if held.only_here() {
-            return Err(CliError::new(Exit::Failed, "the peer cannot hand over all its leaderships")
+            return Err(CliError::new(Exit::Failed, "the peer cannot transfer leadership of all its Raft groups")
                 .because(held.describe())
                 .next("move these cohorts to other peers with skein atlas apply, or end the drain with skein rejoin"));
         }
         if deadline <= Instant::now() {
-            return Err(CliError::new(Exit::Failed, format!("the peer still has leaderships after {}", args.within))
+            return Err(CliError::new(Exit::Failed, format!("the peer still leads some Raft groups after {}", args.within))
                 .because(held.describe())
                 .next("check skein status for replicas that are behind or missing; run this command again to continue waiting"));
         }
         let text = held.describe();
-        if text != said {
+        if progress::update(&spinner, &text) {
             output::out(&text);
-            said = text;
         }
         tokio::select! {
             biased;
             exit = stops.next() => {
-                output::out("the peer continues to hand over its leaderships; skein rejoin ends the drain");
+                output::out("the peer continues to transfer leadership in the background; to cancel the \
+                    drain, run skein rejoin");
                 return Ok(exit);
             }
             () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -71,7 +72,7 @@ pub async fn rejoin(args: RejoinArgs) -> Result<Exit, CliError> {
     let mut admin = connection(&args.admin, what)?;
     let answer = admin.call(Call::new(Method::POST, "/admin/rejoin")).await;
     done(answer.map_err(|e| unreachable(&args.admin, what, &e))?, what)?;
-    output::out("rejoined: the peer gets its leaderships back within a few seconds");
+    output::out("rejoined: leadership will move back to the peer within a few seconds");
     Ok(Exit::Done)
 }
 
@@ -82,36 +83,38 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     let status = fetch(&mut admin, &args.admin, &what).await?;
     let peer = status.peers.iter().find(|peer| peer.host == args.host);
     match peer {
-        None if args.revoke => output::out(format_args!(
-            "warning: {} is no member of this cell. Check the ID, unless it belongs to an unused ticket.\n\
-             This will reject the ID for good.",
+        None if args.revoke => output::err(format_args!(
+            "warning: {} is not a member of this cell. Check the ID, unless it belongs to an unused \
+             ticket.\nThis will permanently revoke the ID.",
             args.host
         )),
         _ if args.revoke => output::out(format_args!(
-            "This will disconnect {}, give up its directory, and reject its ID for good.",
+            "This will disconnect {}, mark its data directory as lost, and permanently revoke its ID.",
             args.host
         )),
         Some(peer) if peer.connected => {
             return Err(CliError::new(Exit::Failed, what)
                 .because(format!("{} is running and connected, so its directory is not lost", peer.host))
                 .next(
-                    "to give up its directory anyway, stop the host first; if it was stolen, add --revoke",
+                    "to mark the directory as lost anyway, stop the host first; if the host was stolen, \
+                     add --revoke",
                 ));
         }
         _ if peer.is_none_or(|peer| peer.store.is_none()) => output::out(format_args!(
-            "The cell knows no directory of {}. If it has never joined, this will revoke its ticket or certificate.",
+            "The cell has no record of a data directory for {}. If the host has never joined, this will \
+             revoke its ticket or certificate.",
             args.host
         )),
         _ => output::out(format_args!(
-            "This will permanently give up the directory of {}. If it still exists, never start a server \
-             on it again.",
+            "This will permanently mark the data directory of {} as lost. If the directory still exists, \
+             never start a server on it again.",
             args.host
         )),
     }
     if status.resharding.is_some() {
         output::out(
-            "A resharding is in progress. If this host is needed for a majority of a new cohort, the \
-             writes that this cohort has acknowledged may be lost.",
+            "Resharding is in progress. If this host is needed for a majority of a new cohort, the writes \
+             that this cohort has acknowledged may be lost.",
         );
     }
     if !args.yes && !confirmed()? {
@@ -121,8 +124,9 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     let Forgotten { forgotten, revoked } = ask_to_forget(&mut admin, &args, &what).await?;
     if revoked {
         output::out(format_args!(
-            "revoked: the connected peers no longer accept {}; a replacement needs a new ID (skein tickets --new-id)\n\
-             if its key was stolen, rotate the CA before you start a new or stopped peer, which still trusts it",
+            "revoked: the connected peers no longer accept {}; a replacement needs a new ID (skein tickets \
+             --new-id)\nif its key was stolen, rotate the CA before you start a new or stopped peer, \
+             because such a peer still trusts the key",
             args.host
         ));
     } else if !forgotten && peer.is_none() {
@@ -132,12 +136,13 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     } else if forgotten {
         output::out(format_args!(
             "forgotten: start {} with an empty directory, and with a new ticket or certificate if it had \
-             one; the other peers then fill it",
+             one; the other peers will then replicate the data to it",
             args.host
         ));
     } else {
         output::out(format_args!(
-            "the cell knows no directory of {}; nothing changed. To bar its ticket, add --revoke",
+            "the cell has no record of a data directory for {}; nothing changed. To revoke the host's \
+             ticket, add --revoke",
             args.host
         ));
     }
@@ -158,7 +163,7 @@ async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) ->
     })?;
     let answer = done(answer, what)?;
     serde_json::from_slice::<Forgotten>(&answer.body).map_err(|e| {
-        CliError::new(Exit::Failed, what).because(format!("the server's response has an unknown form: {e}"))
+        CliError::new(Exit::Failed, what).because(format!("cannot parse the server's response: {e}"))
     })
 }
 

@@ -23,8 +23,13 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, CliError> {
     };
     let call = Call::new(Method::GET, format!("/admin/recovery?{keep}")).slow();
     let plan: RecoveryPlan = parse(&request(&mut admin, &args.admin, what, call).await?, what)?;
+    if args.json {
+        output::out(serde_json::to_string(&plan).unwrap_or_default());
+        let is_blocked = !plan.groups.is_empty() && plan.obstacle().is_some();
+        return Ok(if is_blocked { Exit::Failed } else { Exit::Done });
+    }
     if plan.groups.is_empty() {
-        output::out("nothing to recover: the catalog and every cohort have a majority of sound replicas");
+        output::out("nothing to recover: the catalog and every cohort have a majority of intact replicas");
         return Ok(Exit::Done);
     }
     output::out(render(&plan));
@@ -40,7 +45,7 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, CliError> {
     }
     let call = Call::new(Method::POST, format!("/admin/recovery?plan={}&{keep}", plan.id)).slow();
     request(&mut admin, &args.admin, what, call).await?;
-    output::out("recovered; skein audit has the record. Next:");
+    output::out("recovered; the recovery is recorded in the audit log (skein audit). Next steps:");
     if !plan.excluded.is_empty() {
         output::out(format_args!(
             "- start {} with an empty directory (and a new ticket or certificate), or apply an atlas \
@@ -49,9 +54,9 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, CliError> {
         ));
     }
     output::out(
-        "- wait until skein status says that one more peer may fail\n\
-         - check users and tables, and repeat the changes that are missing\n\
-         - take a new full backup, and run skein group check for each replication group",
+        "- wait until skein status reports that the cell can tolerate the loss of a peer\n- check users \
+         and tables, and reapply any missing changes\n- take a new full backup, and run skein group \
+         check for each replication group",
     );
     Ok(Exit::Done)
 }
@@ -97,7 +102,7 @@ fn render(plan: &RecoveryPlan) -> String {
 fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
     match action {
         _ if replica.discard => "discard",
-        RecoveryAction::Force { source } if source == replica.host => "continue from here",
+        RecoveryAction::Force { source } if source == replica.host => "use as source",
         RecoveryAction::Force { .. } => "refill",
         RecoveryAction::Discard => "keep",
         RecoveryAction::Undecided | RecoveryAction::Replaced | RecoveryAction::NoCopy => "-",
@@ -107,7 +112,7 @@ fn fate(action: RecoveryAction, replica: &PlannedReplica) -> &'static str {
 /// Describes the data that a Raft group may lose.
 fn loss(group: &GroupRecovery) -> Option<String> {
     let writes = match group.group {
-        RaftGroupId::CATALOG => "changes of tables, users and the atlas",
+        RaftGroupId::CATALOG => "changes to tables, users and the atlas",
         _ => "writes, and parts of transactions,",
     };
     let discarded: Vec<HostId> = group.discarded().collect();

@@ -1,13 +1,16 @@
-//! `skein get`, `put`, `delete`, `history` and `watch`: row commands built on the Rust client.
+//! The row commands, built on the Rust client: `skein get`, `put`, `delete`, `scan`, `history` and
+//! `watch`.
 
-use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, WatchArgs};
+mod json;
+
+use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
 use crate::client::{Answer, Call, Connection, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use skein_client::{
-    Client, Config, Error, ScanOptions, ScannedRow, Table, UploadOptions, WatchOptions, typed,
+    Client, Config, Error, Query, ScanOptions, ScannedRow, Table, UploadOptions, WatchOptions, typed,
 };
 use skein_model::limits::VALUE_BYTES_MAX;
 use skein_model::{ContentType, Pick, TableId, TxClock, Value};
@@ -35,13 +38,14 @@ struct OpenTable {
 impl OpenTable {
     async fn connect(args: &CellTableArgs, what: String) -> Result<OpenTable, CliError> {
         let target: Target = args.url.parse().map_err(|e| CliError::new(Exit::Config, &what).because(e))?;
+        let target = target.data_port().await.map_err(|e| CliError::new(Exit::Failed, &what).because(e))?;
         let usual = Config::from_env([target.to_string()]);
         let deadline = usual.deadline;
         let config = Config { token: target.token, deadline: CONNECT_WITHIN, ..usual };
         let client = Client::connect(config).await.map_err(|error| {
             CliError::new(Exit::Failed, &what).because_of(&error).next(format!(
-                "check that {} is the row port of a running server; --url selects another one. A cell \
-                 with users needs SKEIN_TOKEN",
+                "check that a server is running at {}, or select another server with --url. If the cell \
+                 has users, set SKEIN_TOKEN",
                 args.url
             ))
         })?;
@@ -60,12 +64,14 @@ impl OpenTable {
         let trouble = CliError::new(Exit::Failed, &self.what).because_of(error);
         match error {
             Error::Unknown { .. } => {
-                trouble.next("the write may still happen; check with skein history before you repeat it")
+                trouble.next("the write may still commit; check with skein history before you retry")
             }
             Error::Stale { .. } => trouble.next("nothing changed; skein history shows the newer version"),
-            Error::Collision(_) => trouble.next("nothing changed; without --create the value is replaced"),
+            Error::Collision(_) => {
+                trouble.next("nothing changed; omit --create to replace the existing value")
+            }
             Error::Refused(refused) if refused.kind == "table-not-found" => {
-                trouble.next("skein table list shows the tables, and skein table create makes one")
+                trouble.next("list the tables with skein table list, or create one with skein table create")
             }
             _ => trouble,
         }
@@ -77,7 +83,8 @@ async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
     let key: String = row.key.as_encoded_bytes().iter().map(|byte| format!("%{byte:02X}")).collect();
     let call =
         Call::new(http::Method::GET, format!("/flock/latest/{}?key={key}", path_segment(&row.of.table)));
-    let mut peer = Connection::new(row.of.url.parse().map_err(|error| failed(&error))?);
+    let target: Target = row.of.url.parse().map_err(|error| failed(&error))?;
+    let mut peer = Connection::new(target.data_port().await.map_err(|error| failed(&error))?);
     let (head, mut body) = peer.start(call).await.map_err(|error| failed(&error))?.into_parts();
     let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     for cell in header("copies").split(", ").filter_map(|entry| entry.strip_suffix("=unreachable")) {
@@ -85,9 +92,10 @@ async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
     }
     if !head.status.is_success() {
         let body = body.collect().await.map_err(|error| failed(&error))?.to_bytes();
-        return Err(failed(
-            &Answer { status: head.status, etag: None, read_time: TxClock::ZERO, body }.explanation(),
-        ));
+        let response = Answer { status: head.status, etag: None, read_time: TxClock::ZERO, body };
+        let is_missing = response.problem_type().is_some_and(|kind| kind.ends_with("row-not-found"));
+        let exit = if is_missing { Exit::RowNotFound } else { Exit::Failed };
+        return Err(CliError::new(exit, cannot("read", row)).because(response.explanation()));
     }
     while let Some(frame) = body.frame().await {
         if !print(&frame.map_err(|error| failed(&error))?.into_data().unwrap_or_default())? {
@@ -123,17 +131,22 @@ pub async fn get(args: GetArgs) -> Result<Exit, CliError> {
     };
     let row = match row {
         Err(Error::Refused(refused)) if refused.kind == "too-large" => {
-            return download(&open, key, args.at).await;
+            return download(&open, key, args.at, args.json).await;
         }
         row => row.map_err(|e| open.trouble(&e))?,
     };
     let Some(value) = row.value else {
-        let trouble = CliError::new(Exit::Failed, open.what);
+        let trouble = CliError::new(Exit::RowNotFound, open.what);
         return Err(match args.at {
-            Some(time) => trouble.because(format!("it had no value at {}", exact_time(time))),
-            None => trouble.because("it has no value"),
+            Some(time) => trouble.because(format!("the row had no value at {}", exact_time(time))),
+            None => trouble.because("the row has no value"),
         });
     };
+    if args.json {
+        let key = Bytes::copy_from_slice(key);
+        let row = ScannedRow { key, time: row.time, value: Some(value), author: None, expires: None };
+        return Ok(if print(json::row(&row).as_bytes())? { Exit::Done } else { Exit::Interrupted });
+    }
     // Non-JSON values are written to a file or pipe byte for byte.
     let is_line = value.content_type == ContentType::Json || io::stdout().is_terminal();
     let end: &[u8] = if is_line && !value.bytes.ends_with(b"\n") { b"\n" } else { b"" };
@@ -141,10 +154,19 @@ pub async fn get(args: GetArgs) -> Result<Exit, CliError> {
 }
 
 /// Prints a large value.
-async fn download(open: &OpenTable, key: &[u8], at: Option<TxClock>) -> Result<Exit, CliError> {
+async fn download(
+    open: &OpenTable,
+    key: &[u8],
+    at: Option<TxClock>,
+    as_json: bool,
+) -> Result<Exit, CliError> {
     let found = open.client.download(&open.table, key, at).await.map_err(|e| open.trouble(&e))?;
     let mut download =
-        found.ok_or_else(|| CliError::new(Exit::Failed, &open.what).because("it has no value"))?;
+        found.ok_or_else(|| CliError::new(Exit::RowNotFound, &open.what).because("the row has no value"))?;
+    if as_json {
+        let line = json::large(key, &download);
+        return Ok(if print(line.as_bytes())? { Exit::Done } else { Exit::Interrupted });
+    }
     while let Some(bytes) = download.next().await.map_err(|e| open.trouble(&e))? {
         if !print(&bytes)? {
             return Ok(Exit::Interrupted);
@@ -170,26 +192,33 @@ impl<R: io::Read + Unpin> AsyncRead for Input<R> {
 pub async fn put(args: PutArgs) -> Result<Exit, CliError> {
     let value = value_of(&args)?;
     let open = OpenTable::of_row("write", &args.row).await?;
-    let (client, table, key) = (&open.client, &open.table, args.row.key.as_encoded_bytes());
+    let client = match &args.ttl {
+        Some(ttl) => open.client.with_ttl(ttl).map_err(|e| open.trouble(&e))?,
+        None => open.client.clone(),
+    };
+    let (table, key) = (&open.table, args.row.key.as_encoded_bytes());
+    let create = args.create || args.if_not_exists;
     let written = match args.if_unchanged_since {
         unchanged_since if VALUE_BYTES_MAX < value.bytes.len() => {
             let all = Input(io::Cursor::new(value.bytes).chain(io::stdin()));
-            client
-                .upload(
-                    table,
-                    key,
-                    &args.media_type,
-                    all,
-                    UploadOptions { create: args.create, unchanged_since },
-                )
-                .await
+            client.upload(table, key, &args.media_type, all, UploadOptions { create, unchanged_since }).await
         }
         Some(time) => client.put_if(table, key, value, time).await,
-        None if args.create => client.create(table, key, value).await,
+        None if create => client.create(table, key, value).await,
         None => client.put(table, key, value).await,
     };
-    output::out(exact_time(written.map_err(|e| open.trouble(&e))?.time));
+    match written {
+        Err(Error::Collision(_)) if args.if_not_exists => match args.json {
+            true => output::out(r#"{"written":false}"#),
+            false => output::err("the row already exists; nothing was written"),
+        },
+        written => print_written(written.map_err(|e| open.trouble(&e))?.time, args.json),
+    }
     Ok(Exit::Done)
+}
+
+fn print_written(time: TxClock, as_json: bool) {
+    output::out(if as_json { format!(r#"{{"written":true,"time":{}}}"#, time.0) } else { exact_time(time) });
 }
 
 fn value_of(args: &PutArgs) -> Result<Value, CliError> {
@@ -197,7 +226,7 @@ fn value_of(args: &PutArgs) -> Result<Value, CliError> {
     let mut bytes = args.value.clone().unwrap_or_default().into_encoded_bytes();
     if args.value.is_none() {
         if io::stdin().is_terminal() {
-            output::err("type the value, and end it with Ctrl-D");
+            output::err("type the value, then press Ctrl-D");
         }
         let read = io::stdin().take(INPUT_BYTES_MAX).read_to_end(&mut bytes);
         read.map_err(|e| wrong().because("cannot read standard input").because_of(&e))?;
@@ -207,13 +236,14 @@ fn value_of(args: &PutArgs) -> Result<Value, CliError> {
     }
     if VALUE_BYTES_MAX < bytes.len() {
         return Err(wrong()
-            .because("standard input is larger than JSON may be")
-            .next("name its type, as in --type video/mp4"));
+            .because("standard input exceeds the size limit for JSON values")
+            .next("specify a content type, for example --type video/mp4"));
     }
     serde_json::from_slice::<serde::de::IgnoredAny>(&bytes).map_err(|e| {
-        wrong()
-            .because(format!("the value is not JSON: {e}"))
-            .next("put a text in quotes, as in '\"hello\"', or name its type: --type text/plain")
+        wrong().because(format!("the value is not JSON: {e}")).next(
+            "put strings in double quotes, as in '\"hello\"', or specify a content type: --type \
+                text/plain",
+        )
     })?;
     Ok(Value { content_type: ContentType::Json, bytes: Bytes::copy_from_slice(bytes.trim_ascii()) })
 }
@@ -226,8 +256,61 @@ pub async fn delete(args: DeleteArgs) -> Result<Exit, CliError> {
         Some(time) => open.client.delete_if(&open.table, key, time).await,
         None => open.client.delete(&open.table, key).await,
     };
-    output::out(exact_time(written.map_err(|e| open.trouble(&e))?.time));
+    print_written(written.map_err(|e| open.trouble(&e))?.time, args.json);
     Ok(Exit::Done)
+}
+
+/// Runs `skein scan`. If a peer fails, the client resumes from the same snapshot on another peer.
+pub async fn scan(args: ScanArgs) -> Result<Exit, CliError> {
+    let open = OpenTable::connect(&args.of, format!("cannot scan {}", args.of.table)).await?;
+    let failed = |e: Error| open.trouble(&e);
+    let mut printed = 0_u64;
+    // Returns the exit code when no more rows are needed.
+    let mut emit = |row: Result<Option<ScannedRow>, Error>| -> Result<Option<Exit>, CliError> {
+        let line = match row {
+            Ok(None) => return Ok(Some(Exit::Done)),
+            Ok(Some(row)) if args.json => json::row(&row),
+            Ok(Some(ScannedRow { key, value, .. })) => {
+                format!("{}\t{}\n", printable(&key), value.as_ref().map(summary).unwrap_or_default())
+            }
+            Err(error) if printed == 0 => return Err(failed(error)),
+            Err(error) => {
+                return Err(failed(error).next("the output is incomplete; run the command again"));
+            }
+        };
+        if !print(line.as_bytes())? {
+            return Ok(Some(Exit::Interrupted));
+        }
+        printed += 1;
+        Ok((Some(printed) == args.limit).then_some(Exit::Done))
+    };
+    if let Some(index) = &args.index {
+        let mut rows = open.client.query(&open.table, index_query(index, &args)).await.map_err(failed)?;
+        loop {
+            if let Some(exit) = emit(rows.next().await)? {
+                return Ok(exit);
+            }
+        }
+    }
+    let range = ScanOptions::prefix(args.prefix.as_deref().unwrap_or_default().as_encoded_bytes());
+    let options = ScanOptions { until: args.at, reverse: args.reverse, ..range };
+    let mut rows = open.client.scan(&open.table, options).await.map_err(failed)?;
+    loop {
+        if let Some(exit) = emit(rows.next().await.transpose())? {
+            return Ok(exit);
+        }
+    }
+}
+
+fn index_query(index: &str, args: &ScanArgs) -> Query {
+    let mut query = args.is.iter().fold(Query::by(index), |query, value| query.parameter("is", value));
+    let at = args.at.map(|at| at.0.to_string());
+    for (name, value) in [("from", &args.from), ("to", &args.to), ("until", &at)] {
+        if let Some(value) = value {
+            query = query.parameter(name, value);
+        }
+    }
+    if args.reverse { query.reverse() } else { query }
 }
 
 /// Runs `skein history`.
@@ -240,13 +323,18 @@ pub async fn history(args: HistoryArgs) -> Result<Exit, CliError> {
         && let Some(row) = scan.next().await
     {
         let row = row.map_err(|e| open.trouble(&e))?;
-        if !print(format!("{}  {}\n", exact_time(row.time), show(&row)).as_bytes())? {
+        let line = match args.json {
+            true => json::row(&row),
+            false => format!("{}  {}\n", exact_time(row.time), show(&row)),
+        };
+        if !print(line.as_bytes())? {
             return Ok(Exit::Interrupted);
         }
         shown += 1;
     }
     match shown {
-        0 => Err(CliError::new(Exit::Failed, open.what).because("the table keeps no version of it")),
+        0 => Err(CliError::new(Exit::RowNotFound, open.what)
+            .because("the table has no retained versions of this row")),
         _ => Ok(Exit::Done),
     }
 }
@@ -261,10 +349,13 @@ pub async fn watch(args: WatchArgs) -> Result<Exit, CliError> {
     };
     let watch = open.client.watch(&open.table, WatchOptions { start, end, since: args.since }).await;
     let mut watch = watch.map_err(|e| open.trouble(&e))?;
-    output::err(format_args!("watching {}; Ctrl-C ends", args.of.table));
+    output::err(format_args!("watching {}; press Ctrl-C to stop", args.of.table));
     while let Some(changes) = watch.next().await {
         for row in changes.map_err(|e| open.trouble(&e))?.rows {
-            let line = format!("{}  {}  {}\n", exact_time(row.time), printable(&row.key), show(&row));
+            let line = match args.json {
+                true => json::row(&row),
+                false => format!("{}  {}  {}\n", exact_time(row.time), printable(&row.key), show(&row)),
+            };
             if !print(line.as_bytes())? {
                 return Ok(Exit::Interrupted);
             }
@@ -290,7 +381,7 @@ fn print(bytes: &[u8]) -> Result<bool, CliError> {
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(CliError::new(Exit::Failed, "cannot write standard output").because_of(&error)),
+        Err(error) => Err(CliError::new(Exit::Failed, "cannot write to standard output").because_of(&error)),
     }
 }
 

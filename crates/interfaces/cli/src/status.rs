@@ -7,8 +7,9 @@ use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::columns;
 use http::Method;
-use skein_api::format::{list, size};
+use skein_api::format::size;
 use skein_api::operating::{self, diagnose};
+use skein_api::peer_names::PeerLabels;
 use skein_api::status::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
 use skein_model::HostId;
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ pub async fn run(args: StatusArgs) -> Result<Exit, CliError> {
     if args.json {
         output::out(json)
     } else {
-        output::out(render(&status).trim_end());
+        output::verdict(diagnose(&status).well, render(&status).trim_end());
         crate::geo::summary(&mut admin).await.into_iter().for_each(output::out);
     }
     Ok(if args.check && !diagnose(&status).well { Exit::Failed } else { Exit::Done })
@@ -39,8 +40,8 @@ async fn fetch_with_text(
     args: &AdminArgs,
     what: &str,
 ) -> Result<(CellStatus, String), CliError> {
-    let answer = request(admin, args, what, Call::new(Method::GET, "/admin/status")).await?;
-    Ok((parse(&answer, what)?, String::from_utf8_lossy(&answer.body).into_owned()))
+    let response = request(admin, args, what, Call::new(Method::GET, "/admin/status")).await?;
+    Ok((parse(&response, what)?, String::from_utf8_lossy(&response.body).into_owned()))
 }
 
 /// Formats the status as human-readable text.
@@ -48,10 +49,12 @@ fn render(status: &CellStatus) -> String {
     let mut text = String::new();
     let settled = status.cohorts.iter().filter(|cohort| cohort.state == CohortState::Settled).count();
     let diagnosis = diagnose(status);
+    let labels = PeerLabels::new(&status.peers);
     // Writing to a `String` cannot fail.
     let _ = writeln!(text, "{}{}", if diagnosis.well { "" } else { "DEGRADED: " }, diagnosis.summary);
     for alert in diagnosis.problems.iter().map(|problem| &problem.reported.alert) {
-        let _ = writeln!(text, "  {} {}: {}", alert.kind.name(), alert.subject, alert.detail);
+        let (subject, detail) = (labels.substitute(&alert.subject), labels.substitute(&alert.detail));
+        let _ = writeln!(text, "  {} {subject}: {detail}", alert.kind.name());
     }
     let _ = writeln!(
         text,
@@ -60,13 +63,18 @@ fn render(status: &CellStatus) -> String {
         status.atlas_version,
         output::count(status.cohorts.len(), if status.resharding.is_some() { "slice" } else { "cohort" })
     );
-    let _ = writeln!(text, "as seen by {}\n", status.host);
+    let _ = writeln!(text, "as seen by {}\n", labels.label(status.host));
     let mut rows = vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEERS", "BUILD"])];
     rows.extend(status.peers.iter().map(peer));
     text.push_str(&columns(&rows));
     for peer in status.peers.iter().filter(|peer| !peer.facts.is_empty()) {
         let facts = peer.facts.iter().map(|(name, value)| format!("{name} = {}", serde_json::json!(value)));
-        let _ = writeln!(text, "facts of {}: {}", peer.host, facts.collect::<Vec<_>>().join(", "));
+        let _ = writeln!(
+            text,
+            "attributes of {}: {}",
+            labels.label(peer.host),
+            facts.collect::<Vec<_>>().join(", ")
+        );
     }
     if !status.cohorts.is_empty() {
         text.push('\n');
@@ -80,7 +88,7 @@ fn render(status: &CellStatus) -> String {
             "ROWS",
             "REPLICAS",
         ])];
-        rows.extend(status.cohorts.iter().map(cohort));
+        rows.extend(status.cohorts.iter().map(|it| cohort(it, &labels)));
         text.push_str(&columns(&rows));
     }
     if let Some(change) = &status.resharding {
@@ -91,22 +99,32 @@ fn render(status: &CellStatus) -> String {
     }
     for cohort in &status.cohorts {
         if let Some(progress) = &cohort.moving {
-            let _ = writeln!(text, "{} is moving: {}", named(status, cohort.index), progress_text(progress));
+            let _ = writeln!(
+                text,
+                "{} is moving: {}",
+                named(status, cohort.index),
+                labels.substitute(&progress_text(progress))
+            );
         }
         if let Some(failure) = &cohort.failure {
-            let _ = writeln!(text, "cohort {} has failed on {}: {failure}", cohort.index, status.host);
+            let _ = writeln!(
+                text,
+                "cohort {} has failed on {}: {failure}",
+                cohort.index,
+                labels.label(status.host)
+            );
         }
     }
     let catalog = &status.catalog;
-    let members = list(&catalog.members.iter().map(|member| member.host).collect());
+    let members = labels.list(catalog.members.iter().map(|member| &member.host));
     let _ = match (catalog.version, catalog.leader) {
         (0, _) => writeln!(
             text,
-            "\nno catalog: the first atlas creates one, or start the first server \
+            "\nno catalog yet: apply an atlas to create it, or start the first server \
              with --solo"
         ),
         (version, Some(leader)) => {
-            writeln!(text, "\ncatalog version {version} on {members}, led by {leader}")
+            writeln!(text, "\ncatalog version {version} on {members}, led by {}", labels.label(leader))
         }
         (version, None) => {
             writeln!(text, "\ncatalog version {version} on {members}, leader unknown")
@@ -114,7 +132,7 @@ fn render(status: &CellStatus) -> String {
     };
     let waiting = without_catalog(status);
     if !waiting.is_empty() {
-        let _ = writeln!(text, "the catalog is still being copied to {}", list(&waiting));
+        let _ = writeln!(text, "the catalog is still being copied to {}", labels.list(&waiting));
     }
     text
 }
@@ -140,9 +158,14 @@ fn peer(peer: &PeerStatus) -> [String; 8] {
     if peer.draining {
         health.push_str(", draining");
     }
+    // Always show the host ID here, because commands such as `skein forget` need it.
+    let label = match &peer.name {
+        Some(name) => format!("{name} ({})", peer.host),
+        None => peer.host.to_string(),
+    };
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
     [
-        format!("{}{}", peer.host, if peer.is_me { " *" } else { "" }),
+        format!("{label}{}", if peer.is_me { " *" } else { "" }),
         health,
         peer.cohorts.to_string(),
         peer.leads.to_string(),
@@ -153,32 +176,30 @@ fn peer(peer: &PeerStatus) -> [String; 8] {
     ]
 }
 
-fn cohort(cohort: &CohortStatus) -> [String; 8] {
+fn cohort(cohort: &CohortStatus, labels: &PeerLabels) -> [String; 8] {
     let mut replicas = String::new();
     for replica in &cohort.replicas {
         let comma = if replicas.is_empty() { "" } else { ", " };
-        let _ = write!(replicas, "{comma}{}", replica.host);
+        let _ = write!(replicas, "{comma}{}", labels.label(replica.host));
         match (replica.votes, replica.lag) {
             (true, None | Some(0)) => {}
             (true, Some(lag)) => drop(write!(replicas, " ({lag} behind)")),
-            (false, _) if let Some(copy) = &replica.copy => drop(write!(
-                replicas,
-                " (being sent {} of {} rows)",
-                copy.rows,
-                copy.rows_total.max(copy.rows)
-            )),
+            (false, _) if let Some(copy) = &replica.copy => {
+                let _ =
+                    write!(replicas, " (copying, {} of {} rows)", copy.rows, copy.rows_total.max(copy.rows));
+            }
             (false, Some(lag)) => drop(write!(replicas, " (catching up, {lag} behind)")),
             (false, None) => replicas.push_str(" (catching up)"),
         }
     }
     if replicas.is_empty() {
         // The leader is unreachable, so show the hosts listed in the atlas.
-        replicas = list(&cohort.target);
+        replicas = labels.list(&cohort.target);
     }
     [
         cohort.index.to_string(),
         cohort.state.name().to_owned(),
-        cohort.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string()),
+        cohort.leader.map_or_else(|| "none".to_owned(), |leader| labels.label(leader)),
         cohort.term.to_string(),
         cohort.committed.to_string(),
         cohort.bytes.map_or_else(|| "-".to_owned(), size),
@@ -249,10 +270,10 @@ mod tests {
     }
 
     #[test]
-    fn the_first_line_says_whether_all_is_well_and_what_is_not() {
+    fn the_first_line_summarises_the_health_of_the_cell() {
         let mut status = status();
         status.peers.truncate(1);
-        assert!(render(&status).starts_with("All is well. No peer may fail"), "{}", render(&status));
+        assert!(render(&status).starts_with("Healthy. No fault tolerance"), "{}", render(&status));
         status.cohorts[0].leader = None;
         let alert = |(kind, subject): (AlertKind, &str)| ReportedAlert {
             alert: Alert { kind, subject: subject.into(), detail: "why, and what next".into() },

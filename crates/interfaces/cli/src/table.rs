@@ -1,11 +1,12 @@
 //! `skein table`: table administration.
 
-use crate::admin::{connection, parse, request};
+use crate::admin::{connection, parse, request, unreachable};
 use crate::args::{AdminArgs, TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 use crate::client::{Call, Connection, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::confirmed;
+use crate::progress;
 use crate::signals::Stops;
 use crate::units::date_and_time;
 use http::Method;
@@ -27,22 +28,24 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
             let call = Call::new(Method::GET, format!("/admin/tables?count={count}"));
             send(&args, "cannot list the tables", call, |tables: Vec<TableLine>| render(&tables)).await
         }
-        TableVerb::Create { table, id, settings } => {
+        TableVerb::Create { table, id, settings, if_not_exists } => {
             let mut spec = spec(settings);
             spec.extend(id.map(|id| ("id".to_owned(), Some(id.to_string()))));
             let call = with_wish(Method::PUT, table, &spec).header("if-none-match", "*");
-            let text = |TableBody { id, name }| format!("created {name} ({id})");
-            send(&args, &format!("cannot create table {table}"), call, text).await
+            create(&args, table, call, *if_not_exists).await
         }
-        TableVerb::Set { table, settings } => {
+        TableVerb::Set { table, settings, wait } => {
             let (what, spec) = (format!("cannot change table {table}"), spec(settings));
             if spec.is_empty() {
                 return Err(CliError::new(Exit::Config, what)
                     .because("no setting was given")
-                    .next("name one, as in --retain 7d"));
+                    .next("specify at least one setting, for example --retain 7d"));
             }
             let text = |TableBody { id, name }| format!("changed {name} ({id})");
             send(&args, &what, with_wish(Method::PATCH, table, &spec), text).await?;
+            if *wait {
+                wait_for_indexes(&args.admin, table).await?;
+            }
             if args.json || (settings.index.is_empty() && settings.unique.is_empty()) {
                 return Ok(Exit::Done);
             }
@@ -52,7 +55,7 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
                 };
                 line.indexes.iter().map(state).collect()
             };
-            send(&args, "cannot show its indexes", about(Method::GET, table, ""), states).await
+            send(&args, "cannot show the table's indexes", about(Method::GET, table, ""), states).await
         }
         TableVerb::Rename { table, name } => {
             let call =
@@ -72,7 +75,8 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
             let text = |body: TableEventBody| match now {
                 true => format!("{table}: emptied; {FREEING}"),
                 false => format!(
-                    "{table}: emptied\nwithin its retention, this shows the old rows:  skein export --table {table} --until {}",
+                    "{table}: emptied\nto read the old rows during the retention period:  skein export \
+                     {table} --at {}",
                     body.time.saturating_sub(1)
                 ),
             };
@@ -101,6 +105,54 @@ pub async fn run(args: TableArgs) -> Result<Exit, CliError> {
             send(&args, &format!("cannot purge table {table}"), about(Method::POST, table, "/purge"), text)
                 .await
         }
+    }
+}
+
+/// Sends a conditional request that creates the table only if its name is unused.
+async fn create(args: &TableArgs, table: &str, call: Call, if_not_exists: bool) -> Result<Exit, CliError> {
+    let what = &format!("cannot create table {table}");
+    let mut admin = connection(&args.admin, what)?;
+    let response = admin.call(call).await.map_err(|e| unreachable(&args.admin, what, &e))?;
+    let rejected = || CliError::new(Exit::Failed, what).because(response.explanation());
+    let created = response.status.is_success();
+    let id = if created {
+        parse::<TableBody>(&response, what)?.id
+    } else if if_not_exists && response.problem_type().is_some_and(|kind| kind.ends_with("table-exists")) {
+        // The server reports the same problem if a different table has the requested ID.
+        let existing = describe(&mut admin, &args.admin, table, what).await;
+        existing.ok().filter(|line| line.dropped.is_none()).ok_or_else(rejected)?.id
+    } else {
+        return Err(rejected());
+    };
+    output::out(match (args.json, created) {
+        (true, _) => serde_json::json!({"id": id, "name": table, "created": created}).to_string(),
+        (false, true) => format!("created {table} ({id})"),
+        (false, false) => format!("{table} ({id}) already exists; nothing was changed"),
+    });
+    Ok(Exit::Done)
+}
+
+async fn describe(
+    admin: &mut Connection,
+    args: &AdminArgs,
+    table: &str,
+    what: &str,
+) -> Result<TableLine, CliError> {
+    parse(&request(admin, args, what, about(Method::GET, table, "")).await?, what)
+}
+
+/// Shows the progress of the table's index builds until they are complete.
+async fn wait_for_indexes(args: &AdminArgs, table: &str) -> Result<(), CliError> {
+    let what = &format!("table {table} was changed, but the state of its indexes is unknown");
+    let (mut admin, spinner) = (connection(args, what)?, progress::spinner(""));
+    loop {
+        let indexes = describe(&mut admin, args, table, what).await?.indexes;
+        let Some((name, state)) = indexes.iter().find(|(_, state)| *state != "ready") else { return Ok(()) };
+        let text = format!("the index {name} {state}");
+        if progress::update(&spinner, &text) {
+            output::err(&text);
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
@@ -187,7 +239,7 @@ fn dropped(restorable_until: Option<u64>) -> String {
 /// Formats the tables in columns, one table per line.
 fn render(tables: &[TableLine]) -> String {
     if tables.is_empty() {
-        return "there are no tables; skein table create NAME makes one\n".to_owned();
+        return "there are no tables; create one with skein table create NAME\n".to_owned();
     }
     let cells = |table: &TableLine| {
         let settings = table.settings.iter().map(|(name, value)| {
@@ -218,20 +270,19 @@ fn render(tables: &[TableLine]) -> String {
 }
 
 async fn reclaim(args: &AdminArgs, table: &str, json: bool) -> Result<Exit, CliError> {
-    let what = format!("cannot free disk space of {table}");
+    let what = format!("cannot free the disk space of {table}");
     let mut admin = connection(args, &what)?;
     let mut stops = Stops::listen();
     let mut method = Method::POST;
-    let mut said = String::new();
+    let spinner = progress::spinner("");
     let body = loop {
         let body = ask(&mut admin, args, method, table, &what).await?;
         if !body.running {
             break body;
         }
         let progress = format!("{table}: freed {} so far", size(body.freed_bytes));
-        if !json && progress != said {
+        if !json && progress::update(&spinner, &progress) {
             output::out(&progress);
-            said = progress;
         }
         method = Method::GET;
         tokio::select! {
@@ -271,12 +322,14 @@ fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
         let kept = size(body.readable_bytes);
         let until = match body.readable_until.map(|it| SystemTime::UNIX_EPOCH + Duration::from_micros(it)) {
             Some(until) if now < until => {
-                format!("all of it can be freed after {}", humantime::format_rfc3339_seconds(until))
+                format!("this space can be freed after {}", humantime::format_rfc3339_seconds(until))
             }
             Some(_) => {
-                "a running scan, a new leader or an uncertain clock delays this for a while".to_owned()
+                "a running scan, a new leader or clock uncertainty temporarily prevents this space from \
+                 being freed"
+                    .to_owned()
             }
-            None => "the schema keeps it forever".to_owned(),
+            None => "the table is configured to retain them forever".to_owned(),
         };
         text += &format!("another {kept} of deleted or replaced rows can still be read; {until}\n");
     }
@@ -317,6 +370,6 @@ mod tests {
         assert!(text.starts_with("t: freed 5"), "{text}");
         assert!(text.contains("can be freed after 1970-01-02T00:00:00Z\n0x1: no room\n"), "{text}");
         assert!(outcome(body(0, 1, None, None)).contains("forever"));
-        assert!(outcome(body(0, 1, Some(1), None)).contains("for a while"));
+        assert!(outcome(body(0, 1, Some(1), None)).contains("temporarily"));
     }
 }

@@ -14,10 +14,10 @@ pub enum TableError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The admin port rejected the request.
-    #[error("the server responded {0}")]
+    #[error("the server returned {0}")]
     Refused(String),
     /// The name is a table ID, and a different ID was requested.
-    #[error("{name} and {id} are two different table IDs; give only one of them")]
+    #[error("{name} and {id} are two different table IDs; specify only one of them")]
     OtherId {
         /// The table name.
         name: String,

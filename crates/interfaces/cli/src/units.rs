@@ -20,7 +20,7 @@ impl FromStr for Bytes {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Bytes, UnitError> {
         let wrong =
-            || UnitError(format!("{text:?} is not a number of bytes; write, for example, 512MiB or 2GB"));
+            || UnitError(format!("{text:?} is not a number of bytes; expected a size such as 512MiB or 2GB"));
         skein_model::number::parse_bytes(text).map(Bytes).ok_or_else(wrong)
     }
 }
@@ -55,12 +55,14 @@ impl FromStr for Memory {
     fn from_str(text: &str) -> Result<Memory, UnitError> {
         let Some(share) = text.trim().strip_suffix('%') else {
             return text.parse().map(Memory::Bytes).map_err(|_| {
-                UnitError(format!("{text:?} is not an amount of memory; write, for example, 25% or 512MiB"))
+                UnitError(format!(
+                    "{text:?} is not an amount of memory; expected a value such as 25% or 512MiB"
+                ))
             });
         };
         match share.trim().parse::<u8>() {
             Ok(share @ 1..=100) => Ok(Memory::Percent(share)),
-            _ => Err(UnitError(format!("{text:?} is not a valid percentage; write 1% to 100%"))),
+            _ => Err(UnitError(format!("{text:?} is not a valid percentage; expected 1% to 100%"))),
         }
     }
 }
@@ -97,7 +99,8 @@ impl FromStr for CopyRate {
                     "a copy at less than {COPY_RATE_MIN} per second might never finish; use a higher rate"
                 ))),
                 Err(_) => Err(UnitError(format!(
-                    "{text:?} is not a rate; write adaptive, unlimited, or bytes per second, for example 50MB"
+                    "{text:?} is not a rate; expected adaptive, unlimited, or bytes per second, for \
+                     example 50MB"
                 ))),
             },
         }
@@ -125,7 +128,7 @@ impl FromStr for Span {
     type Err = UnitError;
     fn from_str(text: &str) -> Result<Span, UnitError> {
         skein_model::duration::parse(text.trim()).map(Span).map_err(|e| {
-            UnitError(format!("{text:?} is not a duration ({e}); write, for example, 5s or 250ms"))
+            UnitError(format!("{text:?} is not a duration ({e}); expected a value such as 5s or 250ms"))
         })
     }
 }

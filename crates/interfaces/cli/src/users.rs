@@ -21,29 +21,40 @@ struct Session {
     args: AdminArgs,
     admin: Connection,
     what: String,
+    /// The ID of the token that this command has tried to add.
+    token_id: Option<String>,
 }
 
 /// Runs `skein user`.
 pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
     let what = match &args.verb {
         UserVerb::Add { name, .. } => format!("cannot add user {name}"),
-        UserVerb::Token { name, .. } => format!("cannot make a token for user {name}"),
-        UserVerb::Revoke { name, .. } => format!("cannot end the tokens of user {name}"),
+        UserVerb::Token { name, .. } => format!("cannot create a token for user {name}"),
+        UserVerb::Revoke { name, .. } => format!("cannot revoke the tokens of user {name}"),
         UserVerb::List => "cannot list the users".to_owned(),
         UserVerb::Rules { .. } => "cannot use the access list".to_owned(),
     };
     let admin = connection(&args.admin, &what)?;
-    let mut session = Session { args: args.admin, admin, what };
+    let mut session = Session { args: args.admin, admin, what, token_id: None };
+    let json = args.json;
     match args.verb {
-        UserVerb::Add { name, may, ends } => {
-            session.token(name, Some(may), None, ends).await.map(print_token)
+        UserVerb::Add { name, may, ends, if_not_exists } => {
+            let added = session.token(name.clone(), Some(may), None, ends).await;
+            if added.is_err() && if_not_exists && session.already_existed(&name).await {
+                match json {
+                    true => output::out(r#"{"token":null}"#),
+                    false => output::err(format_args!("user {name} already exists; nothing was changed")),
+                }
+                return Ok(Exit::Done);
+            }
+            Ok(print_token(added?, json))
         }
         UserVerb::Token { name, replace, overlap, ends } => {
             let replaces = match replace {
                 None => None,
                 Some(id) => Some((session.token_of(&name, id).await?, overlap)),
             };
-            session.token(name, None, replaces, ends).await.map(print_token)
+            session.token(name, None, replaces, ends).await.map(|token| print_token(token, json))
         }
         UserVerb::Revoke { name, id } => {
             let query = match id {
@@ -51,17 +62,24 @@ pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
                 None => format!("user={}", path_segment(&name)),
             };
             let answer = session.call(Call::new(Method::DELETE, format!("{TOKENS}?{query}"))).await?;
-            output::out(in_force(&answer));
+            print_change(&answer, json);
             Ok(Exit::Done)
         }
         UserVerb::List => {
             let users = session.users().await?;
-            output::out(render(&users).trim_end());
+            match json {
+                true => output::out(serde_json::to_string(&users).unwrap_or_default()),
+                false => output::out(render(&users).trim_end()),
+            }
             Ok(Exit::Done)
         }
         UserVerb::Rules { file: None } => {
             let answer = session.call(Call::new(Method::GET, LIST)).await?;
-            output::out(String::from_utf8_lossy(&answer.body).trim_end());
+            let rules = String::from_utf8_lossy(&answer.body);
+            match json {
+                true => output::out(serde_json::json!({"rules": rules})),
+                false => output::out(rules.trim_end()),
+            }
             Ok(Exit::Done)
         }
         UserVerb::Rules { file: Some(file) } => {
@@ -70,7 +88,7 @@ pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
                 CliError::new(Exit::Config, &session.what).because(why).because_of(&error)
             })?;
             let answer = session.call(Call::new(Method::PUT, LIST).body(text)).await?;
-            output::out(in_force(&answer));
+            print_change(&answer, json);
             Ok(Exit::Done)
         }
     }
@@ -83,6 +101,14 @@ impl Session {
 
     async fn users(&mut self) -> Result<Vec<UserBody>, CliError> {
         parse(&self.call(Call::new(Method::GET, TOKENS)).await?, &self.what)
+    }
+
+    /// Whether the user exists and was not created by this command. A request that timed out may
+    /// still have created the user, in which case the user has this command's token.
+    async fn already_existed(&mut self, name: &str) -> bool {
+        let users = self.users().await.unwrap_or_default();
+        let user = users.iter().find(|user| user.user == name);
+        user.is_some_and(|user| user.tokens.iter().all(|token| Some(&token.id) != self.token_id.as_ref()))
     }
 
     /// Resolves a user's token ID. If `id` is omitted, the user must have exactly one token.
@@ -114,12 +140,15 @@ impl Session {
         ends: Option<Span>,
     ) -> Result<(String, Answer), CliError> {
         let token = local_key::draw().map_err(|error| {
-            CliError::new(Exit::Failed, &self.what).because("draw a secret").because_of(&error)
+            CliError::new(Exit::Failed, &self.what)
+                .because("cannot generate a random token")
+                .because_of(&error)
         })?;
         let (replaces, until) = match replaces {
             Some((id, overlap)) => (Some(id), Some(after(overlap))),
             None => (None, None),
         };
+        self.token_id = Some(token.id.to_string());
         let body = NewTokenBody {
             user,
             may,
@@ -136,16 +165,24 @@ impl Session {
     }
 }
 
-fn print_token((token, answer): (String, Answer)) -> Exit {
+fn print_change(response: &Answer, json: bool) {
+    match json {
+        true => output::out(String::from_utf8_lossy(&response.body).trim_end()),
+        false => output::out(in_force(response)),
+    }
+}
+
+fn print_token((token, answer): (String, Answer), json: bool) -> Exit {
     // Scripts read the token from standard output.
     output::err(in_force(&answer));
-    output::out(token);
+    output::out(if json { serde_json::json!({"token": token}).to_string() } else { token });
     Exit::Done
 }
 
 /// Creates an additional token for a user, which expires after the given duration.
 pub async fn new_token(args: &AdminArgs, what: &str, user: String, ends: Span) -> Result<String, CliError> {
-    let mut session = Session { args: args.clone(), admin: connection(args, what)?, what: what.to_owned() };
+    let mut session =
+        Session { args: args.clone(), admin: connection(args, what)?, what: what.to_owned(), token_id: None };
     Ok(session.token(user, None, None, Some(ends)).await?.0)
 }
 
@@ -173,16 +210,18 @@ fn in_force(answer: &Answer) -> String {
     }
     match serde_json::from_slice::<Changed>(&answer.body) {
         Ok(Changed { waits_for }) if !waits_for.is_empty() => format!(
-            "in force, except on peers that cannot be reached now: {}; they follow as soon as they can",
+            "in effect, except on peers that are currently unreachable: {}; they will apply the change \
+             when they reconnect",
             waits_for.join(", ")
         ),
-        _ => "in force on all peers".to_owned(),
+        _ => "in effect on all peers".to_owned(),
     }
 }
 
 fn render(users: &[UserBody]) -> String {
     if users.is_empty() {
-        return "no users: everybody who reaches the server may use it; skein user add makes the first one"
+        return "no users: any client that can reach the server has full access; create the first user with \
+            skein user add"
             .to_owned();
     }
     let mut out = String::new();
@@ -191,8 +230,10 @@ fn render(users: &[UserBody]) -> String {
             if tokens.is_empty() { "no token".to_owned() } else { output::count(tokens.len(), "token") };
         out.push_str(&format!("{user}: {state}\n"));
         for token in tokens {
-            let ends = token.ends.map_or("no end".to_owned(), |ends| format!("ends {}", date_and_time(ends)));
-            out.push_str(&format!("  {}  made {}, {ends}\n", token.id, date_and_time(token.created)));
+            let ends = token
+                .ends
+                .map_or("never expires".to_owned(), |ends| format!("expires {}", date_and_time(ends)));
+            out.push_str(&format!("  {}  created {}, {ends}\n", token.id, date_and_time(token.created)));
         }
     }
     out

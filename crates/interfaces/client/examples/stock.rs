@@ -20,6 +20,6 @@ pub async fn take_an_apple(address: &str) -> Result<u32, Error> {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    println!("{} apples were there", take_an_apple("localhost:7070").await?);
+    println!("there were {} apples", take_an_apple("localhost:7070").await?);
     Ok(())
 }

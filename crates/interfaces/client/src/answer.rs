@@ -139,7 +139,7 @@ impl Answer {
 mod tests {
     use super::*;
 
-    fn answer(status: u16, kind: &str) -> Answer {
+    fn response(status: u16, kind: &str) -> Answer {
         let body = match kind {
             "" => "<html>Bad gateway</html>".to_owned(),
             kind => format!(r#"{{"type":"urn:skein:problem:{kind}","detail":"why","requestId":"r"}}"#),
@@ -174,13 +174,13 @@ mod tests {
             (502, "", Ambiguous),
             (500, "internal", Ambiguous),
         ] {
-            assert_eq!(answer(status, kind).verdict(), wanted, "{status} {kind}");
+            assert_eq!(response(status, kind).verdict(), wanted, "{status} {kind}");
         }
     }
 
     #[test]
     fn a_pause_that_is_asked_for_is_minded_within_reason() {
-        let mut busy = answer(503, "overloaded");
+        let mut busy = response(503, "overloaded");
         busy.headers.insert("retry-after", http::HeaderValue::from_static("2"));
         assert_eq!(busy.verdict(), Verdict::NotDone(Some(Duration::from_secs(2))));
         busy.headers.insert("retry-after", http::HeaderValue::from_static("86400"));
@@ -189,8 +189,8 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_no_problem_document_is_quoted() {
-        let refused = answer(502, "").refused();
+        let refused = response(502, "").refused();
         assert_eq!((refused.kind.as_str(), refused.detail.as_str()), ("", "<html>Bad gateway</html>"));
-        assert_eq!(answer(404, "row-not-found").refused().kind, "row-not-found");
+        assert_eq!(response(404, "row-not-found").refused().kind, "row-not-found");
     }
 }

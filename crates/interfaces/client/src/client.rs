@@ -13,7 +13,7 @@ use crate::topology::Topology;
 use crate::topology_file::{self, Remembered};
 use http::Method;
 use skein_model::limits::SKEW_MAX_MICROS;
-use skein_model::{TxClock, TxId, row_hash};
+use skein_model::{TtlRule, TxClock, TxId, row_hash};
 use skein_model::{locked, read_locked, write_locked};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -37,6 +37,8 @@ pub struct Client {
     deadline: Duration,
     /// The write concern and its timeout.
     pub(crate) copies: Option<Arc<(Copies, Duration)>>,
+    /// The `Expires-In` header for single-row writes.
+    pub(crate) ttl: Option<Arc<str>>,
     /// Set while this client acts on behalf of a `GroupClient`.
     pub(crate) context: Option<Arc<CellContext>>,
 }
@@ -136,7 +138,7 @@ impl Client {
         let refresher =
             tokio::spawn(refresh(Arc::downgrade(&inner), inner.suspect.clone(), inner.config.refresh));
         *locked(&inner.refresher) = Some(refresher.abort_handle());
-        Ok(Client { inner, deadline, copies: None, context: None })
+        Ok(Client { inner, deadline, copies: None, ttl: None, context: None })
     }
 
     /// Returns a clone with a different request deadline.
@@ -150,6 +152,20 @@ impl Client {
     /// [transaction](Client::transaction) also waits, but does not report the result.
     pub fn with_copies(&self, copies: Copies, within: Duration) -> Client {
         Client { copies: Some(Arc::new((copies, within))), ..self.clone() }
+    }
+
+    /// Returns a clone whose [`put`](Client::put), [`put_if`](Client::put_if),
+    /// [`create`](Client::create) and [`upload`](Client::upload) override the table's default TTL.
+    /// `ttl` has the syntax of the `Expires-In` header, such as `30m`, `30m idle` or `never`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if `ttl` cannot be parsed.
+    pub fn with_ttl(&self, ttl: &str) -> Result<Client, Error> {
+        if ttl.contains(char::is_control) || TtlRule::parse(ttl, None).is_none() {
+            return Err(Error::Invalid { what: "TTL", why: format!("expected {}", TtlRule::FORMS) });
+        }
+        Ok(Client { ttl: Some(ttl.into()), ..self.clone() })
     }
 
     /// Returns the client's current view of the cell's topology.
@@ -184,7 +200,7 @@ async fn first_topology(
 ) -> Result<Topology, Error> {
     let deadline = begun + config.deadline;
     let mut tried = 0;
-    let mut last = "the client knows no peer".to_owned();
+    let mut last = "the client has no known peers".to_owned();
     loop {
         let mut foreign = None;
         let mut silent = false;
@@ -218,12 +234,12 @@ async fn first_topology(
 }
 
 async fn ask_topology(pool: &Pool, address: &str, id: &str, until: Instant) -> Result<Topology, Fault> {
-    let answer = pool.fetch(address, &Call::new(Method::GET, "/flock"), id, until).await?;
-    if answer.status != 200 {
-        return Err(Fault::Ambiguous(format!("{address}: {}", answer.refused())));
+    let response = pool.fetch(address, &Call::new(Method::GET, "/flock"), id, until).await?;
+    if response.status != 200 {
+        return Err(Fault::Ambiguous(format!("{address}: {}", response.refused())));
     }
     let received =
-        Topology::parse(&answer.body).map_err(|why| Fault::Ambiguous(format!("{address}: {why}")))?;
+        Topology::parse(&response.body).map_err(|why| Fault::Ambiguous(format!("{address}: {why}")))?;
     match pool.cell() {
         Some(cell) if cell != received.cell => Err(Fault::Foreign(received.cell)),
         _ => Ok(received),
@@ -262,13 +278,13 @@ impl Inner {
     }
 
     /// Records the timestamps in a response.
-    pub(crate) fn saw(&self, answer: &Answer) {
+    pub(crate) fn saw(&self, response: &Answer) {
         for name in ["value-txclock", "read-txclock"] {
-            if let Some(time) = answer.clock(name) {
+            if let Some(time) = response.clock(name) {
                 self.saw_time(time);
             }
         }
-        if let Some(received) = answer.clock("server-txclock") {
+        if let Some(received) = response.clock("server-txclock") {
             let mut now = locked(&self.now);
             if now.0 < received {
                 *now = (received, Instant::now());
@@ -384,7 +400,7 @@ fn random<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(|why| Error::Invalid {
         what: "randomness",
-        why: format!("the operating system provides none: {why}"),
+        why: format!("the operating system cannot provide random numbers: {why}"),
     })?;
     Ok(bytes)
 }

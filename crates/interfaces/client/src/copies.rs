@@ -33,7 +33,7 @@ impl Copies {
             Copies::Cells(names) => {
                 return Err(Error::Invalid {
                     what: "copies",
-                    why: format!("{names:?} are not names of cells"),
+                    why: format!("{names:?} are not valid cell names"),
                 });
             }
         };
@@ -69,8 +69,8 @@ pub struct CopyReport {
 }
 
 impl CopyReport {
-    pub(crate) fn of(answer: &Answer) -> CopyReport {
-        let Some(list) = answer.header("copies") else { return CopyReport::default() };
+    pub(crate) fn of(response: &Answer) -> CopyReport {
+        let Some(list) = response.header("copies") else { return CopyReport::default() };
         let status = |text: &str| match text {
             "written" => CopyStatus::Written,
             "unreachable" => CopyStatus::Unreachable,
@@ -80,7 +80,7 @@ impl CopyReport {
         };
         let entries = list.split(',').filter_map(|entry| entry.trim().split_once('='));
         let cells = entries.map(|(cell, text)| (cell.to_owned(), status(text))).collect();
-        CopyReport { reached: answer.status == 200, cells }
+        CopyReport { reached: response.status == 200, cells }
     }
 }
 

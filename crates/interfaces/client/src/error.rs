@@ -75,17 +75,17 @@ pub enum Error {
     },
     /// A row changed after the write's condition timestamp. Nothing was written; read the rows
     /// again.
-    #[error("a row changed at {latest}, after the time in the write's condition")]
+    #[error("a row changed at {latest}, after the timestamp in the write's condition")]
     Stale {
         /// The latest version timestamp among the rows in the write.
         latest: TxClock,
     },
     /// A row being created already has a value. Nothing was written.
-    #[error("a row to create already exists: {0}")]
+    #[error("the row being created already exists: {0}")]
     Collision(Refused),
     /// The update cannot be applied to the row's value because of a bound violation, a missing
     /// field, a failed test or a type mismatch. Nothing was written.
-    #[error("the value does not allow the change: {0}")]
+    #[error("the change cannot be applied to the value: {0}")]
     ChangeRefused(Refused),
     /// The transaction was aborted, either because its status was queried while it was undecided or
     /// because its cohorts abandoned it. Nothing was written; retry with a new ID.
@@ -100,7 +100,7 @@ pub enum Error {
     HistoryGone(Refused),
     /// The cell rejected the request for another reason, and would reject a retry. Nothing was
     /// written.
-    #[error("refused: {0}")]
+    #[error("the request was rejected: {0}")]
     Refused(Refused),
     /// Every attempt to run the transaction conflicted with another write. Nothing was written.
     #[error("conflicting writes interrupted the transaction {tries} times")]
@@ -109,7 +109,7 @@ pub enum Error {
         tries: u32,
     },
     /// All peers that responded belong to another cell. They received only topology requests.
-    #[error("{address} belongs to cell {found}, but this client to cell {wanted}")]
+    #[error("{address} belongs to cell {found}, but this client belongs to cell {wanted}")]
     WrongCell {
         /// The peer's address.
         address: String,

@@ -141,7 +141,7 @@ impl GroupClient {
         if count == 0 || names.len() != count {
             return Err(Error::Invalid {
                 what: "cells",
-                why: "name at least one cell, and each once".into(),
+                why: "specify at least one cell, without duplicates".into(),
             });
         }
         for (what, time) in [
@@ -264,8 +264,8 @@ impl GroupClient {
         let rank =
             |it: &Result<CellRow, Error>| it.as_ref().ok().map(|it| (it.origin, it.row.value.is_none()));
         let newest = answers.into_iter().rev().max_by_key(rank);
-        let newest =
-            newest.unwrap_or_else(|| Err(Error::Invalid { what: "cells", why: "there are none".into() }));
+        let newest = newest
+            .unwrap_or_else(|| Err(Error::Invalid { what: "cells", why: "no cells are configured".into() }));
         Ok(Latest { newest: newest?, missing })
     }
 
@@ -293,7 +293,7 @@ impl GroupClient {
     pub async fn commit(&self, batch: &Batch) -> Result<CellWrite, Error> {
         if batch.belongs_to_a_cell() {
             let why =
-                "its time or its ID counts in one cell only; commit it with client.cell(name)".to_owned();
+                "its timestamp or ID is valid in only one cell; commit it with client.cell(name)".to_owned();
             return Err(Error::Invalid { what: "batch", why });
         }
         self.write(
@@ -352,8 +352,8 @@ impl GroupClient {
         deadline: Instant,
     ) -> Result<CellRow, Error> {
         let client = self.context(cell, failover, deadline).await?;
-        let (row, answer) = client.read_and_answer(table, key, None, deadline).await?;
-        let header = |name| answer.as_ref()?.header(name);
+        let (row, response) = client.read_with_response(table, key, None, deadline).await?;
+        let header = |name| response.as_ref()?.header(name);
         Ok(CellRow {
             row,
             cell: self.cells.config.cells[cell].0.clone(),
@@ -519,7 +519,7 @@ impl Cells {
         if !self.has_failed[cell].swap(true, Ordering::AcqRel) {
             tracing::warn!(
                 cell = self.config.cells[cell].0,
-                "a cell does not serve requests; others get them"
+                "a cell is not serving requests; sending them to other cells"
             );
             self.failures.fetch_add(1, Ordering::AcqRel);
             tokio::spawn(probe(Arc::downgrade(self), cell, table.cloned().unwrap_or_else(|| Table::id(1))));
@@ -534,9 +534,9 @@ async fn probe(cells: Weak<Cells>, cell: usize, table: Table) {
         let config = &cells.config;
         let deadline = Instant::now() + config.switch_reads_after;
         // This needs the leaders of all cohorts. A rejection also counts as a response.
-        let answer =
+        let response =
             async { cells.client(cell, deadline).await?.settle(&table, TxClock::ZERO, deadline).await };
-        if matches!(answer.await, Ok(_) | Err(Error::Refused(_))) {
+        if matches!(response.await, Ok(_) | Err(Error::Refused(_))) {
             let wait = config.return_after / 2 + jitter(config.return_after);
             if *returns_at.get_or_insert(Instant::now() + wait) <= Instant::now() {
                 tracing::info!(cell = config.cells[cell].0, "a cell is healthy again");

@@ -48,6 +48,9 @@ impl Client {
         first.headers.push((CONTENT_TYPE, media_type(content_type)?));
         first =
             options.unchanged_since.iter().fold(first, |call, time| call.header("condition-txclock", time));
+        if let Some(ttl) = &self.ttl {
+            first = first.header("expires-in", ttl);
+        }
         let first = first.header("transaction-id", &id).header("upload-complete", "?0");
         let ask = async |call, write: Option<&TxId>| {
             let request = RoutedRequest {
@@ -80,11 +83,11 @@ impl Client {
                 let body =
                     Some(sent as usize).filter(|sent| *sent < chunk.len()).map(|sent| chunk.slice(sent..));
                 let body = body.ok_or_else(|| unusable("the upload has more bytes than were sent"))?;
-                let answer = ask(Call { body, ..patch(offset, "?0") }, None).await?;
-                offset = match stored(&answer) {
+                let response = ask(Call { body, ..patch(offset, "?0") }, None).await?;
+                offset = match stored(&response) {
                     // An earlier attempt of this request is still storing chunks.
                     Err(_)
-                        if answer.refused().kind == "upload-offset"
+                        if response.refused().kind == "upload-offset"
                             && tokio::time::Instant::now() < deadline =>
                     {
                         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -108,21 +111,22 @@ impl Client {
         at: Option<TxClock>,
     ) -> Result<Option<Download>, Error> {
         let (table, key) = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
-        let answer = self.ask_row(Method::HEAD, &table, &key, at, None).await?;
-        if answer.status != 200 {
+        let response = self.ask_row(Method::HEAD, &table, &key, at, None).await?;
+        if response.status != 200 {
             // A HEAD response has no problem document.
-            let answer =
-                self.ask_row(Method::GET, &table, &key, answer.clock("read-txclock").or(at), Some(0)).await?;
-            let is_missing = answer.refused().kind == "row-not-found";
-            return if is_missing { Ok(None) } else { Err(error_of(&answer, None)) };
+            let response = self
+                .ask_row(Method::GET, &table, &key, response.clock("read-txclock").or(at), Some(0))
+                .await?;
+            let is_missing = response.refused().kind == "row-not-found";
+            return if is_missing { Ok(None) } else { Err(error_of(&response, None)) };
         }
-        let size = answer.header("content-length").and_then(|size| size.parse().ok());
+        let size = response.header("content-length").and_then(|size| size.parse().ok());
         let (Some(size), Some(time), Some(read_time)) =
-            (size, answer.clock("value-txclock"), answer.clock("read-txclock"))
+            (size, response.clock("value-txclock"), response.clock("read-txclock"))
         else {
-            return Err(unusable("the size or the time of the value is missing"));
+            return Err(unusable("the size or timestamp of the value is missing"));
         };
-        let content_type = answer.header("content-type").unwrap_or_default().to_owned();
+        let content_type = response.header("content-type").unwrap_or_default().to_owned();
         Ok(Some(Download {
             content_type,
             size,
@@ -156,11 +160,11 @@ impl Client {
 }
 
 /// The number of bytes uploaded so far, according to a response.
-fn stored(answer: &Answer) -> Result<u64, Error> {
-    answer
+fn stored(response: &Answer) -> Result<u64, Error> {
+    response
         .header("upload-offset")
         .and_then(|offset| offset.parse().ok())
-        .ok_or_else(|| error_of(answer, None))
+        .ok_or_else(|| error_of(response, None))
 }
 
 /// A streaming download of one version of a value.
@@ -189,19 +193,19 @@ impl Download {
         }
         let ask = |at| self.client.ask_row(Method::GET, &self.table, &self.key, at, Some(self.offset));
         // A current read needs no history, and usually still returns this version.
-        let mut answer = ask(self.is_past.then_some(self.read_time)).await?;
-        if answer.clock("value-txclock") == Some(self.time) {
-            self.read_time = answer.clock("read-txclock").unwrap_or(self.read_time);
+        let mut response = ask(self.is_past.then_some(self.read_time)).await?;
+        if response.clock("value-txclock") == Some(self.time) {
+            self.read_time = response.clock("read-txclock").unwrap_or(self.read_time);
         } else if !std::mem::replace(&mut self.is_past, true) {
-            answer = ask(Some(self.read_time)).await?;
+            response = ask(Some(self.read_time)).await?;
         }
-        match answer.status {
-            206 if answer.body.len() as u64 == CHUNK_BYTES.min(self.size - self.offset) => {
-                self.offset += answer.body.len() as u64;
-                Ok(Some(answer.body))
+        match response.status {
+            206 if response.body.len() as u64 == CHUNK_BYTES.min(self.size - self.offset) => {
+                self.offset += response.body.len() as u64;
+                Ok(Some(response.body))
             }
-            200 | 206 => Err(unusable("it has other bytes than the requested range")),
-            _ => Err(error_of(&answer, None)),
+            200 | 206 => Err(unusable("the returned bytes do not match the requested range")),
+            _ => Err(error_of(&response, None)),
         }
     }
 }

@@ -259,14 +259,14 @@ impl Pool {
             tries -= 1;
             match timeout_at(until, connection.ask(|out| call.write(out, request_id))).await {
                 Ok(Ok(message)) => {
-                    let answer = Answer::parse(message);
-                    let answer = answer
+                    let response = Answer::parse(message);
+                    let response = response
                         .ok_or_else(|| Fault::Ambiguous(format!("{address} sent an invalid response")))?;
                     self.worked(address, None);
-                    if answer.status == 400 && answer.header(OWN_CONNECTION).is_some() {
+                    if response.status == 400 && response.header(OWN_CONNECTION).is_some() {
                         break;
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Ok(Err(gone)) if gone.sent => {
                     self.failed(address);
@@ -475,8 +475,8 @@ async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId
     let (status, body, opened) = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let (connection, first) = SharedConnection::begin(response).await.map_err(|why| why.to_string())?;
         let message = first.await.map_err(|_| "it closed the connection".to_owned())?;
-        let answer = Answer::parse(message).ok_or("its response is invalid")?;
-        (answer.status, answer.body, Opened::Shared(connection))
+        let response = Answer::parse(message).ok_or("its response is invalid")?;
+        (response.status, response.body, Opened::Shared(connection))
     } else {
         let status = response.status().as_u16();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
@@ -486,7 +486,7 @@ async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId
         // The problem document gives the reason, such as a revoked token.
         let problem = serde_json::from_slice::<serde_json::Value>(&body).unwrap_or_default();
         let detail = problem["detail"].as_str().map(|it| format!(": {it}")).unwrap_or_default();
-        return Err(format!("it responded {status}{detail}"));
+        return Err(format!("it returned {status}{detail}"));
     }
     let topology = Topology::parse(&body).map_err(|why| why.to_string())?;
     Ok((topology.cell, opened))

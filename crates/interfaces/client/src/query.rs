@@ -45,8 +45,14 @@ impl Query {
         self.with("reverse", Json::Bool(true))
     }
 
-    fn with(self, name: &str, value: Json) -> Query {
-        Query(format!("{}&{name}={}", self.0, encode(value.to_string().as_bytes())))
+    /// Adds an HTTP query parameter, such as `is` or `until`, whose text the server will parse.
+    /// Unlike a JSON value, text can represent numbers of any precision.
+    pub fn parameter(self, name: &'static str, text: &str) -> Query {
+        Query(format!("{}&{name}={}", self.0, encode(text.as_bytes())))
+    }
+
+    fn with(self, name: &'static str, value: Json) -> Query {
+        self.parameter(name, &value.to_string())
     }
 }
 
@@ -81,18 +87,18 @@ impl QueryRows {
     async fn fetch(&mut self) -> Result<(), Error> {
         let path = format!("{}?{}", self.path, self.next.as_deref().unwrap_or_default());
         let call = Call::new(Method::GET, path).header("accept", "application/x-ndjson");
-        let answer = self
+        let response = self
             .client
             .inner
             .run(&RoutedRequest::question(call, RowScope::Anywhere, self.client.deadline()))
             .await?;
-        if answer.status != 200 {
-            return Err(error_of(&answer, None));
+        if response.status != 200 {
+            return Err(error_of(&response, None));
         }
-        let lines = answer.body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-        let rows = lines.map(|line| scan::parse(&answer.body.slice_ref(line), Pick::Latest));
+        let lines = response.body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+        let rows = lines.map(|line| scan::parse(&response.body.slice_ref(line), Pick::Latest));
         self.rows = rows.collect::<Result<_, _>>().map_err(|why| unusable(&why))?;
-        self.next = answer
+        self.next = response
             .header("link")
             .and_then(|link| Some(link.split_once('?')?.1.split_once('>')?.0.to_owned()));
         Ok(())

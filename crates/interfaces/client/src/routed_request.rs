@@ -32,7 +32,8 @@ const PATH_BYTES_MAX: usize = 65_534;
 /// Rejects a path that no peer would accept. Otherwise the client would retry until the deadline.
 pub(crate) fn check_path(path: &str) -> Result<(), Error> {
     if PATH_BYTES_MAX < path.len() {
-        let why = format!("percent-encoded, they have {} bytes; the limit is {PATH_BYTES_MAX}", path.len());
+        let why =
+            format!("they take {} bytes when percent-encoded; the limit is {PATH_BYTES_MAX}", path.len());
         return Err(Error::Invalid { what: "keys", why });
     }
     Ok(())
@@ -101,7 +102,7 @@ impl Inner {
         let mut progress = Progress {
             begun: Instant::now(),
             tried: 0,
-            last: "the client knows no peer".to_owned(),
+            last: "the client has no known peers".to_owned(),
             ambiguous: request.repeated,
         };
         let permit = timeout_at(request.deadline, self.under_way.acquire()).await;
@@ -126,17 +127,17 @@ impl Inner {
                 progress.tried += 1;
                 let id = format!("{}-{number}-{}", self.name, progress.tried);
                 let until = request.deadline.min(Instant::now() + self.config.attempt);
-                let answer = self.pool.fetch(&address, &request.call, &id, until).await;
-                match self.weigh(&address, answer, &mut progress) {
-                    Weighed::Done(answer) => return Ok(answer),
+                let response = self.pool.fetch(&address, &request.call, &id, until).await;
+                match self.weigh(&address, response, &mut progress) {
+                    Weighed::Done(response) => return Ok(response),
                     // The peer rejected the write, but an earlier attempt may have been applied.
-                    Weighed::Final(answer) if progress.ambiguous && request.write.is_some() => {
-                        progress.last = answer.refused().to_string();
+                    Weighed::Final(response) if progress.ambiguous && request.write.is_some() => {
+                        progress.last = response.refused().to_string();
                         // The status query is a separate request and needs its own permit.
                         drop(permit);
-                        return self.settle(request, answer, progress).await;
+                        return self.settle(request, response, progress).await;
                     }
-                    Weighed::Final(answer) => return Ok(answer),
+                    Weighed::Final(response) => return Ok(response),
                     Weighed::Again(pause) => {
                         others = true;
                         asked_for = asked_for.max(pause);
@@ -161,7 +162,7 @@ impl Inner {
     }
 
     /// Sends a write with the caller's ID, or else a generated ID. Also returns the response body.
-    pub(crate) async fn write_and_answer(
+    pub(crate) async fn write_with_response(
         &self,
         call: &Call,
         scope: RowScope<'_>,
@@ -175,30 +176,30 @@ impl Inner {
             let request =
                 RoutedRequest { call, scope, write: Some(id.clone()), repeated: given.is_some(), deadline };
             let again = Instant::now() + jitter(backoff.pause());
-            let answer = self.run(&request).await?;
-            match written(&answer, id) {
+            let response = self.run(&request).await?;
+            match written(&response, id) {
                 // The cohorts aborted this attempt, so the generated ID cannot be reused. No other
                 // client knows that ID, so it is safe to retry with a new one.
                 Err(Error::Aborted { .. }) if given.is_none() && again < deadline => sleep_until(again).await,
-                settled => return settled.map(|written| (written, answer.body)),
+                settled => return settled.map(|written| (written, response.body)),
             }
         }
     }
 
-    fn weigh(&self, address: &str, answer: Result<Answer, Fault>, progress: &mut Progress) -> Weighed {
-        match answer {
-            Ok(answer) => {
-                self.saw(&answer);
-                match answer.verdict() {
-                    Verdict::Settled => Weighed::Done(answer),
-                    Verdict::Final => Weighed::Final(answer),
+    fn weigh(&self, address: &str, response: Result<Answer, Fault>, progress: &mut Progress) -> Weighed {
+        match response {
+            Ok(response) => {
+                self.saw(&response);
+                match response.verdict() {
+                    Verdict::Settled => Weighed::Done(response),
+                    Verdict::Final => Weighed::Final(response),
                     Verdict::NotDone(pause) => {
-                        progress.last = format!("{address}: {}", answer.refused());
+                        progress.last = format!("{address}: {}", response.refused());
                         Weighed::Again(pause)
                     }
                     Verdict::Ambiguous => {
                         progress.ambiguous = true;
-                        progress.last = format!("{address}: {}", answer.refused());
+                        progress.last = format!("{address}: {}", response.refused());
                         Weighed::Again(None)
                     }
                 }
@@ -233,8 +234,8 @@ impl Inner {
         let call = self.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let ask = RoutedRequest::question(call, request.scope, request.deadline);
         match Box::pin(self.run(&ask)).await {
-            Ok(answer) if answer.status == 200 => Ok(answer),
-            Ok(answer) if answer.refused().kind == "transaction-aborted" => Ok(refusal),
+            Ok(response) if response.status == 200 => Ok(response),
+            Ok(response) if response.refused().kind == "transaction-aborted" => Ok(refusal),
             Ok(_) | Err(_) => Err(self.give_up(request, progress)),
         }
     }
@@ -258,10 +259,10 @@ enum Weighed {
 }
 
 /// Converts a failure response to an error.
-pub(crate) fn error_of(answer: &Answer, write: Option<&TxId>) -> Error {
-    let refused: Refused = answer.refused();
+pub(crate) fn error_of(response: &Answer, write: Option<&TxId>) -> Error {
+    let refused: Refused = response.refused();
     match (refused.kind.as_str(), write) {
-        ("stale", _) => match answer.clock("value-txclock") {
+        ("stale", _) => match response.clock("value-txclock") {
             Some(latest) => Error::Stale { latest },
             None => Error::Refused(refused),
         },

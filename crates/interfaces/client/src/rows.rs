@@ -149,14 +149,17 @@ impl Client {
     /// clients can add concurrently without conflicts.
     pub async fn add(&self, table: &Table, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let patch = Patch::Add { by, min: None, max: None, at: String::new(), create: false };
-        let (written, answer) = self.change(table, key.as_ref(), &patch).await?;
+        let (written, response) = self.change(table, key.as_ref(), &patch).await?;
         // The response to a retry may omit the result. Return `Unknown`, because any other error
         // would imply that the write was not applied.
-        serde_json::from_slice(&answer).map_err(|_| Error::Unknown {
+        serde_json::from_slice(&response).map_err(|_| Error::Unknown {
             cell: None,
             id: written.id,
             waited: std::time::Duration::ZERO,
-            last: format!("the addition happened at {}, but the answer lacks the new number", written.time),
+            last: format!(
+                "the addition was committed at {}, but the response does not contain the result",
+                written.time
+            ),
         })
     }
 
@@ -220,13 +223,14 @@ impl Client {
     ) -> Result<(Written, Bytes), Error> {
         if let Some((copies, within)) = self.copies.as_deref() {
             if self.inner.config.attempt <= *within {
-                let why = format!("{within:?} is not shorter than the setting attempt; raise that");
+                let why =
+                    format!("{within:?} must be shorter than the `attempt` timeout; increase that timeout");
                 return Err(Error::Invalid { what: "copies", why });
             }
             call = call.header("copies", copies.header(*within)?);
         }
         let Some(context) = &self.context else {
-            return self.inner.write_and_answer(&call, scope, given, deadline).await;
+            return self.inner.write_with_response(&call, scope, given, deadline).await;
         };
         let sent = Box::pin(context.write(self, call, scope, given, deadline)).await?;
         rows.iter().for_each(|(table, key)| context.wrote(table, key, &sent.0));
@@ -243,22 +247,22 @@ impl Client {
         call.body = batch.names()?.into();
         let scope = rows.first().map_or(RowScope::Anywhere, |(table, key)| self.inner.scope_of(table, key));
         let request = RoutedRequest::question(call, scope, self.deadline());
-        let answer = self.inner.run(&request).await?;
-        let (200, Some(read_time)) = (answer.status, answer.clock("read-txclock")) else {
-            return Err(error_of(&answer, None));
+        let response = self.inner.run(&request).await?;
+        let (200, Some(read_time)) = (response.status, response.clock("read-txclock")) else {
+            return Err(error_of(&response, None));
         };
-        let found: Vec<Option<&RawValue>> = serde_json::from_slice(&answer.body)
-            .map_err(|why| unusable(&format!("it is no list of rows: {why}")))?;
+        let found: Vec<Option<&RawValue>> = serde_json::from_slice(&response.body)
+            .map_err(|why| unusable(&format!("the body is not a list of rows: {why}")))?;
         let row = |found: Option<&RawValue>| {
             let Some(found) = found else { return Ok(Row { value: None, time: TxClock::ZERO, read_time }) };
-            let line = answer.body.slice_ref(found.get().as_bytes());
+            let line = response.body.slice_ref(found.get().as_bytes());
             let row = scan::parse(&line, Pick::Latest).map_err(|why| unusable(&why))?;
             Ok(Row { value: row.value, time: row.time, read_time })
         };
         let found: Vec<Row> = found.into_iter().map(row).collect::<Result<_, Error>>()?;
         match found.len() == rows.len() {
             true => Ok(found),
-            false => Err(unusable("it has another number of rows")),
+            false => Err(unusable("the number of rows does not match the request")),
         }
     }
 
@@ -330,11 +334,11 @@ impl Client {
     pub async fn tx_status(&self, id: &TxId) -> Result<Option<TxClock>, Error> {
         let call = self.inner.pool.in_cell(Call::new(Method::GET, "/tx-status").header("transaction-id", id));
         let request = RoutedRequest::question(call, RowScope::Anywhere, self.deadline());
-        let answer = self.inner.run(&request).await?;
-        match answer.status {
-            200 => time_of(&answer).map(Some),
+        let response = self.inner.run(&request).await?;
+        match response.status {
+            200 => time_of(&response).map(Some),
             409 => Ok(None),
-            _ => Err(error_of(&answer, None)),
+            _ => Err(error_of(&response, None)),
         }
     }
 
@@ -345,11 +349,11 @@ impl Client {
         at: Option<TxClock>,
         deadline: tokio::time::Instant,
     ) -> Result<Row, Error> {
-        self.read_and_answer(table, key, at, deadline).await.map(|(row, _)| row)
+        self.read_with_response(table, key, at, deadline).await.map(|(row, _)| row)
     }
 
     /// Reads a row. Also returns the response, unless the row came from the cache.
-    pub(crate) async fn read_and_answer(
+    pub(crate) async fn read_with_response(
         &self,
         table: &Table,
         key: &[u8],
@@ -376,33 +380,36 @@ impl Client {
                 call = call.header("condition-txclock", row.time);
             }
             let request = RoutedRequest::question(call, self.inner.scope_of(table, key), deadline);
-            let answer = match &self.context {
+            let response = match &self.context {
                 None => self.inner.run(&request).await?,
                 Some(context) => Box::pin(context.read(self, (table, key), request)).await?,
             };
             let read_time =
-                || answer.clock("read-txclock").ok_or_else(|| unusable("Read-TxClock is missing"));
-            let row = match answer.status {
+                || response.clock("read-txclock").ok_or_else(|| unusable("Read-TxClock is missing"));
+            let row = match response.status {
                 200 => Row {
-                    time: time_of(&answer)?,
+                    time: time_of(&response)?,
                     read_time: read_time()?,
-                    value: Some(Value { content_type: content_type(&answer), bytes: answer.body.clone() }),
+                    value: Some(Value {
+                        content_type: content_type(&response),
+                        bytes: response.body.clone(),
+                    }),
                 },
                 304 => match known.take() {
-                    Some(row) if answer.clock("value-txclock") == Some(row.time) => {
+                    Some(row) if response.clock("value-txclock") == Some(row.time) => {
                         Row { read_time: read_time()?, ..row }
                     }
                     // The cached version is newer than the peer's. Retry the read unconditionally.
                     Some(_) => continue,
                     None => return Err(unusable("unexpected status 304")),
                 },
-                404 if answer.refused().kind == "row-not-found" => {
-                    Row { time: time_of(&answer)?, read_time: read_time()?, value: None }
+                404 if response.refused().kind == "row-not-found" => {
+                    Row { time: time_of(&response)?, read_time: read_time()?, value: None }
                 }
-                _ => return Err(error_of(&answer, None)),
+                _ => return Err(error_of(&response, None)),
             };
             self.inner.cache().put(table.name(), key, &row);
-            return Ok((row, Some(answer)));
+            return Ok((row, Some(response)));
         }
     }
 
@@ -424,6 +431,9 @@ impl Client {
         }
         if let Some(value) = &value {
             check_value(value)?;
+            if let Some(ttl) = &self.ttl {
+                call = call.header("expires-in", ttl);
+            }
             if let ContentType::Other(name) = &value.content_type {
                 call.headers.push((CONTENT_TYPE, media_type(name)?));
             }
@@ -475,19 +485,20 @@ pub(crate) fn check_value(value: &Value) -> Result<(), Error> {
 fn only_a_size() -> Error {
     Error::Invalid {
         what: "value",
-        why: "it is large, and has no bytes here; download and upload it".to_owned(),
+        why: "the content of this large value has not been loaded; copy it with `download` and `upload`"
+            .to_owned(),
     }
 }
 
 /// The result of a write, from a conclusive response.
-pub(crate) fn written(answer: &Answer, id: TxId) -> Result<Written, Error> {
-    if !(200..300).contains(&answer.status) {
-        return Err(error_of(answer, Some(&id)));
+pub(crate) fn written(response: &Answer, id: TxId) -> Result<Written, Error> {
+    if !(200..300).contains(&response.status) {
+        return Err(error_of(response, Some(&id)));
     }
-    match answer.clock("value-txclock") {
+    match response.clock("value-txclock") {
         Some(time) => {
-            let origin = answer.header("origin-txclock").and_then(|text| text.parse().ok());
-            Ok(Written { time, id, origin, copies: CopyReport::of(answer) })
+            let origin = response.header("origin-txclock").and_then(|text| text.parse().ok());
+            Ok(Written { time, id, origin, copies: CopyReport::of(response) })
         }
         None => Err(Error::Unknown {
             cell: None,
@@ -498,16 +509,16 @@ pub(crate) fn written(answer: &Answer, id: TxId) -> Result<Written, Error> {
     }
 }
 
-fn time_of(answer: &Answer) -> Result<TxClock, Error> {
-    answer.clock("value-txclock").ok_or_else(|| unusable("Value-TxClock is missing"))
+fn time_of(response: &Answer) -> Result<TxClock, Error> {
+    response.clock("value-txclock").ok_or_else(|| unusable("Value-TxClock is missing"))
 }
 
 pub(crate) fn unusable(detail: &str) -> Error {
     Error::Unusable { detail: detail.to_owned() }
 }
 
-fn content_type(answer: &Answer) -> ContentType {
-    match answer.header("content-type") {
+fn content_type(response: &Answer) -> ContentType {
+    match response.header("content-type") {
         None | Some("application/json") => ContentType::Json,
         Some(other) => ContentType::Other(other.into()),
     }

@@ -171,14 +171,14 @@ impl Client {
         path += &format!("&since={}&pick={}", options.since, options.pick.name());
         let request =
             RoutedRequest::question(Call::new(Method::GET, path), RowScope::Anywhere, self.deadline());
-        let answer = self.inner.run(&request).await?;
+        let response = self.inner.run(&request).await?;
         #[derive(Deserialize)]
         struct Counted {
             count: u64,
         }
-        match serde_json::from_slice::<Counted>(&answer.body) {
-            Ok(counted) if answer.status == 200 => Ok(counted.count),
-            _ => Err(error_of(&answer, None)),
+        match serde_json::from_slice::<Counted>(&response.body) {
+            Ok(counted) if response.status == 200 => Ok(counted.count),
+            _ => Err(error_of(&response, None)),
         }
     }
 
@@ -196,13 +196,13 @@ impl Client {
         let call = Call::new(Method::GET, path);
         let request = RoutedRequest::question(call, RowScope::Anywhere, deadline);
         let seen = self.inner.seen();
-        let answer = self.inner.run(&request).await?;
-        match (answer.status, answer.clock("read-txclock")) {
+        let response = self.inner.run(&request).await?;
+        match (response.status, response.clock("read-txclock")) {
             (200, Some(until)) => Ok(Inner::after_seen(until, seen)),
             (200, None) => {
                 Err(Error::Unusable { detail: "the response to a scan has no Read-TxClock".to_owned() })
             }
-            _ => Err(error_of(&answer, None)),
+            _ => Err(error_of(&response, None)),
         }
     }
 }
@@ -294,7 +294,7 @@ impl SliceTask {
             }
             let order = self.inner.addresses(RowScope::Slice(self.slice, self.options.slices));
             let (before, due) = (self.at.clone(), deadline);
-            let mut last = "the client knows no peer".to_owned();
+            let mut last = "the client has no known peers".to_owned();
             // Try one peer per attempt, in order of preference. Recently failed peers come last.
             if let Some(address) = order.get(tried as usize % order.len().max(1)) {
                 tried += 1;
@@ -306,9 +306,9 @@ impl SliceTask {
                         return;
                     }
                     Ended::Deaf => return,
-                    Ended::Refused(answer) => match answer.verdict() {
-                        Verdict::NotDone(_) | Verdict::Ambiguous => last = answer.refused().to_string(),
-                        Verdict::Settled | Verdict::Final => break error_of(&answer, None),
+                    Ended::Refused(response) => match response.verdict() {
+                        Verdict::NotDone(_) | Verdict::Ambiguous => last = response.refused().to_string(),
+                        Verdict::Settled | Verdict::Final => break error_of(&response, None),
                     },
                     Ended::Broken(why) => last = why,
                 }
@@ -348,7 +348,7 @@ impl SliceTask {
             let body = timeout_at(until, Limited::new(body, PROBLEM_BYTES_MAX).collect()).await;
             let Ok(Ok(body)) = body else {
                 return Ended::Broken(format!(
-                    "{address} responded {}, but the response ended early",
+                    "{address} returned {}, but the response ended early",
                     head.status
                 ));
             };

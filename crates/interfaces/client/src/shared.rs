@@ -117,7 +117,7 @@ impl SharedConnection {
         let response = sender.send_request(request).await.map_err(io::Error::other)?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(io::Error::other(format!(
-                "it responded {} instead of opening a shared connection",
+                "it returned {} instead of opening a shared connection",
                 response.status()
             )));
         }
@@ -134,7 +134,7 @@ impl SharedConnection {
         let upgraded = hyper::upgrade::on(response).await.map_err(io::Error::other)?;
         let parts = upgraded
             .downcast::<TokioIo<Box<dyn Socket>>>()
-            .map_err(|_| io::Error::other("the response came over another type of socket"))?;
+            .map_err(|_| io::Error::other("the response arrived on an unexpected type of socket"))?;
         let (sender, first) = oneshot::channel();
         let in_flight = InFlight { waiting: HashMap::from([(0, sender)]), next: 1, ..InFlight::default() };
         let state = Arc::new(ConnectionState { in_flight: Mutex::new(in_flight), waker: AtomicWaker::new() });
@@ -165,7 +165,7 @@ impl SharedConnection {
     /// bytes. Everything after the headers is the body.
     pub async fn ask(&self, write: impl FnOnce(&mut BytesMut)) -> Result<Bytes, Gone> {
         let state = &self.open.state;
-        let answer = {
+        let response = {
             let mut in_flight = state.in_flight();
             if let Some(why) = &in_flight.closed {
                 return Err(Gone { sent: false, why: why.clone() });
@@ -179,12 +179,12 @@ impl SharedConnection {
                 out.truncate(begun);
                 return Err(Gone { sent: false, why: error.to_string() });
             }
-            let (sender, answer) = oneshot::channel();
+            let (sender, response) = oneshot::channel();
             waiting.insert(number, sender);
-            answer
+            response
         };
         state.waker.wake();
-        answer.await.map_err(|_| {
+        response.await.map_err(|_| {
             let why = state.in_flight().closed.clone();
             Gone { sent: true, why: why.unwrap_or_else(|| "the connection ended".to_owned()) }
         })
@@ -231,7 +231,7 @@ impl Drop for SharedLine {
     fn drop(&mut self) {
         let mut in_flight = self.state.in_flight();
         in_flight.closed = Some(match &self.ended {
-            Some(error) => format!("the connection broke: {error}"),
+            Some(error) => format!("the connection failed: {error}"),
             None => "the connection was closed".to_owned(),
         });
         // Dropping the senders notifies all waiting callers.
@@ -292,7 +292,7 @@ impl SharedLine {
             {
                 if number == frames::CLOSING {
                     in_flight.closed =
-                        Some("the peer accepts no more requests on this connection".to_owned());
+                        Some("the peer no longer accepts requests on this connection".to_owned());
                 } else if let Some(sender) = in_flight.waiting.remove(&number) {
                     // The caller may have given up.
                     let _ = sender.send(message);

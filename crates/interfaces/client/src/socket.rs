@@ -169,7 +169,8 @@ async fn first_to_connect<S, F: Future<Output = io::Result<S>>>(
     connect: impl Fn(SocketAddr) -> F,
 ) -> io::Result<S> {
     let (mut left, mut attempts) = (addrs.iter(), FuturesUnordered::new());
-    let mut error = io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+    let mut error =
+        io::Error::new(io::ErrorKind::InvalidInput, "the host name does not resolve to an address");
     loop {
         attempts.extend(left.next().copied().map(&connect));
         tokio::select! {
@@ -203,7 +204,8 @@ fn explained(error: io::Error) -> io::Error {
     let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
     match error.get_ref().and_then(|why| why.downcast_ref::<rustls::Error>()) {
         Some(why) if *why == unknown => io::Error::other(
-            "its certificate is from a CA that this client does not trust; name the cell's ca.pem in SKEIN_CA",
+            "its certificate is from a CA that this client does not trust; set SKEIN_CA to the path of the \
+             cell's ca.pem",
         ),
         _ => error,
     }

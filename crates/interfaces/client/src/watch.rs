@@ -162,11 +162,11 @@ impl WatchTask {
         if head.status != 200 {
             let body = timeout_at(until, Limited::new(body, PROBLEM_BYTES_MAX).collect()).await;
             let Ok(Ok(body)) = body else { return Attempt::Broken(format!("status {}", head.status)) };
-            let answer =
+            let response =
                 Answer { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() };
-            return match answer.verdict() {
-                Verdict::NotDone(_) | Verdict::Ambiguous => Attempt::Broken(answer.refused().to_string()),
-                Verdict::Settled | Verdict::Final => Attempt::Refused(error_of(&answer, None)),
+            return match response.verdict() {
+                Verdict::NotDone(_) | Verdict::Ambiguous => Attempt::Broken(response.refused().to_string()),
+                Verdict::Settled | Verdict::Final => Attempt::Refused(error_of(&response, None)),
             };
         }
         if let Some(id) =
@@ -178,8 +178,8 @@ impl WatchTask {
         let (mut buffer, mut searched, mut rows) = (BytesMut::new(), 0, Vec::new());
         loop {
             let data = match timeout(SILENCE, body.frame()).await {
-                Err(_) => return Attempt::Broken("it sent nothing for a while".to_owned()),
-                Ok(None) => return Attempt::Broken("it ended the answer".to_owned()),
+                Err(_) => return Attempt::Broken("the peer stopped sending data".to_owned()),
+                Ok(None) => return Attempt::Broken("the peer ended the response".to_owned()),
                 Ok(Some(Err(why))) => return Attempt::Broken(why.to_string()),
                 Ok(Some(Ok(frame))) => frame.into_data().unwrap_or_default(),
             };

@@ -1,8 +1,9 @@
-// Every request of the console passes `send`, so any 401 leads to the sign-in.
+// All requests go through `send`, so any 401 opens the sign-in screen.
 
 /** @import { Status, TableInfo } from "./types.js" */
+import { rememberNames } from "./format.js";
 
-/** The admin port, perhaps below the path prefix of a proxy. */
+/** The admin port's URL, including any proxy path prefix. */
 export const base = new URL("..", location.href);
 
 const READ_TIMEOUT_MS = 10_000;
@@ -24,7 +25,7 @@ export function setToken(token) {
   else sessionStorage.removeItem("token");
 }
 
-/** A refusal by the server, or the lack of an answer. */
+/** An error response, or a request that got no response. */
 export class Problem extends Error {
   /** @param {{type?: string, title: string, detail: string, status?: number, at?: number}} problem */
   constructor(problem) {
@@ -35,15 +36,15 @@ export class Problem extends Error {
   }
 }
 
-/** The last part of the problem's type, for errors of this module and of the client alike.
+/** The last segment of the problem type of a console or client error.
  * @param {unknown} error */
 export const kindOf = (error) => /** @type {{kind?: string} | undefined} */ (error)?.kind;
 
-/** Whether the same request may succeed in a moment.
+/** Whether the error may be transient.
  * @param {Error} error */
 export const mayPass = (error) => !(error instanceof Problem) || 429 <= (error.status ?? 500);
 
-/** As `fetch`, with the token.
+/** Like `fetch`, but adds the token.
  * @param {RequestInfo | URL} url @param {RequestInit} [init] */
 export async function send(url, init = {}) {
   const { token } = session;
@@ -64,23 +65,26 @@ export async function send(url, init = {}) {
  * @param {{body?: string, ifMatch?: string, headers?: Record<string, string>}} [options] */
 export async function request(method, path, { body, ifMatch, headers = {} } = {}) {
   const reads = method === "GET" || method === "HEAD";
-  // Only the beginning of an answer has a time limit, because a large value may take long.
+  // The timeout covers only the headers, because a large body can take a long time.
   const late = new AbortController();
   const timer = setTimeout(() => late.abort(), reads ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS);
   if (ifMatch) headers = { ...headers, "If-Match": ifMatch };
   const response = await send(new URL(path, base), { method, body, headers, signal: late.signal }).catch(
     () => {
       const next = reads
-        ? "Check that it runs, or open the console of another peer."
-        : "The change may have happened. Look before you repeat it.";
-      throw new Problem({ title: "No answer", detail: `The peer at ${base.host} does not answer. ${next}` });
+        ? "Check that it is running, or open another peer's console."
+        : "The change may have been applied. Check before you retry.";
+      throw new Problem({
+        title: "No response",
+        detail: `The peer at ${base.host} is not responding. ${next}`,
+      });
     },
   );
   clearTimeout(timer);
   if (response.ok) return response;
   const { status } = response;
   const problem = await response.json().catch(() => undefined);
-  const detail = `The answer has the status ${status}. It may come from a proxy in front of the peer.`;
+  const detail = `Received HTTP status ${status}, possibly from a proxy in front of the peer.`;
   throw new Problem(problem?.detail ? problem : { title: "The request failed", detail, status });
 }
 
@@ -95,15 +99,17 @@ let statusUnderWay;
 
 /** The status of the cell. The shell and the page share one request. */
 export function status() {
-  return (statusUnderWay ??= get("admin/status").finally(() => (statusUnderWay = undefined)));
+  return (statusUnderWay ??= get("admin/status")
+    .then(rememberNames)
+    .finally(() => (statusUnderWay = undefined)));
 }
 
-/** The named tables that the user has a right to.
+/** The named tables that the user can access.
  * @returns {Promise<TableInfo[]>} */
 export const tableNames = async () =>
   Object.entries((await get("flock")).tables).map(([name, id]) => ({ name, id }));
 
-/** All tables with their sizes, which may take a second. Without the right to that, their names.
+/** Lists tables with their sizes (slow), or only their names if permission is denied.
  * @returns {Promise<TableInfo[]>} */
 export async function tables() {
   try {
@@ -114,6 +120,6 @@ export async function tables() {
   }
 }
 
-/** Keeps a failure as a value, for a part of a page that may fail by itself.
+/** Returns an error as a value, so that one part of a page can fail independently.
  * @template T @param {Promise<T>} promise @returns {Promise<T | Error>} */
 export const attempt = (promise) => promise.catch((/** @type {Error} */ error) => error);

@@ -1,4 +1,4 @@
-// Lines over time. uPlot loads when the first chart appears.
+// Time-series charts. uPlot is loaded on first use.
 
 /** @import { Series } from "./types.js" */
 import * as format from "./format.js";
@@ -7,7 +7,7 @@ import { html, render } from "./vendor/lit.js";
 /** @typedef {{title: string, times: number[], unit: string, lines: {label: string, values: (number | null)[]}[]}} Drawing */
 
 const COLOURS = 6;
-/** Lines differ in their dashes, too. */
+/** Dash patterns, to distinguish lines without colour. */
 const DASHES = [[], [5, 3], [2, 3]];
 const SPAN_MIN_SECONDS = 300;
 const BYTE_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
@@ -17,7 +17,7 @@ class Chart extends HTMLElement {
   #drawing = { title: "", times: [], unit: "", lines: [] };
   /** @type {import("uplot") | undefined} */
   #plot;
-  /** What the plot was made for. If that changes, it is made again. */
+  /** The plot's configuration. The plot is rebuilt when this changes. */
   #shape = "";
   #caption = document.createElement("div");
   #area = document.createElement("div");
@@ -118,7 +118,7 @@ class Chart extends HTMLElement {
     this.#plot = new uPlot(options, data, this.#area);
   }
 
-  /** A canvas knows no CSS variables, so the browser resolves one here.
+  /** Resolves a CSS variable, which a canvas cannot do.
    * @param {string} name */
   #colour(name) {
     this.#area.style.color = `var(${name})`;
@@ -128,11 +128,12 @@ class Chart extends HTMLElement {
 
 customElements.define("skein-chart", Chart);
 
-/** A chart of some series that have the same unit.
- * @param {string} title @param {Series} all @param {Record<string, string>} labels by the names of series */
+/** A chart of series that share a unit.
+ * @param {string} title @param {Series} all @param {Record<string, string>} labels keyed by series
+ *   name */
 export function chart(title, all, labels) {
   const chosen = Object.keys(labels).flatMap((name) => all.series.find((it) => it.name === name) ?? []);
-  // A young peer has no data for most of the span.
+  // A recently started peer has no data for most of the span.
   const starts = all.series
     .map(({ values }) => values.findIndex((it) => it !== null))
     .filter((at) => 0 <= at);

@@ -1,4 +1,4 @@
-// Two texts side by side: the old one on the left, the new one on the right.
+// A side-by-side diff, with the old text on the left.
 
 import { plural } from "./format.js";
 import { diff, presentableDiff } from "./vendor/diff.js";
@@ -11,7 +11,7 @@ const EFFORT = { scanLimit: 2000, timeout: 50 };
 
 /** @typedef {{old?: number, new?: number, changed: boolean}} LinePair indexes into the two texts */
 
-/** Pairs the lines. Each distinct line becomes one character, so a diff of characters does it.
+/** Aligns lines by mapping each distinct line to a character and diffing those.
  * @param {string[]} before @param {string[]} after */
 function align(before, after) {
   /** @type {Map<string, string>} */
@@ -21,7 +21,7 @@ function align(before, after) {
     letters.get(line) ?? letters.set(line, String.fromCharCode(letters.size)).get(line);
   const [a, b] = [before, after].map((lines) => lines.map(letter).join(""));
   const ends = { toA: before.length, toB: after.length };
-  // From 0xD800 on, two characters could count as one.
+  // From 0xD800 on, two characters could form a surrogate pair.
   const changes = letters.size < 0xd800 ? diff(a, b, EFFORT) : [{ fromA: 0, fromB: 0, ...ends }];
   /** @type {LinePair[]} */
   const pairs = [];
@@ -34,7 +34,7 @@ function align(before, after) {
   return pairs;
 }
 
-/** A line with these parts marked.
+/** Highlights ranges of a line.
  * @param {string} line @param {number[][]} ranges */
 const marked = (line, ranges) => [
   ranges.map(([from, to], at) => [
@@ -64,7 +64,7 @@ function compare(texts) {
   const pairs = align(before, after);
   /** @param {unknown} text */
   const note = (text) => html`<div class="skipped">${text}</div>`;
-  if (!pairs.some((pair) => pair.changed)) return [note("There is no difference.")];
+  if (!pairs.some((pair) => pair.changed)) return [note("No differences.")];
   const rows = [];
   let skipped = 0;
   for (const [at, pair] of pairs.entries()) {

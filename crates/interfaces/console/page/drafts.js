@@ -1,4 +1,4 @@
-// Text that the user has typed and not saved. It is still there after a look at another page.
+// Unsaved text, which is kept when the user switches pages.
 
 /** `base` is what the text started from.
  * @type {Map<string, {text: string, original: string, base: any}>} */

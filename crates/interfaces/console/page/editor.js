@@ -1,5 +1,5 @@
-// `<skein-editor>`: CodeMirror in a shadow root. There it adopts its style sheets, whereas the
-// security policy would block the `<style>` elements that it adds to a document.
+// `<skein-editor>`: CodeMirror in a shadow root, where it uses adopted style sheets. The content
+// security policy would block its usual `<style>` elements.
 
 import * as cm from "./vendor/codemirror.js";
 
@@ -30,7 +30,7 @@ const colours = cm.HighlightStyle.define([
 
 /** Sends `edit` with the text after each change, and `save` on Ctrl+Enter. */
 class Editor extends HTMLElement {
-  /** The text at the start. */
+  /** The initial text. */
   text = "";
   /** @type {import("@codemirror/view").EditorView | undefined} */
   #view;
@@ -73,7 +73,7 @@ class Editor extends HTMLElement {
     this.#view?.focus();
   }
 
-  /** Marks errors at their place, and moves the cursor to the first.
+  /** Marks errors, and moves the cursor to the first one.
    * @param {{line: number, column: number, message: string}[]} faults */
   set faults(faults) {
     const view = this.#view;

@@ -1,4 +1,4 @@
-// The picture of an app: its handlers, what starts them, and the events between them.
+// A diagram of an app's handlers, event sources and events.
 
 /** @import { AppStatus, HandlerStatus } from "./types.js" */
 import * as format from "./format.js";
@@ -10,7 +10,7 @@ import { html, nothing, svg } from "./vendor/lit.js";
 
 const [HANDLER_WIDTH, HANDLER_HEIGHT, LABEL_HEIGHT] = [184, 64, 26];
 const [COLUMN_GAP, ROW_STEP, MARGIN] = [60, 88, 16];
-/** The width of a character in the picture's font, and the number that fit into a box. */
+/** The character width, and the maximum label length. */
 const [CHARACTER, CHARACTERS_MAX] = [7.3, 22];
 
 /** @param {string} text */
@@ -35,7 +35,7 @@ function boxesOf({ app, handlers }) {
   for (const from of own.values()) {
     for (const source of from.handler?.on ?? []) box("source", source).arrows.set(from, undefined);
     for (const [name, rate] of Object.entries(from.handler?.emitsPerSecond ?? {})) {
-      // The server counts by receiver. If that is on one event of this app, the events were those.
+      // Rates are per receiver. If it subscribes to just one of the app's events, use that event.
       const events = own.get(name)?.handler?.on.filter((it) => it.startsWith(`${app}@`)) ?? [];
       const to = events.length === 1 ? box("source", events[0]) : (own.get(name) ?? box("handler", name));
       from.arrows.set(to, Math.max(rate, from.arrows.get(to) ?? 0));
@@ -44,11 +44,11 @@ function boxesOf({ app, handlers }) {
   return [...boxes.values()];
 }
 
-/** Puts each box to the right of those that lead to it, except where arrows form a circle.
+/** Places each box to the right of its predecessors, except in cycles.
  * @param {Box[]} boxes */
 function place(boxes) {
   let rows = 0;
-  /** Each box comes before those that it leads to. @type {Box[]} */
+  /** In topological order. @type {Box[]} */
   const order = [];
   /** @param {Box} box */
   function visit(box) {
@@ -80,7 +80,7 @@ function place(boxes) {
 function arrow(from, to, rate) {
   const [start, end, bend] = [from.x + from.width, to.x, COLUMN_GAP / 2];
   const isForward = from.column < to.column;
-  // An arrow that leads back runs below the row of its start.
+  // A backward arrow runs below its source row.
   const below = from.y + ROW_STEP / 2;
   const path = isForward
     ? `M${start} ${from.y}H${end - COLUMN_GAP}C${end - bend} ${from.y} ${end - bend} ${to.y} ${end - 8} ${to.y}H${end}`
@@ -110,13 +110,13 @@ function shape({ name, handler, x, y, width }) {
     <text x=${x + 12} y=${y + 22}>${format.count(donePerSecond)}/s done${last}</text></g>`;
 }
 
-/** The picture repeats what the table of handlers says, so screen readers get only its name.
+/** The diagram duplicates the handler table, so screen readers get only its label.
  * @param {AppStatus} status */
 export function flow(status) {
   const boxes = boxesOf(status);
   const { width, height } = place(boxes);
   return html`<div class="scroll" role="region" aria-label="Flow" tabindex="0">
-    <svg class="flow" width=${width} height=${height} role="img" aria-label="The table below as a picture">
+    <svg class="flow" width=${width} height=${height} role="img" aria-label="Diagram of the table below">
       ${boxes.flatMap((from) => [...from.arrows].map(([to, rate]) => arrow(from, to, rate)))}
       ${boxes.map(shape)}
     </svg>

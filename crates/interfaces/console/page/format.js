@@ -1,4 +1,4 @@
-// Numbers, times, IDs and keys as people read them. Times are microseconds since 1970.
+// Formats numbers, timestamps (µs since 1970), IDs and keys for display.
 
 /** @import { Key } from "./types.js" */
 
@@ -72,9 +72,30 @@ export function ago(time) {
   return `${Math.floor(seconds / size)} ${unit} ago`;
 }
 
-/** A text with the leading zeros of its IDs left out. Commands accept that form, too.
+/** Strips leading zeros from IDs. Commands also accept this form.
  * @param {string} text */
 export const ids = (text) => text.replace(/\b0x0+(?=[0-9A-F]+\b)/g, "0x");
+
+/** @type {import("./types.js").Peer[]} */
+let peers = [];
+
+/** @param {import("./types.js").Status} status */
+export function rememberNames(status) {
+  peers = status.peers;
+  return status;
+}
+
+/** A peer's name, or its ID if it has none. Duplicate names include the ID.
+ * @param {string} host */
+export function peer(host) {
+  const name = peers.find((it) => it.host === host)?.name;
+  if (!name) return ids(host);
+  return peers.some((it) => it.name === name && it.host !== host) ? `${name} (${ids(host)})` : name;
+}
+
+/** Replaces host IDs with names, except in commands.
+ * @param {string} text */
+export const named = (text) => ids(text.replace(/(?<!\S|skein .*|table |cell )0x[0-9A-F]{16}(?!=)/g, peer));
 
 /** @param {string} text */
 export function sentence(text) {
@@ -95,7 +116,7 @@ export function fromBase64(text) {
 /** @param {Key} key */
 export const keyBytes = (key) => (typeof key === "string" ? new TextEncoder().encode(key) : key);
 
-/** A key with escapes for all that would be invisible.
+/** Escapes the non-printing characters in a key.
  * @param {Key} key */
 export function keyText(key) {
   /** @param {string} char */
@@ -107,6 +128,6 @@ export function keyText(key) {
   return String.fromCharCode(...key).replace(/[^ -~]/g, escaped);
 }
 
-/** One word for a shell.
+/** Quotes a shell argument.
  * @param {string} text */
 export const quoted = (text) => (/^[\w./:,=@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);

@@ -8,7 +8,7 @@ const tokens = (text) => text.match(TOKEN) ?? [];
 /** @param {string} text */
 export const compact = (text) => tokens(text).join("");
 
-/** One member or element on each line.
+/** Formats JSON with one field or element per line.
  * @param {string} text */
 export function pretty(text) {
   let [out, depth, last] = ["", 0, ""];
@@ -24,7 +24,7 @@ export function pretty(text) {
   return out;
 }
 
-/** The members of an object with the text of their values. Undefined for any other JSON.
+/** An object's fields as raw JSON, or undefined for other values.
  * @param {string} text */
 export function members(text) {
   const [first, ...rest] = tokens(text);
@@ -47,7 +47,7 @@ export function members(text) {
   return found;
 }
 
-/** Why a text is not JSON, if it is not.
+/** Returns the JSON syntax error, if any.
  * @param {string} text */
 export function fault(text) {
   try {

@@ -1,5 +1,5 @@
-// Keyboard shortcuts, and the dialog that lists them. A page gives a button a key with
-// `aria-keyshortcuts`, and marks the entries of its list with `data-step`.
+// Keyboard shortcuts and their help dialog. Pages assign shortcuts with `aria-keyshortcuts`, and
+// mark list items with `data-step`.
 
 import { MENU } from "./routes.js";
 import * as ui from "./ui.js";
@@ -17,7 +17,7 @@ function setTheme(theme) {
 }
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "system";
 
-/** Moves to the next or the previous entry. An entry with `data-step="choose"` is chosen, too.
+/** Focuses the next or previous item, and selects it if it has `data-step="choose"`.
  * @param {number} by */
 function step(by) {
   const entries = all("[data-step]");
@@ -73,31 +73,31 @@ export function showSettings() {
       </dl>`;
   const here = all("[aria-keyshortcuts]").map((it) => [it.ariaKeyShortcuts, it.ariaLabel ?? it.textContent]);
   const general = [
-    ["j k", "Next, previous in a list"],
+    ["j k", "Next or previous list item"],
     [".", "Refresh"],
     ["?", "This list"],
     ["Ctrl Enter", "Save in an editor"],
   ];
   const toggle = () => localStorage.setItem("keys", areKeysOn() ? "off" : "on");
   const themes = /** @type {[string, string][]} */ ([
-    ["system", "As the system"],
+    ["system", "System default"],
     ["light", "Light"],
     ["dark", "Dark"],
   ]);
   ui.dialog(
-    "Keys and settings",
+    "Shortcuts and settings",
     html`${list("On this page", [...here, ...general])}
       ${list(
         "Go to",
         MENU.map(({ key, title }) => [`g ${key}`, title]),
       )}
       <div class="toolbar">
-        ${ui.select("Colours", themes, document.documentElement.dataset.theme ?? "", setTheme)}
+        ${ui.select("Theme", themes, document.documentElement.dataset.theme ?? "", setTheme)}
         <label class="check"
           ><input type="checkbox" .checked=${areKeysOn()} @change=${toggle} />Use single keys as
           shortcuts</label
         >
       </div>
-      <a href="vendor/LICENSES.txt">Licences of the libraries</a>`,
+      <a href="vendor/LICENSES.txt">Third-party licences</a>`,
   );
 }

@@ -1,4 +1,4 @@
-// Values above 16 MiB. They pass through the page in pieces, and are never whole in its memory.
+// Values above 16 MiB, which are streamed instead of being held in memory.
 
 /** @import { Edit, Key } from "./types.js" */
 import * as api from "./api.js";
@@ -7,9 +7,9 @@ import * as store from "./store.js";
 import * as ui from "./ui.js";
 import { html } from "./vendor/lit.js";
 
-/** @typedef {[number, number]} Span the first and the last known time of a version */
+/** @typedef {[number, number]} Span a version's first and last known timestamps */
 
-/** The history may begin after the first time, and the value may expire before the last one.
+/** Tries both timestamps: `first` may be beyond retention, and the value may expire by `last`.
  * @param {string} table @param {Key} key @param {Span} span */
 async function open(table, key, [first, last]) {
   const rows = (await store.client()).db.table(table);
@@ -18,10 +18,10 @@ async function open(table, key, [first, last]) {
     return rows.download(key, { at: last });
   });
   if (found) return found;
-  throw new api.Problem({ title: "This version is gone", detail: "Refresh the page." });
+  throw new api.Problem({ title: "This version no longer exists", detail: "Refresh the page." });
 }
 
-/** As `store.save`, with a file, or with an earlier version of the row.
+/** Like `store.save`, but from a file or an earlier version.
  * @param {Edit} edit @param {File | Span} from */
 export async function save({ table, key, base, expires }, from) {
   const source = from instanceof File ? from : await open(table, key, from);
@@ -31,7 +31,7 @@ export async function save({ table, key, base, expires }, from) {
   return store.unlessStale(db.table(table).upload(key, source, { contentType, unchanged: base, expires }));
 }
 
-/** Writes a version to a file. If the browser cannot, it shows a command that does.
+/** Saves a version to a file, or shows a curl command if the browser cannot.
  * @param {string} table @param {Key} key @param {Span} span */
 export async function download(table, key, span) {
   const name = format.keyText(key);
@@ -42,7 +42,7 @@ export async function download(table, key, span) {
     const url = format.quoted(new URL(store.path(table, { key: store.encode(key) }), api.base).href);
     const token = api.session.token ? ' -H "Authorization: Bearer $SKEIN_TOKEN"' : "";
     const command = `curl --fail ${url}${token} -H 'Read-TxClock: ${at}' -o value`;
-    const text = html`<p>This browser cannot stream the value into a file. This command does:</p>`;
+    const text = html`<p>This browser cannot stream the value to a file. Use this command:</p>`;
     return void (await ui.dialog(`Download ${name}`, [text, ui.code(command)]));
   }
   const file = await pick({ suggestedName: name }).catch((error) => {

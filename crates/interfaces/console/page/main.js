@@ -1,4 +1,4 @@
-// Opens the page that the address names, and keeps the screen up to date.
+// Routes URLs to pages, and refreshes the screen.
 
 /** @import { Page, Visit } from "./types.js" */
 import * as api from "./api.js";
@@ -12,7 +12,7 @@ import { html, keyed, nothing, render } from "./vendor/lit.js";
 const TICK_MS = 1000;
 const app = /** @type {HTMLElement} */ (document.getElementById("app"));
 
-/** One stay on a page: its data, and what is under way for it. */
+/** The data and pending requests of one page visit. */
 class Screen {
   abort = new AbortController();
   /** @type {Page<unknown> | undefined} */
@@ -21,9 +21,9 @@ class Screen {
   data;
   /** @type {Error | undefined} */
   error;
-  /** Counts loads, so that a late answer cannot replace a newer one. */
+  /** Counts loads, so that a late response cannot replace a newer one. */
   loads = 0;
-  /** When the last load ended. Infinity while one is under way. */
+  /** When the last load ended. Infinity while one is in progress. */
   loadedAt = Infinity;
   busy = false;
 
@@ -96,14 +96,13 @@ class Screen {
 
   view() {
     const entry = entryOf(this.name);
-    if (!entry)
-      return ui.heading("No such page", html`The <a href="#/overview">overview</a> is a good start.`);
+    if (!entry) return ui.heading("Page not found", html`Go to the <a href="#/overview">overview</a>.`);
     if (this.data === undefined) {
       if (!this.error) return html`<p class="loading muted">Loading…</p>`;
       const retry = () => (this.page ? this.refresh() : location.reload());
-      // Every user arrives here, but many have rights to tables only.
+      // This is the landing page, but many users have only table permissions.
       if (this.name === "overview" && api.kindOf(this.error) === "forbidden") {
-        const why = html`The state of the cell needs the right <code>observe</code>.`;
+        const why = html`Viewing the status requires the <code>observe</code> permission.`;
         const rows = html`<a class="button primary" href="#/rows">Browse the rows</a>`;
         return [ui.heading(entry.title, nothing), ui.notice("info", "You are signed in", why, rows)];
       }
@@ -112,11 +111,11 @@ class Screen {
         ui.failure(this.error, html`<button @click=${retry}>Try again</button>`),
       ];
     }
-    const old = html`<span class="muted">The data below is older.</span>`;
+    const old = html`<span class="muted">The data below may be stale.</span>`;
     try {
       return html`${ui.failure(this.error, old)} ${this.page?.view(this.data)}`;
     } catch (error) {
-      // The menu still works then.
+      // Keep the menu usable.
       const cause = `${error}. Check the address, or reload the page if the peer has been upgraded.`;
       return [ui.heading(entry.title, nothing), ui.notice("bad", "This page cannot be shown", cause)];
     }
@@ -137,7 +136,7 @@ async function refreshAll() {
 }
 
 async function navigate() {
-  // `skein console` passes a token behind the `#`, which no server and no log sees.
+  // `skein console` passes a token in the URL fragment, which is never sent or logged.
   if (location.hash.startsWith("#token=")) {
     api.setToken(new URLSearchParams(location.hash.slice(1)).get("token") ?? undefined);
     api.session.locked = false;
@@ -151,7 +150,7 @@ async function navigate() {
   draw();
   scrollTo(0, 0);
   await opened.open();
-  // A screen reader then says where the user is, and Tab continues from there.
+  // Move the focus for screen readers and keyboard navigation.
   if (opened === screen) focus(app.querySelector("[data-focus]") ?? (previous && app.querySelector("h1")));
 }
 

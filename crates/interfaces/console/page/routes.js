@@ -18,7 +18,7 @@ export const MENU = [
   { name: "charts", title: "Charts", key: "h" },
   { name: "jobs", title: "Jobs", key: "j" },
   { name: "log", title: "Log", key: "g" },
-  { name: "flock", title: "Flock", key: "f" },
+  { name: "flock", title: "Gossip", key: "f" },
 ];
 
 /** The entry of the menu under which a page appears.

@@ -19,11 +19,11 @@ import { html, keyed, nothing } from "./vendor/lit.js";
 export function rowEditor(visit, table, key) {
   const id = rowId({ table, key });
   const waiting = () => staged.filter((edit) => rowId(edit) === id);
-  /** A time after that of a refused save. The row may show no version, if its deletion is forgotten. */
+  /** A timestamp after a rejected save. A row has no version once its tombstone is purged. */
   let refusedAt = 0;
   const load = () => import("./editor.js");
 
-  /** Opens the editor. An edit that waits in Changes is continued.
+  /** Opens the editor, resuming any staged edit.
    * @param {Start} start */
   async function begin(start) {
     await load();
@@ -36,7 +36,7 @@ export function rowEditor(visit, table, key) {
     drafts.set(id, { text, original: text, base: earlier ? { ...earlier } : start });
   }
 
-  /** The text as a value of the type, and with the line ends, that the row had.
+  /** Converts text to a value, keeping the row's media type and line endings.
    * @param {string} text @param {Content | undefined} before @returns {Content} */
   function contentOf(text, before) {
     if (before && "bytes" in before) {
@@ -47,7 +47,7 @@ export function rowEditor(visit, table, key) {
       };
     }
     const fault = json.fault(text);
-    if (fault) throw new Problem({ title: "This is not JSON", detail: `${fault}. Nothing was written.` });
+    if (fault) throw new Problem({ title: "Invalid JSON", detail: `${fault}. Nothing was written.` });
     return { json: before?.json.trim().includes("\n") ? text : json.compact(text) };
   }
 
@@ -97,8 +97,8 @@ export function rowEditor(visit, table, key) {
       isOvertaken &&
       html`${ui.notice(
           "warn",
-          "This row has changed since you began",
-          "Your text is not saved, and the other version is untouched. If you save yours, the other one stays in the history.",
+          "This row changed while you were editing",
+          "Your edit has not been saved. If you save it now, the other version remains in the history.",
           html`<button @click=${save(readTime)}>Save mine as the next version</button>`,
         )}
         <div class="card">
@@ -113,7 +113,7 @@ export function rowEditor(visit, table, key) {
           <span class="muted">Expires in</span>
           <input
             size="14"
-            placeholder="as the table says"
+            placeholder="table default"
             title="Such as 30m, 7d idle, keep or never"
             .value=${start.expires ?? ""}
             @input=${ui.typed((text) => (start.expires = text.trim() || undefined))}

@@ -1,4 +1,4 @@
-// What surrounds every page: the menu, the health of the cell, and the buttons of `skein demo`.
+// The page frame: menu, cell health and `skein demo` controls.
 
 /** @import { Demo, Status } from "./types.js" */
 import * as api from "./api.js";
@@ -13,12 +13,12 @@ import { html, nothing } from "./vendor/lit.js";
 let status;
 /** @type {Demo | undefined} */
 let demo;
-/** The action of the demo that is under way, and the message of the last one. */
+/** The running demo action, and the last action's message. */
 let [demoAction, demoMessage] = ["", ""];
 let isLoading = false;
 let isMenuOpen = false;
 
-/** @param {boolean} asked whether the user asked. A missing right is not tried again by itself. */
+/** @param {boolean} asked true for a manual refresh, which also retries permission errors */
 export async function refreshShell(asked) {
   if (!asked && (isLoading || api.kindOf(status) === "forbidden")) return;
   isLoading = true;
@@ -29,9 +29,9 @@ export async function refreshShell(asked) {
 
 function verdict() {
   if (!status || api.kindOf(status) === "forbidden") return nothing;
-  if (status instanceof Error) return ui.badge("bad", "No answer");
+  if (status instanceof Error) return ui.badge("bad", "No response");
   return status.well
-    ? ui.badge("good", "All is well")
+    ? ui.badge("good", "Healthy")
     : ui.badge("warn", format.plural(status.problems.length || 1, "problem"));
 }
 
@@ -47,11 +47,12 @@ function demoBar({ actions, load }, draw) {
     if (demoAction) return;
     demoAction = action;
     draw();
-    const answer = await api.attempt(api.post(`demo/${action}`));
-    // The messages name keys of the terminal, as in "; r brings it back".
+    const response = await api.attempt(api.post(`demo/${action}`));
+    // Messages mention terminal keys, which are replaced with button labels.
     demoMessage = actions.reduce(
-      (text, { key, label }) => text.replace(`; ${key} `, `; “${label}” `),
-      answer.message,
+      (text, { key, label }) =>
+        text.replace(new RegExp(`(?<=[Pp]ress (\\w or |“.*” or )?)${key}\\b`), `“${label}”`),
+      response.message,
     );
     demoAction = "";
     draw();
@@ -94,7 +95,7 @@ export function shell(screen, content, draw) {
         </a>`,
   );
   return html`<header class="side ${isMenuOpen ? "open" : ""}">
-      <button class="skip" @click=${() => document.querySelector("h1")?.focus()}>Skip to the page</button>
+      <button class="skip" @click=${() => document.querySelector("h1")?.focus()}>Skip to content</button>
       <div class="brand">
         <a href="#/overview"><img src="icon.svg" alt="" width="24" height="24" />Skein</a>
         <span role="status">${verdict()}</span>
@@ -108,10 +109,12 @@ export function shell(screen, content, draw) {
             <dt>Cell</dt>
             <dd class="mono">${format.ids(known.cell)}</dd>
             <dt>Peer</dt>
-            <dd class="mono">${format.ids(known.host)}</dd>
+            <dd class="mono">${format.peer(known.host)}</dd>
           </dl>`
         }
-        <button class="quiet" @click=${showSettings}>Keys and settings<kbd aria-hidden="true">?</kbd></button>
+        <button class="quiet" @click=${showSettings}>
+          Shortcuts and settings<kbd aria-hidden="true">?</kbd>
+        </button>
         ${api.session.token && html`<button class="quiet" @click=${signOut}>Sign out</button>`}
       </div>
     </header>

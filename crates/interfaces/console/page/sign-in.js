@@ -1,4 +1,4 @@
-// The screen that replaces all others while the server asks for a token.
+// The sign-in screen, shown while the server requires a token.
 
 import * as api from "./api.js";
 import { sentence } from "./format.js";
@@ -11,8 +11,8 @@ let refusal;
 /** The server's advice about headers is for programs, so only its reason is shown.
  * @param {Error} error */
 function refused(error) {
-  const reason = error.message.match(/The token was refused: (.*?)\. Send the header/)?.[1];
-  return reason ? ui.notice("bad", "The token was refused", sentence(reason)) : ui.failure(error);
+  const reason = error.message.match(/The token was rejected: (.*?)\. Send the header/)?.[1];
+  return reason ? ui.notice("bad", "The token was rejected", sentence(reason)) : ui.failure(error);
 }
 
 /** @param {() => void} proceed runs once the server has accepted a token */
@@ -22,20 +22,24 @@ export function signIn(proceed) {
     event.preventDefault();
     api.setToken(ui.fields(event).token.trim());
     // Every user may read the atlas.
-    const answer = await api.attempt(api.get("admin/atlas"));
-    refusal = answer instanceof Error ? answer : undefined;
+    const response = await api.attempt(api.get("admin/atlas"));
+    refusal = response instanceof Error ? response : undefined;
     api.session.locked = Boolean(refusal);
     api.session.onChange();
     if (!refusal) proceed();
   }
   const isClearText =
     !isSecureContext &&
-    ui.notice("warn", "This page has no TLS", "Others on the network can read a token that you enter here.");
-  const hasEnded = api.session.token && ui.notice("info", "Your token has ended or was revoked");
+    ui.notice(
+      "warn",
+      "This connection is not encrypted",
+      "Others on the network can read a token that you enter here.",
+    );
+  const hasEnded = api.session.token && ui.notice("info", "Your token has expired or was revoked");
   return html`<main class="sign-in">
     <form class="card padded stack" @submit=${submit}>
       <img src="icon.svg" alt="" width="40" height="40" />
-      ${ui.heading("Sign in to Skein", "This cell has users. Your token stays in this tab.")}
+      ${ui.heading("Sign in to Skein", "This cell requires a token, which is stored only in this tab.")}
       ${refusal ? refused(refusal) : hasEnded || isClearText || ""}
       <label class="field">
         <span>Token</span>
@@ -51,7 +55,7 @@ export function signIn(proceed) {
       </label>
       <button class="primary">Sign in</button>
       <p class="muted">Or let the command line sign you in for one hour:</p>
-      ${ui.code(`skein console --admin-url ${api.base.href.replace(/\/$/, "")}`)}
+      ${ui.code(`skein console --url ${api.base.href.replace(/\/$/, "")}`)}
     </form>
   </main>`;
 }

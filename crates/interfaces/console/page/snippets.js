@@ -1,4 +1,4 @@
-// A list of edits as a command or a program that does the same.
+// Generates equivalent code for a list of edits.
 
 /** @import { Content, Edit, Key } from "./types.js" */
 import { base, session } from "./api.js";

@@ -1,4 +1,4 @@
-// The edits that wait on the page Changes. They survive a reload of the tab.
+// The edits staged on the Changes page. They survive a reload.
 
 /** @import { Edit, Key } from "./types.js" */
 import { fromBase64, keyBytes, toBase64 } from "./format.js";
@@ -8,7 +8,7 @@ export const staged = JSON.parse(sessionStorage.getItem("staged") ?? "[]", (_, v
   value?.base64 === undefined ? value : fromBase64(value.base64),
 );
 
-/** A text that stands for one row.
+/** A unique string for a row.
  * @param {{table: string, key: Key}} row */
 export const rowId = ({ table, key }) => `${table}/${toBase64(keyBytes(key))}`;
 
@@ -20,14 +20,12 @@ function replaceAll(edits) {
   try {
     sessionStorage.setItem("staged", text);
   } catch {
-    throw new Error(
-      "The browser has no room for more changes. Commit the others first, or save this one by itself.",
-    );
+    throw new Error("Browser storage is full. Commit the staged changes first, or save this edit directly.");
   }
   staged.splice(0, staged.length, ...edits);
 }
 
-/** Adds an edit, in place of an earlier one of the same row.
+/** Stages an edit, replacing any earlier edit of the row.
  * @param {Edit} edit */
 export function stage(edit) {
   const at = staged.findIndex((it) => rowId(it) === rowId(edit));

@@ -1,5 +1,5 @@
-// Rows. A read is one request, so that a page shows a failure at once. Writes go through the
-// JavaScript client, which repeats them safely and tells when their outcome is unknown.
+// Row access. Reads are not retried, so failures show immediately. Writes use the JavaScript
+// client, which retries idempotently and reports unknown outcomes.
 
 /** @import { Content, Edit, Key, Version } from "./types.js" */
 import * as api from "./api.js";
@@ -9,10 +9,10 @@ const JSON_TYPE = "application/json";
 const VALUE = ',"value":';
 const READ = { timeout: 5000 };
 const WRITE = { timeout: 15_000 };
-/** Longer values are large. */
+/** The threshold for large values. */
 export const VALUE_BYTES_MAX = 16 << 20;
 
-/** A key as a part of a query.
+/** Percent-encodes a key.
  * @param {Key} key */
 export const encode = (key) =>
   Array.from(keyBytes(key), (byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
@@ -29,7 +29,7 @@ export function path(table, params) {
 const contentOf = (bytes, type) =>
   type === JSON_TYPE ? { json: new TextDecoder().decode(bytes) } : { bytes, type };
 
-/** Reads one object of a scan. Its value comes last, so the text of the value is the rest.
+/** Parses a scan result, relying on `value` being the last field.
  * @param {string} text @returns {Version} */
 function parse(text) {
   const { key, keyBase64, time, author, expires, exists, clipped, large, encoded, value } = JSON.parse(text);
@@ -77,19 +77,19 @@ export async function history(table, key, limit, clip) {
 /** The exact value of a version, or its first `clip` bytes.
  * @param {string} table @param {Version} version @param {number} [clip] */
 export async function exact(table, { key, time }, clip) {
-  // Lines would turn the line breaks of a value into spaces, and an array does not.
+  // Request an array, because NDJSON turns a value's line breaks into spaces.
   const text = await (
     await api.request("GET", path(table, { ...versionsOf(key), time, limit: 1, clip }))
   ).text();
   const found = text === "[]" ? undefined : parse(text.slice(1, -1));
   if (found?.time === time) return found;
   throw new api.Problem({
-    title: "This version is gone",
-    detail: "The table no longer keeps it. Refresh the page.",
+    title: "This version no longer exists",
+    detail: "The table no longer retains it. Refresh the page.",
   });
 }
 
-/** Calls `changed` when a watch of this range begins and when it reports rows, until it breaks.
+/** Watches a range until disconnected. Calls `changed` at the start and on each change.
  * @param {string} table @param {Record<string, string | undefined>} range
  * @param {AbortSignal} signal @param {() => void} changed */
 export async function watch(table, range, signal, changed) {
@@ -114,13 +114,13 @@ export async function client() {
   };
 }
 
-/** Lets the `get` of a large value result in undefined.
+/** Ignores the error from reading a large value.
  * @param {unknown} error @returns {undefined} */
 function unlessLarge(error) {
   if (api.kindOf(error) !== "too-large") throw error;
 }
 
-/** The present version of a row. Unlike `history`, this needs only the right `get`.
+/** The current version of a row. Unlike `history`, this needs only the `get` permission.
  * @param {string} table @param {Key} key
  * @returns {Promise<{versions: Version[], time: number, expiresIn?: number}>} */
 export async function present(table, key) {
@@ -155,7 +155,7 @@ export async function save({ table, key, base, after, expires }) {
   );
 }
 
-/** Whether a conditional write has happened.
+/** Whether a conditional write succeeded.
  * @param {Promise<unknown>} write */
 export async function unlessStale(write) {
   try {
@@ -167,7 +167,7 @@ export async function unlessStale(write) {
   }
 }
 
-/** Writes all edits or none. Returns those whose rows have changed, in which case it wrote none.
+/** Commits the edits atomically. On conflict, writes nothing and returns the conflicting edits.
  * @param {Edit[]} edits @returns {Promise<Edit[]>} */
 export async function commit(edits) {
   const { db, valueOf } = await client();
@@ -175,7 +175,7 @@ export async function commit(edits) {
     const rows = await Promise.all(
       edits.map(({ table, key }) => tx.get(db.table(table), key).catch(unlessLarge)),
     );
-    // A row whose deletion is forgotten has no time. No edit begins with a large value.
+    // A purged tombstone has no timestamp. Edits are never based on a large value.
     const overtaken = edits.filter((edit, at) => {
       const row = rows[at];
       return !row || edit.base < row.time || (edit.before && !row.exists);

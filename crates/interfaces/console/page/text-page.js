@@ -1,4 +1,4 @@
-// What the pages Schema and Access share: one text with a version, which is saved conditionally.
+// The versioned text editor of the Schema and Access pages. Saves are conditional.
 
 /** @import { Visit } from "./types.js" */
 import * as api from "./api.js";
@@ -10,7 +10,7 @@ import { html, keyed, nothing } from "./vendor/lit.js";
 
 /** @typedef {{text: string, tag: string}} Stored */
 
-/** The errors in the `detail` of a refusal. Each ends with its line and a caret under the place.
+/** Parses syntax errors from `detail`. Each ends with its source line and a caret.
  * @param {string} detail */
 const faultsIn = (detail) =>
   [...detail.matchAll(/(\S[^]*?)\s+(?:but found )?at line (\d+)\n.*\n(\s*)\^/g)].map(
@@ -33,11 +33,11 @@ export function textEditor(visit, { path, name, example, confirm }) {
   /** @returns {Promise<Stored>} */
   async function load() {
     const response = await api.request("GET", path);
-    // The tag of one version is weak or strong, depending on whether the answer is compressed.
+    // The ETag is weak if the response is compressed.
     return { text: await response.text(), tag: response.headers.get("ETag")?.replace("W/", "") ?? "" };
   }
 
-  /** The draft. One without changes follows the server's text.
+  /** Returns the draft, which tracks the server's text until it is edited.
    * @param {Stored} stored */
   function draftOf({ text, tag }) {
     let draft = drafts.get(path);
@@ -56,10 +56,10 @@ export function textEditor(visit, { path, name, example, confirm }) {
     const save = (over) =>
       visit.act(async () => {
         if (draft.text === over.text || !(await confirm(over.text, draft.text))) return;
-        const answer = await api.attempt(api.request("PUT", path, { body: draft.text, ifMatch: over.tag }));
-        refusal = answer instanceof Error && api.kindOf(answer) !== "stale" ? answer : undefined;
+        const response = await api.attempt(api.request("PUT", path, { body: draft.text, ifMatch: over.tag }));
+        refusal = response instanceof Error && api.kindOf(response) !== "stale" ? response : undefined;
         faults = faultsIn(refusal?.message ?? "");
-        if (!(answer instanceof Error)) ui.toast(`The ${name} is in force`);
+        if (!(response instanceof Error)) ui.toast(`The ${name} was saved`);
       });
     const saveDraft = save({ text: draft.original, tag: draft.base });
     function discard() {
@@ -91,12 +91,12 @@ export function textEditor(visit, { path, name, example, confirm }) {
     const overtaken = ui.notice(
       "warn",
       `Another user has changed the ${name}`,
-      "Your text is not saved. Take over what you want to keep from the version in force.",
+      "Your edit has not been saved. Copy anything that you want to keep from the current version.",
       html`<button @click=${save(stored)}>Replace it with mine</button>`,
     );
     return html`${isOvertaken ? overtaken : nothing} ${ui.card("Text", keyed(draft, editor), actions)}
-    ${faults.length ? ui.notice("bad", `The ${name} has errors, so nothing changed`, errors) : ui.failure(refusal)}
-    ${isChanged ? ui.card("Your changes", difference(["In force", stored.text], ["Yours", draft.text])) : nothing}`;
+    ${faults.length ? ui.notice("bad", `The ${name} has errors and was not saved`, errors) : ui.failure(refusal)}
+    ${isChanged ? ui.card("Your changes", difference(["Current", stored.text], ["Yours", draft.text])) : nothing}`;
   }
 
   return { load, view };

@@ -14,7 +14,7 @@ function summary(version, older) {
     const names = [...new Set([...after.keys(), ...before.keys()])].filter(
       (name) => after.get(name) !== before.get(name),
     );
-    return names.length ? `changed ${names.join(", ")}` : "same members";
+    return names.length ? `changed ${names.join(", ")}` : "no fields changed";
   }
   if (!after && !version.clipped && "json" in version.content) return version.content.json.slice(0, 80);
   return format.bytes(sizeOf(version));
@@ -39,7 +39,7 @@ export const timeline = (versions, chosen, choose) =>
           >
             <span title=${format.iso(version.time)}
               >${format.moment(version.time, "ms")}
-              ${at ? nothing : html`<span class="chip">present</span>`}</span
+              ${at ? nothing : html`<span class="chip">current</span>`}</span
             >
             <span class="muted cut"
               >${version.author && html`<b>${version.author}</b> · `}${summary(version, versions[at + 1])}</span
@@ -49,7 +49,7 @@ export const timeline = (versions, chosen, choose) =>
     )}
   </ol>`;
 
-/** The list is one stop of the Tab key, and the arrows move within it.
+/** The list is a single tab stop, navigated with the arrow keys.
  * @param {KeyboardEvent} event */
 function arrows(event) {
   const item = /** @type {Element} */ (event.currentTarget).parentElement;

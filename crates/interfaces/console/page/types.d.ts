@@ -2,15 +2,15 @@
 
 /** What a page may use while it is open. */
 export interface Visit {
-  /** The parameters behind the `?` of the address. */
+  /** The URL's query parameters. */
   params: URLSearchParams;
   /** Aborted when the user leaves the page. */
   signal: AbortSignal;
-  /** Draws the screen from the data that it has. */
+  /** Redraws the screen without reloading data. */
   draw(): void;
   /** Loads the page's data again, and draws it. */
   refresh(): Promise<void>;
-  /** Changes parameters of the address. An empty value removes one. */
+  /** Sets URL parameters. An empty value removes the parameter. */
   set(params: Record<string, string | number | undefined>): void;
   /** A handler that runs one change at a time, shows its failure, and refreshes. */
   act(change: (event: Event) => Promise<unknown>): (event: Event) => Promise<void>;
@@ -19,7 +19,7 @@ export interface Visit {
 /** An open page. Each module in `pages/` exports `open(visit)`, which returns one. */
 export interface Page<Data> {
   title?: string;
-  /** Seconds between two loads. Without it, the page loads when the user asks. */
+  /** The refresh interval in seconds. If omitted, the page is only refreshed manually. */
   every?: number;
   load(): Promise<Data>;
   view(data: Data): unknown;
@@ -42,15 +42,15 @@ export interface Version {
   expires?: number;
   /** Undefined for a deletion. */
   content?: Content | Large;
-  /** The size of the value, if `content` is only its beginning. */
+  /** The full size of the value, if `content` is truncated. */
   clipped?: number;
 }
 
-/** An edit that waits for its commit. */
+/** A staged edit. */
 export interface Edit {
   table: string;
   key: Key;
-  /** The time at which the user saw the row. */
+  /** The timestamp at which the user saw the row. */
   base: number;
   expires?: string;
   before?: Content;
@@ -74,6 +74,7 @@ export interface Status {
 
 export interface Peer {
   host: string;
+  name?: string | null;
   isMe: boolean;
   health: string;
   peerAddr: string | null;
@@ -204,7 +205,7 @@ export interface HandlerStatus {
   failedPerSecond: number;
   p50Millis: number;
   p99Millis: number;
-  /** By the receiver, as `app@handler`. */
+  /** Keyed by receiver, as `app@handler`. */
   emitsPerSecond: Record<string, number>;
 }
 

@@ -1,4 +1,4 @@
-// The parts that pages are made of. Templates escape all that they show, and none takes HTML.
+// UI components. Templates escape all content, and none accepts raw HTML.
 
 /** @import { Key, Peer, Status } from "./types.js" */
 import * as format from "./format.js";
@@ -35,7 +35,7 @@ const ICONS = {
 export const icon = (name) =>
   html`<svg class="icon" viewBox="0 0 16 16" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
 
-/** A state in words, with a shape and a colour.
+/** A status label with an icon and a colour.
  * @param {Tone} tone @param {unknown} text */
 export const badge = (tone, text) => html`<span class="badge ${tone}">${icon(tone)}${text}</span>`;
 
@@ -45,7 +45,7 @@ export function health(peer) {
   return badge(["down", "missing"].includes(peer.health) ? "bad" : "warn", peer.health);
 }
 
-/** A text of the server, in which backticks mark code.
+/** Renders a server message, with backticks marking code.
  * @param {string} text */
 export const prose = (text) =>
   text.split("`").map((part, at) => (at % 2 ? html`<code>${part}</code>` : part));
@@ -67,13 +67,13 @@ export const rowLink = (table, key, more) =>
 
 /** @param {string} host */
 export const peerLink = (host) =>
-  html`<a class="mono" href=${link("peers", { host })}>${format.ids(host)}</a>`;
+  html`<a class="mono" href=${link("peers", { host })}>${format.peer(host)}</a>`;
 
 /** The peers as the options of a `select`.
  * @param {Status} status @returns {[string, string][]} */
-export const peerOptions = ({ peers }) => peers.map(({ host }) => [host, format.ids(host)]);
+export const peerOptions = ({ peers }) => peers.map(({ host }) => [host, format.peer(host)]);
 
-/** The head of a page.
+/** A page header.
  * @param {unknown} title @param {unknown} about @param {unknown} [actions] */
 export const heading = (title, about, actions) =>
   html`<header class="heading">
@@ -110,13 +110,13 @@ export const notice = (tone, title, text, actions) =>
     ${actions ? html`<div class="actions">${actions}</div>` : nothing}
   </div>`;
 
-/** The title and the text of an error of `api.js`, of the client, or of the browser.
+/** The title and message of an API, client or browser error.
  * @param {any} error @returns {[string, string]} */
 function explain(error) {
   if (error.name === "OutcomeUnknown") {
     return [
       "The outcome is unknown",
-      `The write may have happened. Look at the row before you repeat it. ${error.message}`,
+      `The write may have committed. Check the row before you retry. ${error.message}`,
     ];
   }
   return [error.problem?.title ?? "The request failed", error.problem?.detail ?? error.message];
@@ -129,14 +129,14 @@ export function failure(error, actions) {
   return notice("bad", title, html`<span class="lines">${prose(text)}</span>`, actions);
 }
 
-/** Says that figures lack the part of some peers.
+/** Warns that some peers' data is missing.
  * @param {string[] | undefined} hosts */
 export const missing = (hosts) =>
   hosts?.length
-    ? notice("warn", `These figures lack ${format.ids(hosts.join(", "))}, which did not answer.`)
+    ? notice("warn", `This data excludes ${format.named(hosts.join(", "))}, which did not respond.`)
     : nothing;
 
-/** A table that scrolls by itself. A column whose name begins with `>` holds numbers.
+/** A scrollable table. Column names starting with `>` are numeric.
  * @param {string} label @param {string[]} columns @param {unknown} rows */
 export const table = (label, columns, rows) =>
   html`<div class="scroll" role="region" aria-label=${label} tabindex="0">
@@ -194,7 +194,7 @@ export function timeField(label, time, choose) {
   </label>`;
 }
 
-/** A handler that passes on what a field now holds.
+/** An event handler that passes the input's value to `take`.
  * @param {(value: string) => unknown} take @returns {(event: Event) => unknown} */
 export const typed = (take) => (event) => take(/** @type {HTMLInputElement} */ (event.target).value);
 
@@ -211,7 +211,7 @@ export const refreshButton = (refresh) =>
     ${icon("refresh")}
   </button>`;
 
-/** Code to copy.
+/** A copyable code block.
  * @param {string} text */
 export function code(text) {
   /** @param {Event} event */
@@ -221,7 +221,7 @@ export function code(text) {
       await navigator.clipboard.writeText(text);
       toast("Copied");
     } catch {
-      // Browsers give the clipboard only to pages from localhost or with TLS.
+      // The clipboard API requires localhost or TLS.
       getSelection()?.selectAllChildren(pre);
       toast("Selected. Press Ctrl+C to copy it.");
     }
@@ -238,7 +238,7 @@ export function code(text) {
   </div>`;
 }
 
-/** Reports the outcome of an action. An error stays until the next report, or until it is closed.
+/** Shows a notification. Errors stay until closed or replaced.
  * @param {string | Error} what @param {number} [seconds] */
 export function toast(what, seconds = 5) {
   const element = document.createElement("div");

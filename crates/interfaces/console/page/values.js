@@ -5,7 +5,7 @@ import * as format from "./format.js";
 import * as json from "./json.js";
 import { html } from "./vendor/lit.js";
 
-/** Beyond this many characters, colours would make a page slow. */
+/** Longer values are too slow to highlight. */
 const COLOURED_MAX = 32 << 10;
 const DUMP_BYTES_MAX = 4096;
 
@@ -53,7 +53,7 @@ function dump(bytes) {
   return lines.join("\n");
 }
 
-/** The value as text, or else in hexadecimal digits.
+/** The value as text, or else as a hex dump.
  * @param {Content | Large | undefined} content */
 export const readable = (content) =>
   isLarge(content)
@@ -72,7 +72,7 @@ export function coloured(content) {
   });
 }
 
-/** The members of a whole JSON object, with the text of their values.
+/** The fields of an untruncated object, as raw JSON.
  * @param {Version | undefined} version */
 export function membersOf(version) {
   const content = version?.clipped ? undefined : version?.content;
@@ -92,7 +92,7 @@ export function preview(version) {
     >`;
 }
 
-/** Offers a value as a file. Its type is one that no browser shows, because it may hold a script.
+/** Downloads a value as opaque bytes, because it may contain a script.
  * @param {Key} key @param {Content} content */
 export function download(key, content) {
   const bytes = /** @type {Uint8Array<ArrayBuffer>} */ (bytesOf(content));

@@ -1,4 +1,4 @@
-// The page of apps, on a server that runs one.
+// The Apps page, on a server with one app.
 
 import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";
@@ -18,7 +18,7 @@ before(async () => {
 after(() => Promise.all([browser?.close(), server?.stop()]));
 afterEach(() => Promise.all(browser.contexts().map((it) => it.close())));
 
-test("an app shows its flow and its log, and its dead events can be dropped and retried", async () => {
+test("an app shows its flow and its log, and its dead letters can be dropped and retried", async () => {
   const page = await open(browser, server.url, "/apps");
   await page.getByRole("link", { name: "shop" }).click();
   await sees(page, "No lines");
@@ -28,7 +28,7 @@ test("an app shows its flow and its log, and its dead events can be dropped and 
   await sees(page, "<img src=x>");
 
   for (const key of ["apples", "pears"]) await server.put(key, "1");
-  await sees(page, "2 dead events");
+  await sees(page, "2 dead letters");
   await sees(page, "<b>pears</b> is wrong");
   await checkScreen(page);
   await page.getByRole("row", { name: "pears" }).getByRole("button", { name: "Drop" }).click();
@@ -37,7 +37,7 @@ test("an app shows its flow and its log, and its dead events can be dropped and 
   await ask(server.url, "PUT", "admin/apps/shop", SHOP.replace(/throw.*/, 'db.log("saw " + change.key) }'));
   await press(page, "Retry all");
   await sees(page, "saw apples");
-  await page.getByRole("region", { name: "Dead events" }).waitFor({ state: "detached" });
+  await page.getByRole("region", { name: "Dead letters" }).waitFor({ state: "detached" });
   assert.equal(await page.getByText("saw pears").count(), 0);
   assert.deepEqual(page.complaints, []);
 });
@@ -45,7 +45,7 @@ test("an app shows its flow and its log, and its dead events can be dropped and 
 test("an app without code says that no worker is there", async () => {
   await ask(server.url, "PUT", "admin/apps/mail", '{"on":{"send":[]}}');
   const page = await open(browser, server.url, "/apps?app=mail");
-  await sees(page, "No worker is there");
+  await sees(page, "No worker is connected");
   await go(page, "/apps");
   await sees(page, "external");
   await checkScreen(page);

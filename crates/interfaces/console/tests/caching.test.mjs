@@ -1,4 +1,4 @@
-// What Chromium's HTTP cache makes of the responses on the data port.
+// How Chromium's HTTP cache handles responses from the data port.
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
@@ -37,7 +37,7 @@ const get = (path, headers = {}) =>
 const pad = Array.from({ length: 1000 }, (_, n) => Math.sin(n)).join();
 const put = (key, price) => server.put(key, JSON.stringify({ price, pad }));
 
-test("a read of the present is revalidated, and never gets the past", async () => {
+test("a current read is revalidated, and never returns historical data", async () => {
   await put("tea", 1);
   const { time, sent } = await get("/stock/tea");
   const again = await get("/stock/tea");

@@ -45,7 +45,7 @@ test("the first page and the embedded files stay within their budgets", async (t
   assert.equal(page.url(), `${peer}console/`);
   await page.locator("skein-chart canvas").first().waitFor({ state: "attached" });
   const loaded = await page.evaluate(() => performance.getEntries().map((it) => it.name));
-  // The first page also waits for the browser's start, and any page for other programs.
+  // Take the best of several loads, because browser start-up and other programs add noise.
   let paint = Infinity;
   for (let tries = 0; tries < 5 && 300 < paint; tries++) {
     await page.reload();
@@ -91,7 +91,7 @@ test("every page opens by its keys without a complaint, and passes axe-core", as
     for (const it of ["g", key]) await page.keyboard.press(it);
     await page.locator("h1:focus", { hasText: title === "Overview" ? "" : title }).waitFor();
     assert.equal(await page.title(), `${title} · Skein`);
-    // A thousand cells or lines of one kind only cost time.
+    // Filter long lists, which would only slow down the check.
     if (title === "Rows") await go(page, "/rows?table=airports&prefix=OS");
     if (title === "Log") await go(page, "/log?find=ready");
     assert.deepEqual(await page.getByRole("alert").allInnerTexts(), [], title);
@@ -101,7 +101,7 @@ test("every page opens by its keys without a complaint, and passes axe-core", as
   clearInterval(heat);
 });
 
-test("a fact of one peer shows on Peers and in Flock, and another peer can be drained", async () => {
+test("an attribute of one peer shows on Peers and in Gossip, and another peer can be drained", async () => {
   const { host, adminUrl } = cell.peers[1];
   await ask(adminUrl, "PUT", "/admin/facts/temperature", "41.5");
   const page = await open(browser, peer, `/peers?host=${host}`);
@@ -110,7 +110,7 @@ test("a fact of one peer shows on Peers and in Flock, and another peer can be dr
   await press(page, "Drain");
   await sees(page, "draining");
   await press(page, "Rejoin");
-  await sees(page, "may lead again");
+  await sees(page, "can lead cohorts again");
   await go(page, "/flock");
   await page.keyboard.press("/");
   await page.getByLabel("Query").fill("top 1 temperature");
@@ -132,20 +132,11 @@ test("three peers become five by keyboard: plan, apply, cancel, apply", async ()
     await page.getByRole("checkbox", { name, exact: true, checked: true }).waitFor();
     await page.locator("button[aria-busy=true]").waitFor({ state: "detached" });
   }
-  await tabTo(page, page.getByLabel("Replicas of each cohort"));
+  await tabTo(page, page.getByLabel("Replicas per cohort"));
   await page.keyboard.press("5");
   await press(page, "Plan");
   await sees(page, "skein atlas apply --spread 0x1,0x2,0x3,0x4,0x5 --replicas 5");
-  const printed = await skein([
-    "atlas",
-    "plan",
-    "--spread",
-    "1,2,3,4,5",
-    "--replicas",
-    "5",
-    "--admin-url",
-    peer,
-  ]);
+  const printed = await skein(["atlas", "plan", "--spread", "1,2,3,4,5", "--replicas", "5", "--url", peer]);
   // The load changes the sizes between the two plans. All else must be the same.
   const steady = (text) =>
     text
@@ -158,7 +149,7 @@ test("three peers become five by keyboard: plan, apply, cancel, apply", async ()
   // While a new peer is frozen, the move cannot end before it is cancelled.
   await ask(cell.url, "POST", "demo/freeze?host=0x5");
   await press(page, "Apply");
-  await sees(page, "on the move");
+  await sees(page, "being moved");
   await press(page, "Cancel the move");
   await sees(page, /Cancelled/);
   await ask(cell.url, "POST", "demo/restart");
@@ -170,13 +161,13 @@ test("three peers become five by keyboard: plan, apply, cancel, apply", async ()
   await sees(page, "skein atlas apply");
   await press(page, "Apply");
   await until("the new atlas", () => isSettled(5), 60);
-  await page.getByText("on the move").waitFor({ state: "detached" });
+  await page.getByText("being moved").waitFor({ state: "detached" });
   assert.equal((await (await ask(cell.url, "GET", "demo")).json()).load.failed, 0);
 });
 
 test("the page outlives the peer that serves it, and says what to do", async (t) => {
   const page = await open(browser, cell.url, "/overview");
-  await sees(page, "All is well");
+  await sees(page, /Healthy(?! peers)/);
   const peerOfPage = () => page.locator(".foot dd").last().innerText();
   const victim = await peerOfPage();
   await press(page, cell.actions.find((it) => it.action === "kill").label);
@@ -187,7 +178,7 @@ test("the page outlives the peer that serves it, and says what to do", async (t)
   );
   const resumed = performance.now() - killed;
   await page
-    .locator(".problems li", { hasText: new RegExp(`peer-down ${victim}[^]*What to do: start it again`) })
+    .locator(".problems li", { hasText: new RegExp(`peer-down ${victim}[^]*What to do: restart the peer`) })
     .waitFor();
   t.diagnostic(
     `went on after ${resumed.toFixed()} ms, named the peer after ${(performance.now() - killed).toFixed()} ms`,

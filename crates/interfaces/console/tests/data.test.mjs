@@ -1,4 +1,4 @@
-// Large values, indexes and compressed answers, on one server.
+// Large values, indexes and compressed responses, on one server.
 
 import assert from "node:assert/strict";
 import { execSync } from "node:child_process";
@@ -42,7 +42,7 @@ test("a large value shows its size and type, has no editor, and is streamed into
   assert.equal(await page.locator("skein-editor").or(button(page, "Edit")).count(), 0);
   await checkScreen(page);
 
-  // A test cannot answer the browser's own dialog, so it hands the page a private file.
+  // A test cannot operate the browser's own dialog, so it hands the page a private file.
   await page.evaluate(async () => {
     window.file = await (await navigator.storage.getDirectory()).getFileHandle("film", { create: true });
     window.showSaveFilePicker = async () => window.file;
@@ -84,7 +84,7 @@ test("a waiting edit does not replace a value that has become large", async () =
   const page = await open(browser, server.url, "/row?table=stock&key=grown&edit=1");
   await type(page, "2");
   await press(page, "Add to Changes");
-  await sees(page, "waits for its commit");
+  await sees(page, "an uncommitted edit");
   await server.put("grown", FILM, VIDEO);
   await go(page, "/changes");
   await press(page, "Commit 1 row");
@@ -139,7 +139,7 @@ test("the schema shows the states of indexes, and an edit of its compressed text
   await page.keyboard.press("Control+End");
   await page.keyboard.insertText("// edited");
   await press(page, "Save");
-  await sees(page, "The schema is in force");
+  await sees(page, "The schema was saved");
   assert.deepEqual([(await table()).settings, await schema()], [settings, `${text}// edited`]);
 });
 
@@ -147,11 +147,11 @@ test("the schema shows the states of indexes, and an edit of its compressed text
 test("a user who may only get rows sees the size of a large value", async () => {
   await server.put("only", FILM, VIDEO);
   const env = { SKEIN_ADMIN_URL: server.url, SKEIN_DIR: server.dir };
-  await skein(["user", "add", "root", "--may", "all"], env);
-  const token = await skein(["user", "add", "ann", "--may", "get stock"], env);
+  await skein(["user", "add", "root", "--grant", "all"], env);
+  const token = await skein(["user", "add", "ann", "--grant", "get stock"], env);
   const page = await open(browser, server.url, "/row?table=stock&key=only");
   await page.evaluate((token) => sessionStorage.setItem("token", token), token);
   await page.reload();
   await sees(page, "video/mp4 · 17 MiB");
-  await sees(page, "Only the present");
+  await sees(page, "History unavailable");
 });

@@ -55,7 +55,7 @@ test("of two users who edit one row, the second sees both versions and loses nei
   await ann.keyboard.press("Control+Enter");
   await sees(ann, "Saved apples");
   await bob.keyboard.press("Control+Enter");
-  await sees(bob, "This row has changed since you began");
+  await sees(bob, "This row changed while you were editing");
   assert.match(`${await texts(bob, "del")} | ${await texts(bob, "ins")}`, /ann.*\|.*bob/);
   assert.equal(await server.get("apples"), '{"by":"ann"}');
   await checkScreen(bob);
@@ -90,7 +90,7 @@ test("50 versions are listed, any two are compared, and one key restores one", a
   await page.locator("h1:focus").waitFor();
 });
 
-test("a value of 16 MiB opens as a part with a download, and keys still answer", async (t) => {
+test("a 16 MiB value is shown truncated with a download, and shortcuts stay responsive", async (t) => {
   const value = JSON.stringify(Array.from({ length: 1 << 20 }, (_, n) => `${n}`.padStart(13, "x"))).replace(
     "x",
     "",
@@ -130,7 +130,7 @@ test("a commit of three rows writes none if one has changed, and names it", asyn
     await go(page, `/row?table=stock&key=${key}&edit=1`);
     await type(page, "2");
     await press(page, "Add to Changes");
-    await sees(page, "waits for its commit");
+    await sees(page, "an uncommitted edit");
   }
   await server.put("x2", "7");
   await go(page, "/changes");
@@ -168,7 +168,7 @@ test("an edit keeps long numbers, the type, the expiry and a binary key, and ref
   await page.locator("skein-editor .cm-focused").waitFor();
   await page.keyboard.insertText("[");
   await page.keyboard.press("Control+Enter");
-  await sees(page, "This is not JSON");
+  await sees(page, "Invalid JSON");
   await page.keyboard.press("Control+End");
   await page.keyboard.insertText("]");
   await page.keyboard.press("Control+Enter");
@@ -287,8 +287,8 @@ test("the schema shows errors at their line, and a save overwrites no other chan
   await sees(page, "Another user has changed the schema");
   assert.match(await schema(), /theirs/);
   await press(page, "Replace it with mine");
-  await page.locator("dialog", { hasText: "lacks theirs" }).getByRole("button", { name: "Save" }).click();
-  await sees(page, "The schema is in force");
+  await page.locator("dialog", { hasText: "omits theirs" }).getByRole("button", { name: "Save" }).click();
+  await sees(page, "The schema was saved");
   assert.equal(await schema(), `${before}table b { id: 7; };`);
 });
 
@@ -298,7 +298,7 @@ test("a row without a history can be edited, and a faster user is noticed", asyn
     ask(server.url, "PUT", "table/cache?key=a", value, { "Content-Type": "application/json" });
   await put("1");
   const page = await open(browser, server.url, "/row?table=cache&key=a&edit=1");
-  await sees(page, "Only the present");
+  await sees(page, "History unavailable");
   await type(page, "3");
   await put("2");
   await page.keyboard.press("Control+Enter");

@@ -1,4 +1,4 @@
-// Tokens, rights, and what other sites and stored values may try.
+// Tokens, permissions, and attacks through other sites or stored values.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -12,7 +12,7 @@ let browser, server;
 before(async () => ([browser, server] = await Promise.all([launch(), solo()])));
 after(() => Promise.all([browser?.close(), server?.stop()]));
 
-test("an open server answers 421 under a foreign name", async () => {
+test("an open server returns 421 for an unknown host name", async () => {
   const [response] = await once(
     get(`${server.url}console/`, { headers: { Host: "evil.example" } }),
     "response",
@@ -42,7 +42,7 @@ test("keys, values and names of users are text, and a stored page does not open"
   await server.put(HTML, JSON.stringify({ [HTML]: HTML }));
   await server.put("page", HTML, { "Content-Type": "text/html" });
   const page = await open(browser, server.url, "/changes");
-  // Only a login service can give a user such a name, so the test puts it into the answers.
+  // Only a login service can give a user such a name, so the test puts it into the responses.
   await page.route(/pick=between|admin\/audit/, async (route) => {
     const response = await route.fetch();
     const body = (await response.text())
@@ -67,18 +67,18 @@ test("keys, values and names of users are text, and a stored page does not open"
   await page.context().close();
 });
 
-test("a locked cell asks for a token, and names the right that a change lacks", async () => {
+test("a locked cell asks for a token, and names the permission that a change lacks", async () => {
   await server.put("apples", "1");
   await server.put("apples", "2");
-  const user = (...words) => skein(["user", ...words, "--admin-url", server.url], { SKEIN_DIR: server.dir });
+  const user = (...words) => skein(["user", ...words, "--url", server.url], { SKEIN_DIR: server.dir });
   const [root, reader] = [
-    await user("add", "root", "--may", "all"),
-    await user("add", "reader", "--may", "read *"),
+    await user("add", "root", "--grant", "all"),
+    await user("add", "reader", "--grant", "read *"),
   ];
   const page = await open(browser, server.url, "/row?table=stock&key=apples");
   await sees(page, "Sign in to Skein");
   for (const [token, text] of [
-    ["wrong", "The token was refused"],
+    ["wrong", "The token was rejected"],
     [reader, "Versions"],
   ]) {
     await checkScreen(page);
@@ -129,11 +129,11 @@ test("a locked cell asks for a token, and names the right that a change lacks", 
   await sees(page, "apples");
   await user("revoke", "reader");
   await page.keyboard.press(".");
-  await sees(page, "Your token has ended");
+  await sees(page, "Your token has expired");
 
-  const address = await skein(["console", "--print", "--admin-url", server.url], { SKEIN_TOKEN: root });
+  const address = await skein(["console", "--print", "--url", server.url], { SKEIN_TOKEN: root });
   const signedIn = await open(browser, server.url, address.match(/#(token=\S+)/)[1]);
-  await sees(signedIn, "All is well");
+  await sees(signedIn, /Healthy(?! peers)/);
   assert.equal(signedIn.url(), `${server.url}console/#/overview`, "the token leaves the address");
   await go(signedIn, "/access");
   await sees(signedIn, "no token");

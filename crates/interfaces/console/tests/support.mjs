@@ -15,7 +15,7 @@ import { chromium } from "playwright-core";
 
 const { SKEIN, CHROMIUM, FROM_DISK } = process.env;
 
-/** Limits of time hold for a release build on an idle machine. Others get this much longer. */
+/** Time limits assume a release build on an idle machine, and are multiplied by this factor. */
 export const SLOWER = Number(process.env.SLOWER ?? 4);
 
 export const inCrate = (path) => fileURLToPath(new URL(`../${path}`, import.meta.url));
@@ -25,7 +25,7 @@ export async function skein(words, env = {}) {
   return (await promisify(execFile)(SKEIN, words, { env: { ...process.env, ...env } })).stdout.trim();
 }
 
-/** Waits until `look` returns something, and returns that. */
+/** Polls `look` until it returns a truthy value, and returns that value. */
 export async function until(what, look, seconds = 30) {
   for (const end = Date.now() + seconds * 1000; Date.now() < end; await sleep(50)) {
     const found = await look();
@@ -51,7 +51,7 @@ export async function ask(url, method, path, body, headers) {
   return response;
 }
 
-/** A server of its own, with the table `stock`. */
+/** Starts a standalone server with the table `stock`. */
 export async function solo(flags = []) {
   const scratch = mkdtempSync(join(tmpdir(), "skein-console-"));
   const [dir, ready] = [join(scratch, "db"), join(scratch, "ready")];
@@ -103,7 +103,7 @@ function fromDisk(route) {
   return route.fulfill({ path: inCrate(path) });
 }
 
-/** Opens a page in a browser of its own. `page.complaints` collects what must not happen. */
+/** Opens a page in a new browser context. `page.complaints` collects unexpected events. */
 export async function open(browser, url, hash, options = {}) {
   const context = await browser.newContext({
     viewport: { width: 1400, height: 900 },
@@ -130,7 +130,7 @@ export async function go(page, hash) {
   await page.locator("h1").waitFor();
 }
 
-/** Waits until the page shows a text and no action is under way. */
+/** Waits until the page shows a text and no action is in progress. */
 export async function sees(page, text, timeout) {
   await page.getByText(text).first().waitFor({ timeout });
   await page.locator("main.busy").waitFor({ state: "detached" });

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { ids, iso, keyText, quoted } from "../page/format.js";
 import { compact, members, pretty } from "../page/json.js";
 
-test("laying out JSON changes nothing but white space", () => {
+test("laying out JSON changes nothing but whitespace", () => {
   const text = String.raw`{"a":[],"b":{"c":[1.10,12345678901234567890,{}]},"d \" ,:{":"\\","a":-1e+9}`;
   assert.equal(compact(pretty(text)), text);
   assert.deepEqual([...members(text).keys()], ["a", "b", 'd " ,:{']);

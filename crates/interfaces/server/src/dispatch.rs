@@ -26,10 +26,12 @@ use http::header::{ALLOW, CONNECTION, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
+use skein_api::ports::{self, PortRole, Ports};
 use skein_cell::{MemoryBudget, PhaseTimes};
 use skein_model::access::Principal;
+use std::hash::{BuildHasher as _, RandomState};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -70,7 +72,8 @@ async fn handle(
     let mut phases = PhaseTimes::default();
     let answered = match conn.take_fragment() {
         true => Err(Problem::bad_request(
-            "The request's target has a bare '#', which ends it for some programs. In a key it is spelled %23. Nothing changed.",
+            "The URL contains an unescaped '#', which some programs treat as the start of a fragment. \
+             Encode '#' in a key as %23. Nothing changed.",
         )),
         false => {
             // Pinned here, so that this large future is neither copied nor stored twice.
@@ -109,13 +112,20 @@ async fn handle(
     if matches!(verb, Verb::Get | Verb::Head) {
         caching::complete(&mut response, label == Label::ROW, || state.asks_for_users());
     }
+    if verb == Verb::Options
+        && parts.uri.path() == ports::PATH
+        && response.status().is_success()
+        && let Ok(value) = HeaderValue::from_str(&describe_ports(&state.config, port).to_string())
+    {
+        response.headers_mut().insert(ports::HEADER, value);
+    }
     let headers = response.headers_mut();
     if route.is_some_and(|it| it.shows_server_clock) {
         headers.insert(&SERVER_TX_CLOCK, number_value(state.now().0));
     }
     let took = started.elapsed();
     tracing::debug!(
-        id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "answered"
+        id = ?id, method = %parts.method, path = parts.uri.path(), status = response.status().as_u16(), ?took, "request completed"
     );
     if state.config.slow_request <= took && label != Label::WATCH && !route.is_some_and(|it| it.may_wait) {
         let phases = phases.finish(started, took);
@@ -164,7 +174,7 @@ fn log_change(
     let outcome = problem.map_or("done", |problem| problem.kind.name());
     tracing::info!(
         target: "audit", ?id, user = user.name(), token = user.token().map(|token| token.to_string()),
-        from = %conn.from, method = %parts.method, path = %parts.uri, outcome, "a change of the cell"
+        from = %conn.from, method = %parts.method, path = %parts.uri, outcome, "an administrative change"
     );
 }
 
@@ -204,7 +214,7 @@ fn log_refusal(
     let user = state.refused_user(conn, &headers);
     tracing::info!(
         target: "audit", ?id, user = user.as_ref().map(Principal::name), from = %conn.from, method = %parts.method,
-        route = label.name, problem = problem.kind.name(), held_back, "a request was refused"
+        route = label.name, problem = problem.kind.name(), held_back, "a request was rejected"
     );
 }
 
@@ -391,7 +401,9 @@ async fn row_or_scan(
     match key {
         Some(key) if let Some(id) = params.upload => {
             if headers.transaction_id()?.is_some_and(|named| id.parse() != Ok(named)) {
-                return Err(Problem::bad_request("The Transaction-ID of an upload is its parameter upload."));
+                return Err(Problem::bad_request(
+                    "The Transaction-ID of an upload must match its `upload` parameter.",
+                ));
             }
             view.pass_on(headers, ValueRequest::Upload(RowName { table, key }, verb, id, body)).await
         }
@@ -417,7 +429,7 @@ async fn row_or_scan(
             Box::pin(scan::scan(view, table, path, params, headers)).await
         }
         None => Err(Problem::bad_request(format!(
-            "A {} under /table/ needs the parameter key, as in {}?key=apple.",
+            "A {} request under /table/ needs the parameter `key`, as in {}?key=apple.",
             verb.name(),
             clip(path)
         ))),
@@ -429,18 +441,33 @@ fn nothing_here(config: &ServerConfig, port: Port, path: &str) -> Box<Problem> {
     let hint = match port {
         Port::Data if path.starts_with("/admin") => {
             format!(
-                "This port serves rows; administration is on port {admin}. GET /openapi.json lists what is here."
+                "This port serves rows; administration is on port {admin}. GET /openapi.json lists the \
+                 available routes."
             )
         }
-        Port::Data => "Rows are at /NAME/KEY and /table/ID?key=KEY; a slash in a path key is spelled %2F. \
-             GET /openapi.json lists everything."
-            .to_owned(),
+        Port::Data => {
+            "Rows are at /NAME/KEY and /table/ID?key=KEY; in the first form, encode a slash in the key as \
+             %2F. GET /openapi.json lists all routes."
+                .to_owned()
+        }
         Port::Admin => format!(
-            "This is the admin port; applications use port {http}. The console is at /console/, and GET /openapi.json \
-             lists the rest."
+            "This is the admin port; applications use port {http}. The console is at /console/, and GET \
+             /openapi.json lists the other routes."
         ),
     };
     Problem::new(Kind::NotFound, format!("Nothing is served at {:?}. {hint}", clip(path)))
+}
+
+/// Describes the server's ports to a client that is connected to `port`.
+fn describe_ports(config: &ServerConfig, port: Port) -> Ports {
+    // A random number, unlike the host ID, reveals nothing to an unauthenticated client.
+    static INSTANCE: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0_u8));
+    let (role, other, advertised) = match port {
+        Port::Data => (PortRole::Data, config.admin_addr.port(), config.share_admin_addr.as_deref()),
+        Port::Admin => (PortRole::Admin, config.http_addr.port(), Some(config.share_http_addr.as_str())),
+    };
+    let advertised = advertised.and_then(|addr| addr.rsplit_once(':')?.1.parse::<u16>().ok());
+    Ports { role, other, advertised: advertised.unwrap_or(other), instance: *INSTANCE }
 }
 
 fn check_verb(found: &Found<'_>, verb: Verb) -> Answer<()> {
@@ -451,11 +478,14 @@ fn check_verb(found: &Found<'_>, verb: Verb) -> Answer<()> {
     let hint = match route.target {
         Target::Rows(RowPath::Scan) => {
             let table = clip(found.name);
-            format!(" This is the whole table; a row of it is at /{table}/KEY or /table/{table}?key=KEY.")
+            format!(
+                " This path refers to the whole table; a single row is at /{table}/KEY or \
+                 /table/{table}?key=KEY."
+            )
         }
         _ => String::new(),
     };
-    let detail = format!("Allowed here: {}.{hint}", allow.to_str().unwrap_or_default());
+    let detail = format!("Allowed methods: {}.{hint}", allow.to_str().unwrap_or_default());
     Err(Problem::new(Kind::MethodNotAllowed, detail).header(ALLOW, allow.clone()))
 }
 
@@ -468,11 +498,11 @@ fn options(found: &Found<'_>) -> Response<Body> {
 fn not_for_a_row(verb: Verb) -> Box<Problem> {
     Problem::bad_request(match verb {
         Verb::Get | Verb::Head => {
-            "The parameters of scans and watches mean nothing for one row. Read it as of a time with ?at= or Read-TxClock; its \
-             history is at /table/NAME?key=KEY&end=KEY%00&pick=between."
+            "Scan and watch parameters do not apply to a single row. To read the row at a timestamp, use \
+             ?at= or Read-TxClock; its history is at /table/NAME?key=KEY&end=KEY%00&pick=between."
         }
         _ => {
-            "One row is written at a time, and the parameters of scans mean nothing here. Many rows go together in \
+            "This request writes a single row, so scan parameters do not apply. To write several rows, use \
              POST /batch-write. Nothing changed."
         }
     })

@@ -102,7 +102,7 @@ pub fn frames(bytes: &[u8]) {
     let mut arrived = BytesMut::from(bytes);
     while let Ok(Some((_, message))) = frames::take(&mut arrived, frames::REQUEST_BYTES_MAX) {
         if let Ok(request) = parse(&message) {
-            let RequestBody::Whole(body) = request.into_body() else { panic!("it is all here") };
+            let RequestBody::Whole(body) = request.into_body() else { panic!("the body is fully buffered") };
             assert!(message.ends_with(&body) && body.len() < message.len());
         }
     }

@@ -25,7 +25,10 @@ const SWEEPS_PER_UPKEEP: u32 = 4;
 
 /// A port could not be bound, so the server did not start.
 #[derive(Debug, thiserror::Error)]
-#[error("listen on {addr} for {what}; set another address with {flag}, or find out who listens there")]
+#[error(
+    "listen on {addr} for {what}; set another address with {flag}, or check which process is using this \
+     address"
+)]
 pub struct BindError {
     /// The address that was configured.
     pub addr: SocketAddr,
@@ -69,7 +72,7 @@ impl Server {
     ) -> Result<Server, BindError> {
         fit_connections(&mut config, raise_open_files());
         let (data, http_addr) = listen(config.http_addr, "rows", "--http-addr")?;
-        let (admin, admin_addr) = listen(config.admin_addr, "the administrator's pages", "--admin-addr")?;
+        let (admin, admin_addr) = listen(config.admin_addr, "the admin API and console", "--admin-addr")?;
         // Record the actual ports, in case port 0 was configured.
         (config.http_addr, config.admin_addr) = (http_addr, admin_addr);
         let (routes, on_start) = (take(&mut extensions.routes), take(&mut extensions.on_start));
@@ -153,7 +156,7 @@ fn fit_connections(config: &mut ServerConfig, open_files: Option<u64>) {
             open_files = files,
             wanted = config.connections_max,
             taken = room,
-            "the limit of open files leaves room for fewer connections; raise it with ulimit -n"
+            "the open file limit reduces the maximum number of connections; raise it with ulimit -n"
         );
         config.connections_max = room;
     }
@@ -163,7 +166,7 @@ fn fit_connections(config: &mut ServerConfig, open_files: Option<u64>) {
 async fn join(mut tasks: JoinSet<()>) {
     while let Some(ended) = tasks.join_next().await {
         if let Err(error) = ended {
-            tracing::error!(%error, "an accepting task failed");
+            tracing::error!(%error, "a task that accepts connections failed");
         }
     }
 }
@@ -182,7 +185,9 @@ fn listen(
         match listen_on(other) {
             Ok((listener, _)) => listeners.push(listener),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                tracing::warn!(addr = %other, "another process listens here, so localhost may lead to it");
+                tracing::warn!(addr = %other,
+                    "another process is listening on this address, so requests to localhost may reach that \
+                     process instead");
             }
             // IPv6 is not available on this machine.
             Err(_) => {}

@@ -134,10 +134,10 @@ fn settings_that_cannot_work_are_refused_with_advice() {
         (Config { hail: vec!["10.0.0.1".into()], ..Config::default() }, "host:port"),
         (Config { hail: vec!["1=db1.example".into()], ..Config::default() }, "host:port"),
         (Config { find: Some(Find::Lan), ..Config::default() }, "needs a secret_file"),
-        (Config { secret_file: Some("/dev/null".into()), ..Config::default() }, "needs at least 16"),
+        (Config { secret_file: Some("/dev/null".into()), ..Config::default() }, "must be at least 16"),
         (Config { secret_file: Some("/no/such".into()), ..Config::default() }, "secret_file (/no/such)"),
         (Config { solo: true, hail_file: Some("a".into()), ..Config::default() }, "hail_file and solo"),
-        (Config { hail: vec!["0xZ=db1:6278".into()], ..Config::default() }, "its ID"),
+        (Config { hail: vec!["0xZ=db1:6278".into()], ..Config::default() }, "invalid host ID"),
         (Config { hail: vec!["0x1=db1".into()], ..Config::default() }, "host:port"),
         (Config { solo: true, hail: vec!["0x1=db1:6278".into()], ..Config::default() }, "remove one of them"),
         (Config { log_segment: Bytes(1 << 10), ..Config::default() }, "try 64MiB"),
@@ -190,7 +190,8 @@ fn the_documented_file_is_the_defaults_and_names_every_setting() {
     let names: Vec<&str> =
         known.split('`').filter(|word| word.contains(|c: char| c.is_ascii_lowercase())).collect();
     assert!(9 < names.len(), "{names:?}");
-    for name in names {
+    // The list also contains the former names of the `advertise_*` settings.
+    for name in names.into_iter().filter(|name| !name.starts_with("share_")) {
         assert!(text.contains(&format!("{name} = ")), "{name} is not in docs/skein.toml");
     }
 }
@@ -226,4 +227,24 @@ fn a_memory_budget_above_the_limit_of_the_container_is_an_error() {
     let check = |text| file(text).unwrap().check(container).map(|_| ());
     assert!(check("memory = '256MiB'").is_ok());
     assert!(message(check("memory = '257MiB'")).contains("exceeds the limit of this container"));
+}
+
+#[test]
+fn the_peer_name_is_validated_and_defaults_to_the_hostname_in_the_ticket() {
+    let name = |text: &str| {
+        let joined = Joined { name: "db1.example".into(), peer_port: 6278, hail: vec![], first_admin: None };
+        file(text).unwrap().join(joined, Path::new("db")).check(MACHINE).unwrap().name
+    };
+    assert_eq!(name("").as_deref(), Some("db1.example"));
+    assert_eq!(name("name = 'db1'").as_deref(), Some("db1"));
+    assert!(message(file("name = '0x2'").unwrap().check(MACHINE)).contains("invalid peer name"));
+}
+
+#[test]
+fn the_former_names_of_the_advertised_addresses_are_accepted() {
+    for port in ["http", "admin", "peer"] {
+        let config = |prefix: &str| file(&format!("{prefix}_{port}_addr = 'db1:1'")).unwrap();
+        assert_eq!(config("share"), config("advertise"));
+        assert_ne!(config("share"), Config::default());
+    }
 }

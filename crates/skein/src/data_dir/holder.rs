@@ -54,9 +54,11 @@ impl Holder {
             Holder::Process(1) => {
                 "stop the server that is already running here, or choose another directory".to_owned()
             }
-            Holder::Process(pid) => format!("stop it (kill {pid}), or choose another directory"),
+            Holder::Process(pid) => format!("stop that process (kill {pid}), or choose another directory"),
             Holder::Elsewhere(_) | Holder::Unknown => {
-                "stop it where it runs, or choose another directory; removing LOCK does not help".to_owned()
+                "stop that process in its own container or on its own machine, or choose another \
+                 directory; removing LOCK does not help"
+                    .to_owned()
             }
         }
     }

@@ -81,16 +81,20 @@ impl Demo {
             None => self.processes.serving().ok_or(NONE_RUNS)?,
         };
         if [state, ProcessState::Killed].contains(&peer.state()) {
-            return Err(format!("peer {} is already {}; r brings it back", peer.host.0, peer.state().name()));
+            return Err(format!(
+                "peer {} is already {}; press r to bring it back",
+                peer.host.0,
+                peer.state().name()
+            ));
         }
         self.processes.signal(peer.host, signal, state);
         let (running, all) = (running(&self.processes).len(), self.processes.list().len());
         let effect = match all - running {
             1 => "The others take over",
-            _ => "Rows that have lost two of their three copies wait, and nothing is lost",
+            _ => "Rows that have lost two of their three replicas are unavailable, but nothing is lost",
         };
         Ok(format!(
-            "peer {} is {}; {running} of {all} run. {effect}; r brings it back",
+            "peer {} is {}; {running} of {all} are running. {effect}; press r to bring it back",
             peer.host.0,
             state.name()
         ))
@@ -106,9 +110,9 @@ impl Demo {
         let down: Vec<HostId> = down.map(|peer| peer.host).collect();
         self.processes.start(&down).await?;
         match down[..] {
-            [] => Err("there is nothing to restart; k kills a peer".to_owned()),
-            [host] => Ok(format!("peer {} is back, and catches up", host.0)),
-            _ => Ok(format!("peers {} are back, and catch up", numbers(&down, ", "))),
+            [] => Err("there is nothing to restart; press k to kill a peer".to_owned()),
+            [host] => Ok(format!("peer {} is back and catching up", host.0)),
+            _ => Ok(format!("peers {} are back and catching up", numbers(&down, ", "))),
         }
     }
 
@@ -116,14 +120,14 @@ impl Demo {
         let _turn = self.turn.lock().await;
         let hosts = self.processes.add(1)?;
         self.processes.start(&hosts).await?;
-        Ok(format!("peer {} has started, and holds no rows yet; s gives it a share", numbers(&hosts, "")))
+        Ok(format!("peer {} has started, and holds no rows yet; press s to rebalance", numbers(&hosts, "")))
     }
 
     async fn spread(&self) -> Result<String, String> {
         let _turn = self.turn.lock().await;
         let hosts = running(&self.processes);
         if hosts.len() < 3 {
-            return Err("three copies of each row need three running peers; press r or a first".to_owned());
+            return Err("three replicas of each row need three running peers; press r or a first".to_owned());
         }
         let mut outcome = apply_atlas(&self.processes).await;
         // A newly started peer takes a moment to join the cell.
@@ -135,14 +139,15 @@ impl Demo {
         }
         outcome?;
         Ok(format!(
-            "the rows spread over peers {} while the load goes on; skein atlas watch shows the progress",
+            "spreading the rows over peers {} while the workload continues; skein atlas watch shows the \
+             progress",
             numbers(&hosts, ", ")
         ))
     }
 }
 
 /// The error message when all peers are down.
-pub(super) const NONE_RUNS: &str = "no peer is running; r restarts them";
+pub(super) const NONE_RUNS: &str = "no peer is running; press r to restart the peers";
 
 fn running(processes: &Processes) -> Vec<HostId> {
     let peers = processes.list().into_iter();
@@ -180,7 +185,7 @@ async fn apply_atlas(processes: &Processes) -> Result<(), String> {
     let admin = processes.serving().ok_or(NONE_RUNS)?.addrs.admin.to_string();
     let hosts = numbers(&running(processes), ",");
     let mut command = this_binary().map_err(|e| e.to_string())?;
-    command.args(["atlas", "apply", "--yes", "--detach", "--admin-url", &admin, "--spread", &hosts]);
+    command.args(["atlas", "apply", "--yes", "--detach", "--url", &admin, "--spread", &hosts]);
     command.args(["--cohorts", COHORTS]).stdin(Stdio::null());
     let output = tokio::task::spawn_blocking(move || command.output()).await.map_err(|e| e.to_string())?;
     match output.map_err(|e| format!("cannot run skein atlas: {e}"))? {

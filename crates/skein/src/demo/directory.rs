@@ -32,11 +32,11 @@ impl DemoDir {
             && let Some(name) = names.next()
         {
             return Err(cannot_start(format!(
-                "{} has other files, such as {}",
+                "{} contains other files, such as {}",
                 path.display(),
                 name.display()
             ))
-            .next("give --keep a new directory, or that of an earlier demo"));
+            .next("set --keep to a new directory, or to the directory of an earlier demo"));
         }
         Ok(DemoDir { path: path.to_owned(), sweeper: Mutex::new(None) })
     }
@@ -50,7 +50,7 @@ impl DemoDir {
             BufReader::new(out).read_until(0, &mut path)?;
         }
         if path.pop() != Some(0) {
-            return Err(io::Error::other(format!("the process for it ended with {}", sweeper.wait()?)));
+            return Err(io::Error::other(format!("the clean-up process exited with {}", sweeper.wait()?)));
         }
         Ok(DemoDir { path: OsString::from_vec(path).into(), sweeper: Mutex::new(Some((sweeper, writer))) })
     }

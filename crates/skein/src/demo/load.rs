@@ -124,7 +124,7 @@ impl Visitors {
                 command = format!("skein get visits {} --at {time}", HUBS[0]);
             }
         }
-        Ok(format!("{text}\nevery read can name a time, and this wrote nothing: {command}"))
+        Ok(format!("{text}\nnothing was written; any read can specify a past timestamp: {command}"))
     }
 }
 

@@ -150,7 +150,7 @@ impl Processes {
         let mut peers = locked(&self.peers);
         let before = peers.len() as u16;
         if u16::from(PEERS_MAX) < before + u16::from(count) {
-            return Err(format!("a demo has at most {PEERS_MAX} peers"));
+            return Err(format!("a demo can have at most {PEERS_MAX} peers"));
         }
         let mut reserved = locked(&self.reserved);
         let mut free = |usual: u16| -> Result<SocketAddr, String> {
@@ -245,7 +245,7 @@ impl Processes {
                     peer.pid = None;
                     let log = self.file(peer.host, "log");
                     news.push(format!(
-                        "peer {} has ended; see {}. r restarts it",
+                        "peer {} has exited; see {}. Press r to restart it",
                         peer.host.0,
                         log.display()
                     ));

@@ -70,7 +70,7 @@ async fn own_answer(demo: Arc<Demo>, request: Request<()>) -> OwnResponse {
         return problem(StatusCode::MISDIRECTED_REQUEST, "unknown-host", detail);
     }
     if !is_from_this_site(request.headers()) {
-        let detail = "A page of another site sent this request. Nothing changed.";
+        let detail = "Cross-origin requests are not allowed. Nothing changed.";
         return problem(StatusCode::FORBIDDEN, "cross-site", detail);
     }
     let json =
@@ -137,7 +137,7 @@ async fn forward(demo: &Demo, request: Request<Incoming>) -> Response<Either<Ful
                 }
                 Err(_) if head.method.is_safe() => {}
                 Err(_) => {
-                    let detail = "The peer went down before it answered. The change may have happened.";
+                    let detail = "The peer went down before it responded. The change may have been applied.";
                     return refuse(StatusCode::GATEWAY_TIMEOUT, "outcome-unknown", detail);
                 }
             }

@@ -21,12 +21,12 @@ use std::time::{Duration, UNIX_EPOCH};
 pub struct DriveRecoverArgs {
     /// Any working drive of the server
     drive: PathBuf,
-    /// The new data directory, or the present one if only its file "drives" is lost
+    /// The new data directory, or the existing directory if only its "drives" file is lost
     dir: PathBuf,
-    /// Give up this drive, because it has died, too
+    /// Recover without this drive, if it has also failed
     #[arg(long, value_name = "PATH")]
     without: Vec<PathBuf>,
-    /// Continue although rows, or changes of the catalog, are lost
+    /// Continue even if rows or catalog changes will be lost
     #[arg(long)]
     yes: bool,
 }
@@ -35,7 +35,7 @@ pub struct DriveRecoverArgs {
 fn locked_files(path: &Path) -> io::Result<Arc<dyn Disk>> {
     let held = HeldDir::open(path)?;
     match held.try_lock() {
-        Err(TryLockError::WouldBlock) => Err(io::Error::other("it is in use; stop the server first")),
+        Err(TryLockError::WouldBlock) => Err(io::Error::other("the drive is in use; stop the server first")),
         _ => Ok(Arc::new(RealDisk::of(Arc::new(held)))),
     }
 }
@@ -48,22 +48,24 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     let unusable = |error: DataDirError| init::trouble(what(), &dir, &error);
     let without: Vec<PathBuf> = args.without.iter().map(|path| absolute(path)).collect();
     let found = DirectoryRecovery::find(&absolute(&args.drive), &without, locked_files).map_err(|why| {
-        refused(why).next("nothing changed; repeat the command when all drives can be used")
+        refused(why).next("nothing changed; run the command again when all drives are available")
     })?;
     let (host, cell, store) = found.ids();
     if let Some(old) = found.last_directory().filter(|old| !is_same(old, &dir) && holds_store(old, store)) {
-        return Err(refused(format!("the data directory {} still exists", old.display()))
-            .next("move it with mv; if its disk is dying and that fails, unmount the disk first"));
+        return Err(refused(format!("the data directory {} still exists", old.display())).next(
+            "move the directory with mv; if that is impossible because the disk is failing, unmount \
+                the disk first",
+        ));
     }
     let existing = dir.ancestors().find_map(|it| it.canonicalize().ok()).unwrap_or_default();
     if let Some(drive) = existing.ancestors().find(|it| it.join(LABEL_FILE).exists()) {
-        return Err(refused(format!("it is part of the drive {}", drive.display()))
-            .next("choose a directory beside the drives, not in one"));
+        return Err(refused(format!("the new directory is inside the drive {}", drive.display()))
+            .next("choose a directory outside the drives"));
     }
     let exists = holds_store(&dir, store);
     if exists && table_in(&dir).is_some_and(|table| !table.additional().is_empty()) {
-        return Err(refused("it needs no recovery, or was recovered already".to_owned())
-            .next("start the server; if that fails, skein doctor says why"));
+        return Err(refused("the directory needs no recovery, or has already been recovered".to_owned())
+            .next("start the server; if that fails, run skein doctor to find the cause"));
     }
     let kept = if exists { RealDrives::store_dirs(&dir).unwrap_or_default() } else { Vec::new() };
     let lost = found.lost(&kept.into_iter().map(|(group, _)| group).collect::<Vec<_>>());
@@ -73,8 +75,8 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
         losses.push("the directory is older than its drives, and may lack rows and users".to_owned());
     }
     if !losses.is_empty() && !args.yes {
-        return Err(refused(losses.join("; ")).next(
-            "nothing changed; bring the disk back or restore a backup, or add --yes to accept the loss",
+        return Err(CliError::new(Exit::Usage, what()).because(losses.join("; ")).next(
+            "nothing changed; reattach the disk or restore a backup, or add --yes to accept the loss",
         ));
     }
 
@@ -89,22 +91,23 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     if exists {
         found.write_table(&directory, &dir).map_err(|why| failed().because(why))?;
     } else {
-        found.write(&directory, &dir).map_err(|why| failed().because(why).next("repeat the command"))?;
+        found.write(&directory, &dir).map_err(|why| failed().because(why).next("run the command again"))?;
         data_dir::finish_restore(&dir).map_err(unusable)?;
     }
     output::out(format_args!("recovered {} for host {host} of cell {cell}", dir.display()));
     losses.into_iter().for_each(output::out);
     for (name, _) in lost.iter().filter(|(_, is_elsewhere)| *is_elsewhere) {
-        output::out(format_args!("other peers will refill {name}"));
+        output::out(format_args!("{name} will be rebuilt from other peers"));
     }
     if let Some((time, has_users)) = catalog {
         let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(time));
         let open = if has_users { "" } else { "; it has no users" };
-        output::out(format_args!("the catalog is as of {time}{open}; repeat any later changes"));
+        output::out(format_args!("the catalog was restored as of {time}{open}; reapply any later changes"));
     }
     if !exists {
         output::out(
-            "put its skein.toml back, and start the server there; in a cell with tickets, add --join",
+            "restore skein.toml to the new directory, and start the server there; if the cell uses \
+             tickets, add --join",
         );
     }
     Ok(Exit::Done)

@@ -22,6 +22,7 @@ mod reshard;
 mod restores;
 mod revocation;
 mod s3;
+mod scripting;
 mod tables;
 mod tickets;
 mod tls;

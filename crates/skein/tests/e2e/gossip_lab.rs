@@ -51,7 +51,7 @@ fn try_on(
     let head = wire::head(method, path, headers, body);
     // The server may reject the request before it has received all of it.
     let _ = connection.send(&head).and_then(|()| connection.send(body));
-    connection.reply_to(method).unwrap_or_else(|| panic!("no answer to {method} {path}"))
+    connection.reply_to(method).unwrap_or_else(|| panic!("no response to {method} {path}"))
 }
 
 fn ask(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Reply {
@@ -105,8 +105,8 @@ fn bad_requests_are_told_what_is_wrong_with_them() {
     assert!(refused(&question("t3600000.t1"), 422, "too-much").contains("hour"));
     assert!(refused(&lab.post("{"), 400, "bad-request").contains("the request body is invalid"));
     assert!(refused(&lab.post("{\"seed\":-1,\"actions\":\"\"}"), 400, "bad-request").contains("-1"));
-    let nobody = lab.post(&json!({"seed": 1, "actions": "a2", "origin": "q"}).to_string());
-    assert!(refused(&nobody, 400, "bad-request").contains("\"q\""));
+    let unknown_origin = lab.post(&json!({"seed": 1, "actions": "a2", "origin": "q"}).to_string());
+    assert!(refused(&unknown_origin, 400, "bad-request").contains("\"q\""));
     refused(&lab.post(&" ".repeat(200_000)), 413, "too-large");
     refused(&ask(&lab.addr, "POST", "/api/state", &[("content-type", "text/plain")], b"{}"), 415, "not-json");
     refused(&lab.get("/nothing"), 404, "not-found");
@@ -181,5 +181,5 @@ fn the_page_works_in_a_real_browser() {
         .unwrap();
     let output = said(&driven);
     assert!(driven.status.success(), "{output}");
-    assert!(output.contains("all is well"), "{output}");
+    assert!(output.contains("all checks passed"), "{output}");
 }

@@ -31,11 +31,11 @@ fn good_lines_go_in_and_bad_ones_are_told_by_number() {
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("data"));
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\noops\n{\"id\":\"two\",\"x\": 1.0}\n{\"x\":3}\n");
-    let done = run(&["import", "--table", "0x1", "--key", "id", "--url", &server.url(), text(&input)]);
+    let done = run(&["import", "0x1", "--key", "id", "--url", &server.url(), text(&input)]);
     assert_eq!(done.status.code(), Some(6), "{}", said(&done));
     let output = said(&done);
     assert!(output.contains("imported 2 rows") && output.contains("skipped 2 invalid lines"), "{output}");
-    assert!(output.contains("line 2: ") && output.contains("line 4: it has no member \"id\""), "{output}");
+    assert!(output.contains("line 2: ") && output.contains("line 4: missing field \"id\""), "{output}");
     assert_eq!(rows(&server, "0x1").into_keys().collect::<Vec<_>>(), ["1", "two"]);
     assert_eq!(get(&server.http, "/table/0x1?key=two").body, "{\"id\":\"two\",\"x\": 1.0}");
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 2, "a finished import leaves no notes behind");
@@ -61,7 +61,7 @@ fn a_row_that_only_the_server_refuses_is_a_bad_line_and_its_neighbours_go_in() {
         text(&input),
     ]);
     assert_eq!(done.status.code(), Some(6), "{}", said(&done));
-    assert!(said(&done).contains("line 2: the server refused it: 400"), "{}", said(&done));
+    assert!(said(&done).contains("line 2: the server rejected the row: 400"), "{}", said(&done));
     assert_eq!(rows(&server, "0x1").into_keys().collect::<Vec<_>>(), ["1", "3"]);
     server.stop();
 }
@@ -72,7 +72,7 @@ fn the_last_line_of_a_key_wins_however_many_connections_there_are() {
     let server = Server::solo(&root.path().join("data"));
     let lines: String = (0..400).map(|n| format!("{{\"id\":{},\"n\":{n}}}\n", n % 7)).collect();
     let input = file(root.path(), "in.jsonl", &lines);
-    let done = run(&["import", "--table", "0x1", "--key", "id", "--url", &server.url(), text(&input)]);
+    let done = run(&["import", "0x1", "--key", "id", "--url", &server.url(), text(&input)]);
     assert_eq!(done.status.code(), Some(6), "{}", said(&done));
     assert!(said(&done).contains("393 rows replaced earlier rows"), "{}", said(&done));
     for (key, value) in rows(&server, "0x1") {
@@ -88,8 +88,7 @@ fn csv_goes_in_as_objects() {
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("data"));
     let input = file(root.path(), "in.csv", "id,name,n\na,\"x, y\",1\nb,z,02\n");
-    let done =
-        run(&["import", "--table", "0x1", "--key", "id", "--numbers", "--url", &server.url(), text(&input)]);
+    let done = run(&["import", "0x1", "--key", "id", "--numbers", "--url", &server.url(), text(&input)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     assert_eq!(get(&server.http, "/table/0x1?key=a").body, r#"{"id":"a","name":"x, y","n":1}"#);
     assert_eq!(get(&server.http, "/table/0x1?key=b").body, r#"{"id":"b","name":"z","n":"02"}"#);
@@ -102,8 +101,7 @@ fn a_table_that_is_missing_is_said_before_anything_is_sent_and_can_be_created() 
     let server = Server::solo(&root.path().join("data"));
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\n");
     let (url, admin) = (server.url(), server.admin_url());
-    let import =
-        ["import", "--table", "fruit", "--key", "id", "--url", &url, "--admin-url", &admin, text(&input)];
+    let import = ["import", "fruit", "--key", "id", "--url", &url, "--admin-url", &admin, text(&input)];
     let missing = run(&import);
     assert_eq!(missing.status.code(), Some(1));
     assert!(said(&missing).contains("--create-table"), "{}", said(&missing));
@@ -121,7 +119,7 @@ fn an_export_is_the_table_as_it_was_and_comes_back_in() {
     let url = server.url();
     let lines: String = (0..1000).map(|n| format!("{{\"id\":\"k{n:04}\",\"n\":{n}}}\n")).collect();
     let input = file(root.path(), "in.jsonl", &lines);
-    let done = run(&["import", "--table", "0x1", "--key", "id", "--url", &url, text(&input)]);
+    let done = run(&["import", "0x1", "--key", "id", "--url", &url, text(&input)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     // A value with line breaks, and one that is not JSON.
     put(&server.http, "/table/0x1?key=z1", "{\n  \"a\": 1\n}");
@@ -136,11 +134,10 @@ fn an_export_is_the_table_as_it_was_and_comes_back_in() {
     put(&server.http, "/table/0x1?key=k0000", "\"changed\"");
 
     let out = root.path().join("out.jsonl");
-    let exported =
-        run(&["export", "--table", "0x1", "--until", &then.to_string(), "--url", &url, "--out", text(&out)]);
+    let exported = run(&["export", "0x1", "--at", &then.to_string(), "--url", &url, "--out", text(&out)]);
     assert_eq!(exported.status.code(), Some(0), "{}", said(&exported));
     assert!(said(&exported).contains("exported 1002 rows"), "{}", said(&exported));
-    let copied = run(&["import", "--table", "0x2", "--format", "rows", "--url", &url, text(&out)]);
+    let copied = run(&["import", "0x2", "--format", "rows", "--url", &url, text(&out)]);
     assert_eq!(copied.status.code(), Some(0), "{}", said(&copied));
     let (mut now, copy) = (rows(&server, "0x1"), rows(&server, "0x2"));
     now.insert("k0000".into(), serde_json::json!({"id": "k0000", "n": 0}));
@@ -148,7 +145,7 @@ fn an_export_is_the_table_as_it_was_and_comes_back_in() {
     let plain = get(&server.http, "/table/0x2?key=z2");
     assert_eq!((plain.header("content-type").as_deref(), plain.body.as_str()), (Some("text/plain"), "hi\n"));
 
-    let values = run(&["export", "--table", "0x2", "--values-only", "--url", &url]);
+    let values = run(&["export", "0x2", "--values-only", "--url", &url]);
     let values = String::from_utf8(values.stdout).unwrap();
     assert_eq!(values.lines().count(), 1002);
     assert!(values.starts_with("{\"id\":\"k0000\",\"n\":0}\n"), "{}", &values[..100]);
@@ -169,7 +166,7 @@ fn an_export_writes_into_a_pipe_and_through_a_link_and_replaces_neither() {
         move || std::fs::read_to_string(pipe).unwrap()
     });
     let url = server.url();
-    let done = run(&["export", "--table", "0x1", "--url", &url, "--out", text(&pipe)]);
+    let done = run(&["export", "0x1", "--url", &url, "--out", text(&pipe)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     assert!(std::fs::metadata(&pipe).unwrap().file_type().is_fifo());
     let piped = reader.join().unwrap();
@@ -177,7 +174,7 @@ fn an_export_writes_into_a_pipe_and_through_a_link_and_replaces_neither() {
 
     std::fs::write(&plain, "old").unwrap();
     std::os::unix::fs::symlink(&plain, &link).unwrap();
-    let done = run(&["export", "--table", "0x1", "--url", &url, "--out", text(&link)]);
+    let done = run(&["export", "0x1", "--url", &url, "--out", text(&link)]);
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
     assert_eq!(std::fs::read_to_string(&plain).unwrap(), piped);
@@ -189,7 +186,7 @@ fn an_export_of_nothing_there_leaves_no_file() {
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("data"));
     let out = root.path().join("out.jsonl");
-    let refused = run(&["export", "--table", "fruit", "--url", &server.url(), "--out", text(&out)]);
+    let refused = run(&["export", "fruit", "--url", &server.url(), "--out", text(&out)]);
     assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
     assert!(said(&refused).contains("fruit"), "{}", said(&refused));
     assert!(!out.exists());
@@ -202,10 +199,9 @@ fn a_server_that_is_away_is_named() {
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\n");
     // No process listens on port 1 by default.
     let url = "http://127.0.0.1:1";
-    for args in [
-        &["import", "--table", "0x1", "--key", "id", "--url", url, text(&input)][..],
-        &["export", "--table", "0x1", "--url", url],
-    ] {
+    for args in
+        [&["import", "0x1", "--key", "id", "--url", url, text(&input)][..], &["export", "0x1", "--url", url]]
+    {
         let refused = run(args);
         assert_eq!(refused.status.code(), Some(1));
         let output = said(&refused);
@@ -310,7 +306,7 @@ fn serve_one(stream: &TcpStream, fates: &Mutex<Vec<WriteCertainty>>, log: &Mutex
     }
     let mut body = vec![0; length];
     reader.read_exact(&mut body).unwrap();
-    let answer = if first.starts_with("POST /batch-write") {
+    let response = if first.starts_with("POST /batch-write") {
         let mut log = log.lock().unwrap();
         let fate = {
             let fates = fates.lock().unwrap();
@@ -330,7 +326,7 @@ fn serve_one(stream: &TcpStream, fates: &Mutex<Vec<WriteCertainty>>, log: &Mutex
     } else {
         return (&mut &*stream).write_all(respond(&first, stream).as_bytes()).is_ok();
     };
-    (&mut &*stream).write_all(answer.as_bytes()).is_ok()
+    (&mut &*stream).write_all(response.as_bytes()).is_ok()
 }
 
 /// Builds the response to any other request: the cell topology, a transaction status (always
@@ -500,7 +496,7 @@ fn importing_a_file_a_second_time_on_purpose_writes_it_a_second_time() {
     let server = Server::solo(&root.path().join("data"));
     let input = file(root.path(), "in.jsonl", "{\"id\":1}\n");
     let url = server.url();
-    let import = ["import", "--table", "0x1", "--key", "id", "--url", &url, text(&input)];
+    let import = ["import", "0x1", "--key", "id", "--url", &url, text(&input)];
     assert_eq!(run(&import).status.code(), Some(0));
     put(&server.http, "/table/0x1?key=1", "\"changed\"");
     assert_eq!(run(&import).status.code(), Some(0));
@@ -512,10 +508,8 @@ fn importing_a_file_a_second_time_on_purpose_writes_it_a_second_time() {
 fn standard_input_can_be_imported() {
     let root = tempfile::tempdir().unwrap();
     let server = Server::solo(&root.path().join("data"));
-    let done = run_with_input(
-        &["import", "--table", "0x1", "--key", "id", "--url", &server.url(), "-"],
-        b"{\"id\":1}\n",
-    );
+    let done =
+        run_with_input(&["import", "0x1", "--key", "id", "--url", &server.url(), "-"], b"{\"id\":1}\n");
     assert_eq!(done.status.code(), Some(0), "{}", said(&done));
     assert_eq!(get(&server.http, "/table/0x1?key=1").status, 200);
     server.stop();
@@ -561,8 +555,7 @@ fn an_import_outlives_a_server_that_is_killed_and_started_again() {
     let (url, addr) = (server.url(), server.http.clone());
     let lines: String = (0..2000).map(|n| format!("{{\"id\":{n},\"n\":{}}}\n", n * 7)).collect();
     let input = file(root.path(), "in.jsonl", &lines);
-    let import =
-        ["import", "--table", "0x1", "--key", "id", "--batch", "10", "--parallel", "4", "--url", &url];
+    let import = ["import", "0x1", "--key", "id", "--batch", "10", "--parallel", "4", "--url", &url];
     let child = crate::support::skein()
         .args(import)
         .arg(&input)

@@ -11,6 +11,7 @@ mod hostile;
 mod import;
 mod model;
 mod readme_tour;
+mod server_url;
 mod support;
 mod tidy;
 mod torture;

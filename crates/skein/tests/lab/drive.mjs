@@ -246,7 +246,7 @@ try {
     await picture(phone, "narrow");
     await phone.context().close();
   });
-  console.log("all is well");
+  console.log("all checks passed");
 } catch (error) {
   console.log(`NOT OK: ${error.message}`);
   console.log(error.stack);

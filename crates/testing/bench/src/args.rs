@@ -12,12 +12,12 @@ use std::time::Duration;
 #[derive(Clone, Debug, clap::Args)]
 pub struct BenchArgs {
     /// URL of a peer, or several, separated by commas. In a cell of several peers, requests go
-    /// through the Rust client, which finds the leader of each row. A single server gets them
-    /// directly
+    /// through the Rust client, which finds the leader of each row. With a single server,
+    /// requests are sent directly
     #[arg(long = "url", env = "SKEIN_URL", default_value = "http://127.0.0.1:7070", value_delimiter = ',')]
     pub urls: Vec<String>,
 
-    /// Send requests only to the servers at --url, whichever peer leads a row. The clients are
+    /// Send requests only to the servers at --url, without routing to leaders. The clients are
     /// distributed evenly over these servers
     #[arg(long)]
     pub direct: bool,
@@ -68,7 +68,7 @@ pub struct LoadArgs {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     pub ops: Option<u64>,
 
-    /// Time to send requests before the measurement starts
+    /// Duration of the warm-up, during which requests are sent but not measured
     #[arg(long, default_value = "2s", value_parser = skein_model::duration::parse)]
     pub warmup: Duration,
 
@@ -79,7 +79,7 @@ pub struct LoadArgs {
 
     /// After each run, repeat it at these percentages of the rate that it reached, on a fixed
     /// schedule. This shows latencies at a load that the server can sustain. Does not apply to
-    /// limits and scans
+    /// scans or machine baselines
     #[arg(long, value_delimiter = ',', conflicts_with = "rate", value_parser = clap::value_parser!(u64).range(1..=100))]
     pub load_percent: Vec<u64>,
 
@@ -105,7 +105,7 @@ pub struct LoadArgs {
 }
 
 impl LoadArgs {
-    /// Rejects contradictory options, with advice.
+    /// Rejects contradictory options, with an error that suggests a fix.
     pub fn check(&self) -> Result<(), BenchError> {
         let wrong = |text: String| Err(BenchError::Options(text));
         if self.value_bytes < Values::BYTES_MIN {
@@ -117,7 +117,7 @@ impl LoadArgs {
         }
         if self.value_bytes > skein_model::limits::VALUE_BYTES_MAX {
             return wrong(format!(
-                "--value-bytes {} is larger than a value can be; use at most {}",
+                "--value-bytes {} exceeds the maximum value size; use at most {}",
                 self.value_bytes,
                 skein_model::limits::VALUE_BYTES_MAX
             ));
@@ -131,7 +131,7 @@ impl LoadArgs {
         Ok(())
     }
 
-    /// Whether all workloads are limits of the machine, which need no database.
+    /// Whether all workloads are machine baselines, which need no database.
     pub(crate) fn only_limits(&self) -> bool {
         self.workloads.iter().all(|workload| workload.is_limit())
     }

@@ -253,9 +253,9 @@ impl<C: Client> Worker<C> {
     /// Performs the next operation. Returns its outcome and the time at which it ended.
     async fn step(&mut self) -> (Instant, Outcome) {
         let op = self.ops.next_op();
-        let answer =
+        let response =
             tokio::time::timeout(self.shared.plan.timeout, self.client.perform(op, &mut self.values));
-        let outcome = answer.await.unwrap_or(Err(Failure::Named("timed out")));
+        let outcome = response.await.unwrap_or(Err(Failure::Named("timed out")));
         (Instant::now(), outcome)
     }
 

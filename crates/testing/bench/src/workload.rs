@@ -2,7 +2,7 @@
 
 use crate::rng::Rng;
 
-/// A named mix of operations, or a limit of the machine for comparison.
+/// A named mix of operations, or a baseline that measures the machine itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub enum Workload {
     /// Write one random row
@@ -21,11 +21,11 @@ pub enum Workload {
     Range,
     /// Read the whole table as JSON Lines
     Scan,
-    /// Limit: append a value to a preallocated file and `fdatasync` it, one at a time
+    /// Baseline: append a value to a preallocated file and `fdatasync` it, one at a time
     Fsync,
-    /// Limit: send about 200 bytes to a TCP echo server and back
+    /// Baseline: send about 200 bytes to a TCP echo server and back
     Loopback,
-    /// Limit: the requests of `get` to a bare HTTP server with a fixed response
+    /// Baseline: send the requests of `get` to a bare HTTP server with a fixed response
     Hello,
 }
 
@@ -83,7 +83,7 @@ impl Workload {
         }
     }
 
-    /// The parameters of its row operations. `None` if it has none.
+    /// The parameters of the workload's row operations. `None` if it has none.
     pub fn shape(self) -> Option<Shape> {
         let (reads_percent, write, spread) = match self {
             Self::Put => (0, Write::Put, Spread::Uniform),
@@ -98,7 +98,7 @@ impl Workload {
         Some(Shape { reads_percent, rows_per_read, write, spread })
     }
 
-    /// Whether it measures a limit of the machine and needs no database.
+    /// Whether the workload is a machine baseline and needs no database.
     pub fn is_limit(self) -> bool {
         matches!(self, Self::Fsync | Self::Loopback | Self::Hello)
     }
@@ -153,7 +153,7 @@ pub struct Ops {
 }
 
 impl Ops {
-    /// Creates the operations of client number `client` over rows `0..keys`. A workload of pairs
+    /// Creates the operations of client number `client` over rows `0..keys`. A two-row workload
     /// needs at least 2 rows.
     pub fn new(workload: Workload, keys: u64, seed: u64, client: u64) -> Self {
         Ops { shape: workload.shape(), keys: keys.max(1), rng: Rng::new(seed, client) }
@@ -195,7 +195,7 @@ impl Ops {
 }
 
 /// Size of the random text from which values are cut. It is large enough that a compressor finds no
-/// repetition between neighbouring values within a block of a store.
+/// redundancy between neighbouring values within a block of a store.
 const POOL_BYTES: usize = 64 << 10;
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 

@@ -1,4 +1,4 @@
-//! A complete call of the load generator, as the binary makes it.
+//! End-to-end tests that call the load generator in the same way as the binary.
 
 use clap::Parser;
 use skein_bench::limits::hello::HelloServer;

@@ -197,7 +197,7 @@ pub struct CallId(usize);
 impl History {
     /// Records the start of a call. Until [`History::end`], its outcome counts as unknown.
     pub fn begin(&mut self, client: u64, invoked: Moment, asked: Asked) -> CallId {
-        let answer = Answer::Unknown("no answer came".into());
+        let answer = Answer::Unknown("no response arrived".into());
         self.calls.push(Call { client, invoked, answered: Moment::MAX, asked, answer });
         CallId(self.calls.len() - 1)
     }

@@ -42,7 +42,7 @@ fn known(history: &History) -> Result<BTreeMap<&TxId, Known<'_>>, Violation> {
             },
             Answer::Collision | Answer::Stale(_) | Answer::Aborted => known.refused = Some(&call.answer),
             Answer::Nothing(_) | Answer::Unknown(_) => {}
-            other => return Err(Violation(format!("transaction {id} was answered {other:?}"))),
+            other => return Err(Violation(format!("transaction {id} received the response {other:?}"))),
         }
         if let (Some(time), Some(refused)) = (known.committed, known.refused) {
             return Err(Violation(format!(
@@ -89,7 +89,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     }
     if let Some(id) = open.first() {
         return Err(Violation(format!(
-            "nobody knows what became of {} transactions, {id} among them: even afterwards nobody could tell",
+            "the outcomes of {} transactions, including {id}, are still unknown after the run",
             open.len()
         )));
     }
@@ -105,7 +105,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                 let writer = value.and_then(|value| writers.get(value));
                 let known = writer.map(|id| (id, known[*id].committed, known[*id].refused));
                 return Err(Violation(format!(
-                    "row {row:?} has {value:?} at {time}, which nobody was told of; its writer, and what it was told: {known:?}"
+                    "row {row:?} has {value:?} at {time}, which was never acknowledged; writer and outcome: {known:?}"
                 )));
             }
         }

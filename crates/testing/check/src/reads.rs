@@ -52,7 +52,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
             }
             (_, Answer::Nothing(_) | Answer::Unknown(_))
             | (Asked::Write { .. } | Asked::Status { .. }, _) => {}
-            _ => return Err(Violation(format!("the answer does not fit the question: {call:?}"))),
+            _ => return Err(Violation(format!("the response does not match the request: {call:?}"))),
         }
     }
     Ok(())

@@ -39,7 +39,7 @@ impl std::fmt::Display for Deed<'_> {
         }
         match self.answered {
             Moment::MAX => write!(f, " ({}..)", self.invoked),
-            answered => write!(f, " ({}..{answered})", self.invoked),
+            end => write!(f, " ({}..{end})", self.invoked),
         }
     }
 }

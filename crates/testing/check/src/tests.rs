@@ -29,20 +29,20 @@ struct Story {
 }
 
 impl Story {
-    fn call(&mut self, asked: Asked, answer: Answer) -> &mut Story {
+    fn call(&mut self, asked: Asked, response: Answer) -> &mut Story {
         self.now += 10;
         let call = self.history.begin(1, self.now, asked);
-        self.history.end(call, self.now + 5, answer);
+        self.history.end(call, self.now + 5, response);
         self
     }
 
-    fn change(&mut self, n: u64, key: &str, change: Change, answer: Answer) -> &mut Story {
+    fn change(&mut self, n: u64, key: &str, change: Change, response: Answer) -> &mut Story {
         let changes = BTreeMap::from([(row(key), change)]);
-        self.call(Asked::Write { id: id(n), demand: Demand::None, changes }, answer)
+        self.call(Asked::Write { id: id(n), demand: Demand::None, changes }, response)
     }
 
-    fn put(&mut self, n: u64, key: &str, answer: Answer) -> &mut Story {
-        self.change(n, key, Change::Put(bytes(&n.to_string())), answer)
+    fn put(&mut self, n: u64, key: &str, response: Answer) -> &mut Story {
+        self.change(n, key, Change::Put(bytes(&n.to_string())), response)
     }
 
     fn written(&mut self, n: u64, key: &str, time: u64) -> &mut Story {
@@ -63,31 +63,31 @@ impl Story {
         time: u64,
         value: Option<u64>,
     ) -> &mut Story {
-        let answer = Answer::Found {
+        let response = Answer::Found {
             read_time: TxClock(read_time),
             time: TxClock(time),
             value: value.map(|n| bytes(&n.to_string())),
         };
         let at = at.map_or(When::Present, |time| When::At(TxClock(time)));
-        self.call(Asked::Read { row: row(key), at }, answer)
+        self.call(Asked::Read { row: row(key), at }, response)
     }
 
     /// A read that may miss writes acknowledged less than `age` ago.
     fn read_within(&mut self, age: Moment, read_time: u64, time: u64, value: Option<u64>) -> &mut Story {
         let (read_time, time) = (TxClock(read_time), TxClock(time));
-        let answer = Answer::Found { read_time, time, value: value.map(|n| bytes(&n.to_string())) };
-        self.call(Asked::Read { row: row("a"), at: When::Within(age) }, answer)
+        let response = Answer::Found { read_time, time, value: value.map(|n| bytes(&n.to_string())) };
+        self.call(Asked::Read { row: row("a"), at: When::Within(age) }, response)
     }
 
     fn scan(&mut self, until: u64, complete: bool, rows: &[(&str, u64, u64)]) -> &mut Story {
         let rows =
             rows.iter().map(|(key, time, n)| (bytes(key), TxClock(*time), bytes(&n.to_string()))).collect();
-        let answer = Answer::Scanned { until: TxClock(until), rows, complete };
-        self.call(Asked::Scan { table: TABLE, slice: Slice::ALL, at: When::Present }, answer)
+        let response = Answer::Scanned { until: TxClock(until), rows, complete };
+        self.call(Asked::Scan { table: TABLE, slice: Slice::ALL, at: When::Present }, response)
     }
 
-    fn status(&mut self, n: u64, answer: Answer) -> &mut Story {
-        self.call(Asked::Status { id: id(n) }, answer)
+    fn status(&mut self, n: u64, response: Answer) -> &mut Story {
+        self.call(Asked::Status { id: id(n) }, response)
     }
 
     fn fine(&self) {
@@ -194,20 +194,20 @@ fn an_acknowledged_write_that_is_not_there_is_noticed() {
 
 #[test]
 fn a_write_at_another_time_or_with_another_value_is_noticed() {
-    story().put(1, "a", Answer::Committed(TxClock(10))).holds("a", 11, Some(1)).wrong("nobody was told of");
+    story().put(1, "a", Answer::Committed(TxClock(10))).holds("a", 11, Some(1)).wrong("never acknowledged");
     story().put(1, "a", Answer::Committed(TxClock(10))).holds("a", 10, Some(2)).wrong("wrote");
 }
 
 #[test]
 fn a_refused_write_that_is_there_is_noticed() {
-    for answer in [Answer::Aborted, Answer::Collision, Answer::Stale(TxClock(5))] {
-        story().put(1, "a", answer).holds("a", 10, Some(1)).wrong("nobody was told of");
+    for response in [Answer::Aborted, Answer::Collision, Answer::Stale(TxClock(5))] {
+        story().put(1, "a", response).holds("a", 10, Some(1)).wrong("never acknowledged");
     }
 }
 
 #[test]
 fn a_transaction_written_twice_is_noticed() {
-    story().written(1, "a", 10).holds("a", 20, Some(1)).wrong("nobody was told of");
+    story().written(1, "a", 10).holds("a", 20, Some(1)).wrong("never acknowledged");
     story().written(1, "a", 10).written(1, "a", 20).wrong("written at 10 and at 20");
 }
 
@@ -228,7 +228,7 @@ fn contradicting_answers_are_noticed() {
 #[test]
 fn an_unknown_outcome_that_stays_unknown_is_noticed() {
     let mut story = story();
-    story.put(1, "a", unknown()).wrong("nobody knows");
+    story.put(1, "a", unknown()).wrong("still unknown");
     assert_eq!(story.history.unsettled(), [id(1)]);
     story.history.settle(99, |_| Answer::Aborted);
     story.fine();
@@ -291,8 +291,8 @@ fn a_scan_that_is_no_snapshot_is_noticed() {
 
 #[test]
 fn a_version_from_nowhere_is_noticed() {
-    story().holds("a", 10, Some(1)).wrong("nobody was told of");
-    story().written(1, "a", 10).holds("a", 12, None).wrong("nobody was told of");
+    story().holds("a", 10, Some(1)).wrong("never acknowledged");
+    story().written(1, "a", 10).holds("a", 12, None).wrong("never acknowledged");
     let mut truth = Truth::default();
     truth.add(row("a"), TxClock(1), None).unwrap();
     truth.add(row("a"), TxClock(1), None).unwrap_err();
@@ -307,8 +307,8 @@ fn a_scan_that_shows_a_write_without_one_that_had_ended_before_it_is_noticed() {
         let scan = story.history.begin(2, 1, asked);
         story.written(1, "a", 20).written(2, "b", 10);
         let rows = rows.into_iter().map(|(key, time, n)| (bytes(key), TxClock(time), bytes(&n.to_string())));
-        let answer = Answer::Scanned { until: TxClock(until), rows: rows.collect(), complete: true };
-        story.history.end(scan, story.now + 10, answer);
+        let response = Answer::Scanned { until: TxClock(until), rows: rows.collect(), complete: true };
+        story.history.end(scan, story.now + 10, response);
         story
     };
     base(9, vec![]).fine();

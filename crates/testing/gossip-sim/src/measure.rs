@@ -100,18 +100,18 @@ measures! {
     /// Seconds until the isolated peer had all node attributes of the other peers.
     CatchUp, "catch_up", "caught up after", "s";
     /// The fraction of query results that were exactly correct.
-    QueryExact, "query_exact", "answers exactly right", "";
+    QueryExact, "query_exact", "exact query results", "";
     /// The time from query to result divided by the bound, for the worst query.
-    QueryOverBound, "query_over_bound", "answer ÷ bound", "×";
+    QueryOverBound, "query_over_bound", "query latency ÷ bound", "×";
     /// Messages per peer for the worst query.
     QueryMessages, "query_messages", "messages per peer and question", "";
     /// The fraction of survivors counted when peers die during a query.
     QueryCounted, "query_counted", "survivors counted", "";
     /// The number of results that count more peers than exist, or report the wrong sum for the
     /// peers counted.
-    QueryFalse, "query_false", "answers that say what is not so", "";
+    QueryFalse, "query_false", "incorrect query results", "";
     /// Events processed per second on one core.
     EventsPerSecond, "events_per_second", "simulated events per second", "";
     /// The peak memory use of the process.
-    ProcessMegabytes, "process_megabytes", "memory of the simulation at its most", "MB";
+    ProcessMegabytes, "process_megabytes", "peak memory of the simulation", "MB";
 }

@@ -124,7 +124,7 @@ impl System for CellWithApp {
     const RENUMBERS: bool = true;
     const COHORTS_MAX: usize = 16;
     const ENOUGH: &[(&str, u64)] =
-        &[("calls answered", 20), ("events acknowledged", 10), ("commits", 10), ("ticks run", 2)];
+        &[("calls completed", 20), ("events acknowledged", 10), ("commits", 10), ("ticks run", 2)];
 
     async fn open(&self, place: Place) -> Result<Rc<WholePeer>, NoStart> {
         Whole.open(place).await

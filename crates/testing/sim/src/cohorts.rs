@@ -264,7 +264,9 @@ impl CohortResponse {
             CohortResponse::Nothing(why) => return Err(Trouble::Nothing(why)),
             CohortResponse::Unknown(why) => return Err(Trouble::Unknown(why)),
             CohortResponse::Broken(why) => return Err(Trouble::Broken(why)),
-            other => return Err(Trouble::Broken(format!("the answer does not fit the question: {other:?}"))),
+            other => {
+                return Err(Trouble::Broken(format!("the response does not match the request: {other:?}")));
+            }
         })
     }
 }

@@ -28,7 +28,7 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
     // An atlas submitted during the chaos phase may take effect only now, and could end up as the
     // final atlas.
     while 0 < shared.under_way.get() {
-        waiting("the orders that are under way".into());
+        waiting("the commands in progress".into());
         sleep(Duration::from_millis(100)).await;
     }
     let mut put_again = Instant::now();

@@ -184,7 +184,7 @@ impl<S: System> Nemesis<S> {
         let ended: Vec<usize> = std::mem::take(&mut *self.shared.ended.borrow_mut()).into_iter().collect();
         for index in ended {
             if !self.down.contains(&index) {
-                self.shared.count("processes that ended by themselves");
+                self.shared.count("processes that exited on their own");
                 self.stop(sim, index, false);
                 self.later(1000, Cure::Start(index));
             }

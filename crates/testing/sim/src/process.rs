@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// If simulated time stands still for this long, the run hangs.
+/// If simulated time does not advance for this long, the run is considered hung.
 const STUCK: Duration = Duration::from_secs(60);
 /// Precedes the report, on the last line that the process prints.
 const CAME_TO: &str = "=> ";
@@ -27,11 +27,11 @@ pub enum What {
     Cell,
     /// Replicated cohorts only, with a catalog that never fails.
     Cohorts,
-    /// Two or three cells in a group.
+    /// Two or three cells in a replication group.
     Groups,
-    /// A short story of a group: a region is destroyed right after a write has got its second copy.
+    /// A scripted scenario: a region is destroyed just after a write has reached a second cell.
     Loss,
-    /// The other short stories of a group, in turn.
+    /// The other scripted scenarios for replication groups, in turn.
     Drills,
     /// A group under a random sequence of failovers, restores, rollbacks and other procedures.
     Procedures,
@@ -74,7 +74,7 @@ impl What {
 /// What to print during a run.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Print {
-    /// The events, in words.
+    /// A description of each event.
     pub trace: bool,
     /// All bytes that the network delivers.
     pub bytes: bool,
@@ -83,7 +83,7 @@ pub struct Print {
 /// The result of a run.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// Why it failed, if it did.
+    /// The reason for the failure, if the run failed.
     pub why: Option<String>,
     /// How often each event happened.
     pub tally: BTreeMap<String, u64>,
@@ -91,7 +91,7 @@ pub struct Report {
     pub trace: u64,
     /// The simulated time in ms.
     pub simulated_millis: u64,
-    /// The processor time of the run.
+    /// The CPU time of the run.
     pub worked: Duration,
 }
 
@@ -187,7 +187,7 @@ fn here(what: What, seed: u64, print: Print, moved: Arc<AtomicU64>) -> Report {
     Report { why, tally, trace, simulated_millis, worked: worked().unwrap_or_else(|| begun.elapsed()) }
 }
 
-/// The processor time of this thread, which does not depend on the load of the machine. `None` if
+/// The CPU time of this thread, which does not depend on the load of the machine. `None` if
 /// the system does not report it.
 fn worked() -> Option<Duration> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;

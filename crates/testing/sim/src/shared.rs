@@ -233,9 +233,9 @@ impl Shared {
     }
 
     /// Records the response to a client's call.
-    pub fn end(&self, client: u64, call: CallId, answer: Answer) {
-        self.trace.say(|| format!("client {client:x}: -> {}", brief(&answer)));
-        self.history.borrow_mut().end(call, self.answered(), answer);
+    pub fn end(&self, client: u64, call: CallId, response: Answer) {
+        self.trace.say(|| format!("client {client:x}: -> {}", brief(&response)));
+        self.history.borrow_mut().end(call, self.answered(), response);
     }
 
     /// Records a timestamp at which other clients may read. Timestamp zero is ignored: a cohort
@@ -267,8 +267,8 @@ pub fn hosts_of(machines: &BTreeSet<usize>) -> BTreeSet<HostId> {
 }
 
 /// A one-line summary of a response.
-fn brief(answer: &Answer) -> String {
-    match answer {
+fn brief(response: &Answer) -> String {
+    match response {
         Answer::Scanned { until, rows, complete } => {
             format!("{} rows at {until}, complete: {complete}", rows.len())
         }

@@ -156,7 +156,7 @@ pub trait Peer: 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<Box<dyn Changes>, Trouble>> {
         let _ = (table, since, deadline);
-        std::future::ready(Err(Trouble::Nothing("nobody is told what is written".into())))
+        std::future::ready(Err(Trouble::Nothing("this system does not support watches".into())))
     }
 
     /// Builds the transaction for a table lifecycle event, if the event is currently possible.

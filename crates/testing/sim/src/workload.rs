@@ -169,17 +169,17 @@ impl<P: Peer> Client<P> {
         &self,
         call: skein_check::history::CallId,
         what: &'static str,
-        answer: Result<Answer, Trouble>,
+        response: Result<Answer, Trouble>,
     ) -> Option<Answer> {
-        let answer = match answer {
-            Ok(answer) => {
+        let response = match response {
+            Ok(response) => {
                 self.shared.count(what);
-                answer
+                response
             }
             Err(trouble) => self.trouble(trouble),
         };
-        self.shared.end(self.number, call, answer.clone());
-        Some(answer)
+        self.shared.end(self.number, call, response.clone());
+        Some(response)
     }
 
     fn trouble(&self, trouble: Trouble) -> Answer {
@@ -218,13 +218,13 @@ impl<P: Peer> Client<P> {
     async fn read_row(&mut self, row: Row, at: When) -> Option<(TxClock, Option<Bytes>)> {
         let call = self.shared.begin(self.number, Asked::Read { row: row.clone(), at });
         let deadline = self.deadline();
-        let answer = self.peer.read(&row, at, deadline).await;
+        let response = self.peer.read(&row, at, deadline).await;
         let what = match at {
             When::Present => "reads",
             When::At(_) => "reads back in time",
             When::Within(_) => "reads of lately",
         };
-        let Some(Answer::Found { read_time, time, value }) = self.note(call, what, answer) else {
+        let Some(Answer::Found { read_time, time, value }) = self.note(call, what, response) else {
             return None;
         };
         self.known.insert(row, time);
@@ -379,15 +379,15 @@ impl<P: Peer> Client<P> {
         let at = When::At(time.prev());
         let call = self.shared.begin(self.number, Asked::Read { row: row.clone(), at });
         let deadline = self.deadline();
-        let answer = self.peer.read(&row, at, deadline).await;
-        if let Err(Trouble::Gone(why)) = &answer
+        let response = self.peer.read(&row, at, deadline).await;
+        if let Err(Trouble::Gone(why)) = &response
             && began.elapsed() < RETAINED
         {
             let what =
                 format!("history that is not {RETAINED:?} old is gone, before {time} of {row:?}: {why}");
             self.shared.break_with(what);
         }
-        self.note(call, "looks back at what was replaced", answer);
+        self.note(call, "looks back at what was replaced", response);
     }
 
     async fn send(
@@ -405,8 +405,8 @@ impl<P: Peer> Client<P> {
         let call = self.shared.begin(self.number, asked.clone());
         let deadline = self.deadline();
         let copies = copies.into_iter().map(|(copy, deadline)| self.send_copy(copy, &tx, &asked, deadline));
-        let (answer, _) = join(self.peer.write(tx.clone(), deadline), join_all(copies)).await;
-        match self.note(call, what, answer) {
+        let (response, _) = join(self.peer.write(tx.clone(), deadline), join_all(copies)).await;
+        match self.note(call, what, response) {
             Some(Answer::Committed(time)) => {
                 self.shared.count("commits");
                 if tx.id_from_client {
@@ -430,14 +430,14 @@ impl<P: Peer> Client<P> {
     async fn send_copy(&self, copy: u64, tx: &Transaction, asked: &Asked, deadline: Instant) {
         let caller = self.number | copy << 48;
         let call = self.shared.begin(caller, asked.clone());
-        let answer = match self.peer.write(tx.clone(), deadline).await {
-            Ok(answer) => {
+        let response = match self.peer.write(tx.clone(), deadline).await {
+            Ok(response) => {
                 self.shared.count("copies sent beside others");
-                answer
+                response
             }
             Err(trouble) => self.trouble(trouble),
         };
-        self.shared.end(caller, call, answer);
+        self.shared.end(caller, call, response);
     }
 
     /// Retries any client's transaction, perhaps one that succeeded.
@@ -467,8 +467,8 @@ impl<P: Peer> Client<P> {
         let Some(Sent { tx, .. }) = self.somebodys() else { return };
         let call = self.shared.begin(self.number, Asked::Status { id: tx.id.clone() });
         let deadline = self.deadline();
-        let answer = self.peer.status(tx.id, deadline).await;
-        self.note(call, "questions after a transaction", answer);
+        let response = self.peer.status(tx.id, deadline).await;
+        self.note(call, "questions after a transaction", response);
     }
 
     /// Scans the next requested slice. If there is none, requests all slices of a scan at one
@@ -492,8 +492,8 @@ impl<P: Peer> Client<P> {
         let mut scan = match self.peer.scan(TABLE, slice, at, false, deadline).await {
             Ok(scan) => scan,
             Err(trouble) => {
-                let answer = self.trouble(trouble);
-                return self.shared.end(self.number, call, answer);
+                let response = self.trouble(trouble);
+                return self.shared.end(self.number, call, response);
             }
         };
         let until = scan.until();
@@ -538,8 +538,8 @@ impl<P: Peer> Client<P> {
                     &key,
                     linear::RowCall { invoked, answered: u64::MAX, action: lost.clone() },
                 );
-                let answer = self.peer.put_key(&key, expected, value, deadline).await;
-                let (answered, action) = match answer {
+                let response = self.peer.put_key(&key, expected, value, deadline).await;
+                let (answered, action) = match response {
                     Ok(KeyAnswer::Written(version)) => {
                         self.shared.count("catalog keys written");
                         self.keys.insert(key.clone(), version);
@@ -653,7 +653,7 @@ pub fn check_keys(keys: &super::shared::KeyCalls) -> Result<(), String> {
         let orphans: Vec<u64> = seen.into_iter().filter(|v| *v != 0 && !writers.contains_key(v)).collect();
         if lost.len() < orphans.len() {
             return Err(format!(
-                "catalog key {key}: versions {orphans:?} were seen, nobody wrote them, and only {} outcomes are unknown",
+                "catalog key {key}: versions {orphans:?} were seen, no client wrote them, and only {} outcomes are unknown",
                 lost.len()
             ));
         }

@@ -53,7 +53,7 @@ fn main() -> ExitCode {
                 .map_err(|error| CliError::new(Exit::Failed, "the benchmark failed").because_of(&error)),
             Command::GossipLab(args) => runtime.block_on(gossip_lab::run(args)),
         };
-        // Do not wait for a simulation that is still running: its result has no reader.
+        // Do not wait for a simulation that is still running: its result is no longer needed.
         runtime.shutdown_background();
         outcome
     });

@@ -93,8 +93,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
     match is_word && name.len() <= NAME_BYTES_MAX && ![ALL_CELLS, "quorum"].contains(&name) {
         true => Ok(()),
         false => Err(format!(
-            "{name:?} cannot be a name; use up to {NAME_BYTES_MAX} letters, digits and _, a letter first, \
-             and neither \"all\" nor \"quorum\""
+            "invalid name {name:?}: use up to {NAME_BYTES_MAX} letters, digits and underscores, \
+             starting with a letter; \"all\" and \"quorum\" are reserved"
         )),
     }
 }
@@ -109,7 +109,9 @@ impl GeoDocument {
     pub fn checked_at(&self) -> Result<Option<TimeOfDay>, String> {
         let parse = |text: &String| {
             let time = text.strip_prefix("daily ").and_then(|time| time.parse().ok());
-            time.ok_or_else(|| format!("\"check\" is a time in UTC such as \"daily 03:00\", not {text:?}"))
+            time.ok_or_else(|| {
+                format!("\"check\" must be a time in UTC such as \"daily 03:00\", but got {text:?}")
+            })
         };
         self.check.as_ref().map(parse).transpose()
     }
@@ -117,7 +119,9 @@ impl GeoDocument {
     /// The name of a cell in the group.
     pub fn name_of(&self, cell: CellId) -> Result<&str, String> {
         let found = self.cells.iter().find(|(_, member)| member.cell == cell);
-        found.map(|(name, _)| &name[..]).ok_or_else(|| format!("the document does not name the cell {cell}"))
+        found
+            .map(|(name, _)| &name[..])
+            .ok_or_else(|| format!("the group document does not list the cell {cell}"))
     }
 
     /// Checks the document, and returns its ranges in ascending order.
@@ -125,23 +129,28 @@ impl GeoDocument {
         self.check_cells()?;
         self.checked_at()?;
         if let Some(keep) = self.keep.as_deref().filter(|keep| parse_keep(keep).is_none()) {
-            return Err(format!("\"keep\" is a duration such as \"7d\" or \"12h\", not {keep:?}"));
+            return Err(format!("\"keep\" must be a duration such as \"7d\" or \"12h\", but got {keep:?}"));
         }
         if !(1..=RANGES_MAX).contains(&self.tables.len()) {
-            return Err(format!("a group has 1 to {RANGES_MAX} tables or ranges, not {}", self.tables.len()));
+            return Err(format!(
+                "a group must have 1 to {RANGES_MAX} tables or ranges, but has {}",
+                self.tables.len()
+            ));
         }
         let mut shares =
             self.tables.iter().map(|it| self.share(it, schema)).collect::<Result<Vec<_>, _>>()?;
         shares.sort();
         match shares.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
-            Some(pair) => Err(format!("{} and {} have rows in common; name each row once", pair[0], pair[1])),
+            Some(pair) => {
+                Err(format!("{} and {} overlap; each row may belong to only one range", pair[0], pair[1]))
+            }
             None => Ok(shares),
         }
     }
 
     fn check_cells(&self) -> Result<(), String> {
         if !(2..=CELLS_MAX).contains(&self.cells.len()) {
-            return Err(format!("a group has 2 to {CELLS_MAX} cells, not {}", self.cells.len()));
+            return Err(format!("a group must have 2 to {CELLS_MAX} cells, but has {}", self.cells.len()));
         }
         let mut ids = BTreeSet::new();
         for (name, member) in &self.cells {
@@ -150,7 +159,9 @@ impl GeoDocument {
                 return Err(format!("the cell {} has two names; each cell needs its own ID", member.cell));
             }
             if member.at.is_empty() {
-                return Err(format!("\"at\" of {name} is empty; list URLs of its data ports"));
+                return Err(format!(
+                    "the \"at\" field of {name} is empty; list the URLs of that cell's data ports"
+                ));
             }
         }
         Ok(())
@@ -162,19 +173,23 @@ impl GeoDocument {
             format!("this cell has no table {name}; create it with the same ID as in the other cells")
         })?;
         if table.memory.is_some() {
-            return Err(format!("table {name} is kept in memory only, so it has no changes to copy"));
+            return Err(format!(
+                "table {name} is kept in memory only, so it cannot be replicated to other cells"
+            ));
         }
         if table.expire.is_some_and(|ttl| ttl.sliding) {
-            return Err(format!("rows of table {name} expire when idle; {NO_IDLE}"));
+            return Err(format!("table {name} has a sliding TTL; {NO_IDLE}"));
         }
         if writer != ALL_CELLS && !self.cells.contains_key(writer) {
-            return Err(format!("the writer of {name} is {writer:?}; name one of the cells, or \"all\""));
+            return Err(format!(
+                "invalid writer {writer:?} for {name}; specify one of the cells, or \"all\""
+            ));
         }
         let bytes = |text: &String| Bytes::from(text.clone());
         let keys =
             KeyRange { start: key.as_ref().map(bytes).unwrap_or_default(), end: end.as_ref().map(bytes) };
         if !keys.contains(&keys.start) {
-            return Err(format!("{name} {keys} has no keys; \"end\" has to come after \"key\""));
+            return Err(format!("the range {name} {keys} is empty; \"end\" must sort after \"key\""));
         }
         let writer = Some(writer.clone()).filter(|writer| writer != ALL_CELLS);
         Ok(Share { table: table.id, keys, name: name.clone(), writer })
@@ -182,7 +197,7 @@ impl GeoDocument {
 }
 
 /// The reason why rows in a replication group cannot have a sliding TTL.
-pub const NO_IDLE: &str = "a read would renew a row in one cell only, so groups need a fixed lifetime";
+pub const NO_IDLE: &str = "groups require a fixed TTL, because a read would extend the TTL in only one cell";
 
 fn parse_keep(text: &str) -> Option<Duration> {
     let ttl = Ttl::parse(text)?.filter(|it| !it.sliding)?;
@@ -203,7 +218,9 @@ impl Layout {
     pub fn difference(&self, other: &Layout, cell: &str) -> String {
         self.other_id(other, cell).unwrap_or_else(|| {
             let what = if self.cells == other.cells { "tables" } else { "cells" };
-            format!("the document of {cell} names other {what}; apply the same one to all cells")
+            format!(
+                "the group document in {cell} lists different {what}; apply the same document to all cells"
+            )
         })
     }
 

@@ -24,7 +24,7 @@ impl FromStr for MoveLimit {
         let percent = percent.filter(|percent| 0.0 < *percent && *percent <= 100.0);
         percent
             .map(MoveLimit)
-            .ok_or_else(|| "the limit is a share above 0% and up to 100%, such as 5%".into())
+            .ok_or_else(|| "the limit must be a percentage above 0% and up to 100%, such as 5%".into())
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) fn peers_of(status: &CellStatus, spread: &[String]) -> Result<Vec<Ove
     let wrong = |why: String| PlanError::new(why, "correct --spread");
     let over: Vec<Over> = spread.iter().map(|peer| peer.parse()).collect::<Result<_, _>>().map_err(wrong)?;
     if over.is_empty() {
-        return Err(wrong("no peer is named".to_owned()));
+        return Err(wrong("no peers were specified".to_owned()));
     }
     let mut named = BTreeSet::new();
     for host in sites(status, &over)?.iter().map(|site| site.host) {
@@ -69,7 +69,7 @@ pub(super) fn peers_of(status: &CellStatus, spread: &[String]) -> Result<Vec<Ove
             return Err(wrong(format!("{host} is not a peer of this cell")));
         }
         if !named.insert(host) {
-            return Err(wrong(format!("{host} is named twice")));
+            return Err(wrong(format!("{host} is listed twice")));
         }
     }
     Ok(over)
@@ -81,7 +81,7 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
         return Err(PlanError::new("there is no atlas yet", "create one with skein atlas apply"));
     };
     if status.resharding.is_some() || status.cohorts.iter().any(|it| it.state != CohortState::Settled) {
-        return Err(PlanError::new("a move is under way", "skein atlas watch shows its progress"));
+        return Err(PlanError::new("a move is in progress", "skein atlas watch shows its progress"));
     }
     for peer in &status.peers {
         if peer.health != Health::Healthy {
@@ -89,7 +89,10 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
             return Err(PlanError::new(because, "start it again, or remove it from the cell"));
         }
         if peer.draining {
-            return Err(PlanError::new(format!("{} is draining", peer.host), "skein rejoin ends that"));
+            return Err(PlanError::new(
+                format!("{} is draining", peer.host),
+                "run skein rejoin to stop draining the peer",
+            ));
         }
     }
     for cohort in &status.cohorts {
@@ -99,7 +102,7 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
             return Err(PlanError::new(because, "see skein status"));
         }
         if cohort.target.len() != replicas {
-            let next = "make them equal with skein atlas apply --spread all --replicas N";
+            let next = "give all cohorts the same number with skein atlas apply --spread all --replicas N";
             return Err(PlanError::new("the cohorts have different numbers of replicas", next));
         }
     }
@@ -121,20 +124,22 @@ pub fn balance(status: &CellStatus, spread: &[String], limit: MoveLimit) -> Resu
         |targets: &[BTreeSet<HostId>]| now.iter().zip(targets).filter(|(it, to)| it.hosts != **to).count();
     if changed(&goal) == 0 {
         let advice = advice.map_or(String::new(), |advice| format!("; {advice} with skein atlas apply"));
-        let summary = format!("the peers are as even as whole cohorts allow{advice}");
+        let summary = format!("the peers are as balanced as possible without splitting cohorts{advice}");
         return Ok(Balanced { targets: None, summary });
     }
     let whole = percent(&goal);
     let targets = if whole <= limit.0 { goal } else { step(&now, &goal, stored * limit.0 / 100.0) };
     if changed(&targets) == 0 {
         return Err(PlanError::new(
-            format!("no move within {limit} makes the peers more even, and all moves would copy {whole:.1}%"),
+            format!(
+                "no move within {limit} improves the balance, and a full rebalance would copy {whole:.1}%"
+            ),
             "raise --move-max, or use more cohorts",
         ));
     }
     let (cohorts, part) = (count(changed(&targets), "cohort"), percent(&targets));
     let rest =
-        if part < whole { format!("; {:.1}% remain for later runs", whole - part) } else { String::new() };
+        if part < whole { format!("; {:.1}% is left for later runs", whole - part) } else { String::new() };
     Ok(Balanced {
         targets: Some(targets),
         summary: format!("moving {cohorts} copies {part:.1}% of the bytes{rest}"),
@@ -243,7 +248,7 @@ mod tests {
         };
         refused(|it| it.peers[3].health = Health::Down, "1,2,3", "50%", "0x0000000000000004 is down");
         refused(|it| it.peers[0].draining = true, "all", "50%", "is draining");
-        refused(|it| it.cohorts[2].state = CohortState::Moving, "all", "50%", "under way");
+        refused(|it| it.cohorts[2].state = CohortState::Moving, "all", "50%", "in progress");
         refused(|it| it.cohorts[2].bytes = None, "all", "50%", "cohort 2 has no leader");
         refused(|it| it.cohorts[2].target = [HostId(1)].into(), "all", "50%", "numbers of replicas");
         refused(|it| it.cohorts.clear(), "all", "50%", "no atlas");

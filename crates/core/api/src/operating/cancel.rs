@@ -38,5 +38,5 @@ pub fn cancel(status: &CellStatus) -> Result<Cancellation, PlanError> {
     }
     let left = count(cohorts().filter(|cohort| cohort.state != CohortState::Settled).count(), "cohort");
     let origins = cohorts().map(|cohort| cohort.origin.clone()).collect();
-    Ok(apply((origins, format!("cancelled: {left} left where the rows are"))))
+    Ok(apply((origins, format!("cancelled: {left} will stay on the original hosts"))))
 }

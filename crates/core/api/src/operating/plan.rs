@@ -40,7 +40,7 @@ pub fn plan(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     let least = if sum.unknown { "at least " } else { "about " };
     let _ = writeln!(
         text,
-        "{}, {least}{} and {} rows to send, {} to hand over",
+        "{}, {least}{} and {} rows to send, {} to change",
         if sum.copies == 1 { "1 copy".to_owned() } else { format!("{} copies", sum.copies) },
         size(sum.bytes),
         sum.rows,
@@ -175,9 +175,9 @@ fn obstacles(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     if then < now {
         let _ = writeln!(
             text,
-            "warning: {} of each row instead of {now}, so {} may fail",
+            "warning: {} of each row instead of {now}, so the cell can tolerate {}",
             if then == 1 { "1 copy".to_owned() } else { format!("{then} copies") },
-            if then == 1 { "no peer".to_owned() } else { count(then / 2, "peer") }
+            if then == 1 { "no peer failures".to_owned() } else { count(then / 2, "peer failure") }
         );
     }
     for wanted in targets.iter().flatten().collect::<BTreeSet<_>>() {
@@ -249,7 +249,7 @@ pub(super) mod tests {
             &format!("about 2.0KiB and 12 rows to each of {B}, {C}; led by {A}, then {C}\n"),
             &format!("to each of {D}; led by {A}, then {B}\n"),
             "cancels the move",
-            "3 copies, about 6.0KiB and 36 rows to send, 1 leader to hand over",
+            "3 copies, about 6.0KiB and 36 rows to send, 1 leader to change",
             &format!("leads now:   {A} 3, {D} 1\n"),
             &format!("leads after: {A} 1, {B} 1, {C} 1, {D} 1\n"),
             &format!("holds after: {A} 2 (4.0KiB), {B} 2 (4.0KiB), {C} 2 (4.0KiB), {D} 2 (4.0KiB)\n"),
@@ -287,7 +287,12 @@ pub(super) mod tests {
     fn fewer_copies_are_warned_of() {
         let now = status(json!([cohort(0, "settled", &[A, B, C], &[A, B, C])]));
         let text = plan(&now, &targets(&[&[1]]));
-        assert!(text.contains("warning: 1 copy of each row instead of 3, so no peer may fail"), "{text}");
+        assert!(
+            text.contains(
+                "warning: 1 copy of each row instead of 3, so the cell can tolerate no peer failures"
+            ),
+            "{text}"
+        );
         assert!(!plan(&now, &targets(&[&[2, 3, 4]])).contains("warning"));
     }
 

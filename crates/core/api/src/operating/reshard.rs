@@ -77,10 +77,13 @@ pub(super) fn after(
     }
     let (said, cohorts) = match change.moved {
         0 if from == targets => {
-            return (format!("{now}: this change is cancelled, and all rows stay where they are\n"), None);
+            return (
+                format!("{now}: this change will be cancelled, and all rows stay where they are\n"),
+                None,
+            );
         }
-        0 => (format!("{now}: this change is cancelled first\n"), from),
-        _ => (format!("{now}: this change is completed first\n"), to),
+        0 => (format!("{now}: this change will be cancelled first\n"), from),
+        _ => (format!("{now}: this change will be completed first\n"), to),
     };
     if cohorts == targets {
         return (said, None);
@@ -111,7 +114,7 @@ pub(super) fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<Hos
     let parts = old.max(new);
     let mut text = String::new();
     if status.cohorts.iter().any(|cohort| cohort.state != CohortState::Settled) {
-        text.push_str("the current moves are cancelled first\n");
+        text.push_str("the current moves will be cancelled first\n");
     }
     let _ = writeln!(text, "{}: each row is copied to every host of its new cohort", becomes(old, new));
     let (mut bytes_all, mut rows_all, mut unknown) = (0, 0, false);
@@ -163,8 +166,8 @@ pub(super) fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<Hos
         {
             let _ = writeln!(
                 text,
-                "{} has {} free, but receives about {} before old copies are deleted: free some space \
-                 first",
+                "{} has {} free, but will receive about {} before old copies are deleted: free some \
+                 space first",
                 peer.host,
                 size(free),
                 size(*bytes)
@@ -199,7 +202,7 @@ mod tests {
             "1 cohort becomes 2: each row is copied to every host",
             &format!("   1  new on {A}, {B}, {C}; about 1.0KiB and 6 rows from cohort 0; to be led by "),
             "about 6.0KiB and 36 rows to write, over all replicas",
-            &format!("{B} has 1000B free, but receives about 2.0KiB"),
+            &format!("{B} has 1000B free, but will receive about 2.0KiB"),
             "leads after: ",
         ] {
             assert!(text.contains(part), "{part:?} is not in\n{text}");

@@ -65,11 +65,11 @@ impl Balancing {
     pub fn take_turn(&mut self, host: HostId, now: TxClock) -> Option<Result<BalanceSchedule, PlanError>> {
         let (schedule, late) = (self.schedule.clone()?, now.0.checked_sub(self.next?)?);
         self.next = Some(schedule.at.after(now));
-        let outcome = "it began, and has recorded no outcome".to_owned();
+        let outcome = "started, but no outcome has been recorded".to_owned();
         self.last = Some(BalanceRun { time: now.0, host, outcome });
         let missed = || {
             let because = format!("the cell was not available at {} or in the hour after it", schedule.at);
-            PlanError::new(because, "skein atlas balance runs it now")
+            PlanError::new(because, "run skein atlas balance to rebalance now")
         };
         Some(if late <= LATE_MAX { Ok(schedule) } else { Err(missed()) })
     }

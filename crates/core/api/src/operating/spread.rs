@@ -51,14 +51,14 @@ impl FromStr for Over {
         let (peer, domains) = text.split_once('@').unwrap_or((text, ""));
         let (host, capacity) = peer.split_once('=').map_or((peer, None), |(host, room)| (host, Some(room)));
         let host =
-            host.parse().map_err(|e| format!("{e}; write, for example, 1, 1=2TB or 1=2TB@zone1/rack3"))?;
+            host.parse().map_err(|e| format!("{e}; valid examples are 1, 1=2TB and 1=2TB@zone1/rack3"))?;
         let wrong =
-            |text| format!("the capacity of {host} is invalid: {text:?}; write, for example, 512MiB or 2GB");
+            |text| format!("the capacity of {host} is invalid: {text:?}; use a size such as 512MiB or 2GB");
         let capacity = capacity.map(|text| parse_bytes(text).ok_or_else(|| wrong(text))).transpose()?;
         let domains: Vec<String> = domains.split('/').map(str::to_owned).collect();
         if text.contains('@') && domains.iter().any(String::is_empty) {
             return Err(format!(
-                "{text:?} contains a failure domain without a name; write, for example, {host}@zone1/rack3"
+                "{text:?} contains an empty failure domain; use the form {host}@zone1/rack3"
             ));
         }
         if DOMAINS_MAX < domains.len() {
@@ -104,7 +104,7 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
         // The first atlas would leave out a host that is about to join, and keep fewer copies.
         return Err(PlanError::new(
             format!("{} {}", missing.alert.subject, missing.alert.detail),
-            "start the missing peer, or name the hosts: --spread 1,2,3",
+            "start the missing peer, or list the hosts explicitly: --spread 1,2,3",
         ));
     }
     let cohorts = match (wanted.cohorts, now.len()) {
@@ -114,7 +114,7 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
     };
     if COHORTS_MAX < cohorts {
         return Err(PlanError::new(
-            format!("{cohorts} cohorts are too many"),
+            format!("too many cohorts: {cohorts}"),
             format!("use at most {COHORTS_MAX}"),
         ));
     }
@@ -131,7 +131,7 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
             ),
             SpreadError::EvenReplicas { .. } => "use --replicas 1, 3 or 5".to_owned(),
             SpreadError::Count { .. } => "use --cohorts 4, 8, 16, …".to_owned(),
-            _ => "name each peer once, with a capacity above zero".to_owned(),
+            _ => "list each peer once, with a capacity above zero".to_owned(),
         };
         PlanError::new(error, next)
     })?;
@@ -181,7 +181,7 @@ pub(super) fn sites(status: &CellStatus, over: &[Over]) -> Result<Vec<Site>, Pla
     if over.iter().any(text) && !over.iter().all(text) {
         return Err(PlanError::new(
             "--spread gives a capacity for only some of the peers",
-            "give it for all peers, as in 1=2TB,2=1TB, or for none",
+            "specify a capacity for all peers, as in 1=2TB,2=1TB, or for none",
         ));
     }
     let mut sites: Vec<Site> = Vec::new();
@@ -263,16 +263,18 @@ mod tests {
         assert_eq!("0xA=2TB@north/r1".parse::<Over>(), one(Some(2_000_000_000_000), &["north", "r1"]));
         assert_eq!("0xA@north".parse::<Over>(), one(None, &["north"]));
         assert_eq!("all".parse::<Over>(), Ok(Over::All));
-        for (wrong, why) in
-            [("0xA=much", "the capacity of"), ("0xA@", "without a name"), ("0xA@a//b", "without a name")]
-        {
+        for (wrong, why) in [
+            ("0xA=much", "the capacity of"),
+            ("0xA@", "empty failure domain"),
+            ("0xA@a//b", "empty failure domain"),
+        ] {
             let text = wrong.parse::<Over>().unwrap_err();
             assert!(text.contains(why), "{wrong}: {text}");
         }
         let deep = |levels: usize| format!("0xA@{}", vec!["a"; levels].join("/")).parse::<Over>();
         assert!(deep(DOMAINS_MAX).is_ok());
         assert!(deep(DOMAINS_MAX + 1).unwrap_err().contains("at most 8"));
-        assert!("north".parse::<Over>().unwrap_err().contains("write, for example,"));
+        assert!("north".parse::<Over>().unwrap_err().contains("valid examples"));
     }
 
     #[test]
@@ -341,7 +343,8 @@ mod tests {
         let wanted = SpreadRequest { replicas: Some(5), ..over(&["0x1", "0x2", "0x3"]) };
         let text = propose(&status(&[], &[]), &wanted).unwrap_err().to_string();
         assert!(
-            text.contains("5 replicas need as many peers, and there are 3") && text.contains("--replicas"),
+            text.contains("5 replicas need the same number of peers, but only 3 are available")
+                && text.contains("--replicas"),
             "{text}"
         );
     }

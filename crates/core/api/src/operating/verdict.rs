@@ -3,6 +3,7 @@
 
 use crate::alerts::{Alert, AlertKind};
 use crate::format::count;
+use crate::peer_names::PeerLabels;
 use crate::status::{CellStatus, Health, ReportedAlert};
 use serde::Serialize;
 use skein_model::HostId;
@@ -40,18 +41,22 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
     let alerts = with_coming_alerts(status);
     let may_fail = may_fail(status, &alerts);
     let faults = faults(status, &alerts);
-    let verdict = if faults.is_empty() { "All is well".to_owned() } else { faults.join(", ") };
+    let verdict = if faults.is_empty() { "Healthy".to_owned() } else { faults.join(", ") };
     let is_unavailable = alerts.iter().any(|it| it.alert.kind == AlertKind::NoMajority);
     let margin = match may_fail.filter(|_| !is_unavailable) {
         None => String::new(),
-        Some(0) if are_voters_changing(status) => " Voters are changing; no peer may fail yet.".to_owned(),
-        Some(0) if faults.is_empty() && has_three_replicas(status) => {
-            " A replica is catching up; no peer may fail yet.".to_owned()
+        Some(0) if are_voters_changing(status) => {
+            " Voters are changing; cannot tolerate the loss of a peer yet.".to_owned()
         }
-        Some(0) if faults.is_empty() => " No peer may fail: that takes three replicas.".to_owned(),
-        Some(0) => " No further peer may fail.".to_owned(),
-        Some(1) => " One more peer may fail.".to_owned(),
-        Some(peers) => format!(" {peers} more peers may fail."),
+        Some(0) if faults.is_empty() && has_three_replicas(status) => {
+            " A replica is catching up; cannot tolerate the loss of a peer yet.".to_owned()
+        }
+        Some(0) if faults.is_empty() => {
+            " No fault tolerance: at least three replicas are required.".to_owned()
+        }
+        Some(0) => " Cannot tolerate the loss of another peer.".to_owned(),
+        Some(1) => " Can tolerate the loss of 1 peer.".to_owned(),
+        Some(peers) => format!(" Can tolerate the loss of {peers} peers."),
     };
     let problem = |reported: ReportedAlert| {
         let (meaning, action) = explain(reported.alert.kind);
@@ -73,13 +78,13 @@ fn with_coming_alerts(status: &CellStatus) -> Vec<ReportedAlert> {
         }
     };
     for peer in status.peers.iter().filter(|peer| peer.health == Health::Down) {
-        add(AlertKind::PeerDown, peer.host.to_string(), "it cannot be reached");
+        add(AlertKind::PeerDown, peer.host.to_string(), "the peer cannot be reached");
     }
     for index in leaderless(status) {
-        add(AlertKind::NoMajority, numbered(status, &[index]), "it has no leader at the moment");
+        add(AlertKind::NoMajority, numbered(status, &[index]), "there is currently no leader");
     }
     if lacks_catalog(status) {
-        add(AlertKind::NoMajority, "the catalog".to_owned(), "it has no leader at the moment");
+        add(AlertKind::NoMajority, "the catalog".to_owned(), "there is currently no leader");
     }
     if status.atlas_version == 0 {
         add(AlertKind::NotServing, status.host.to_string(), "there is no atlas; apply one");
@@ -143,9 +148,10 @@ fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
 
 /// Lists the problems, in a few words each. Empty if and only if there is no alert.
 fn faults(status: &CellStatus, alerts: &[ReportedAlert]) -> Vec<String> {
-    let mut subjects: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let labels = PeerLabels::new(&status.peers);
+    let mut subjects: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for ReportedAlert { alert, .. } in alerts {
-        subjects.entry(alert.kind.name()).or_default().push(&alert.subject);
+        subjects.entry(alert.kind.name()).or_default().push(labels.substitute(&alert.subject));
     }
     let mut faults = Vec::new();
     if let Some(down) = subjects.remove(AlertKind::PeerDown.name()) {
@@ -180,126 +186,147 @@ fn numbered(status: &CellStatus, indices: &[usize]) -> String {
 pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
     match kind {
         AlertKind::NotServing => (
-            "this peer reaches no leader, or there is no atlas",
-            "the text says which; check its network and the other peers",
+            "this peer cannot reach any leader, or there is no atlas",
+            "see the alert details for the cause; check this peer's network and the other peers",
         ),
         AlertKind::NoMajority => (
-            "fewer than a majority of a cohort's peers are up; its rows can be neither read nor written",
-            "bring the peers back, and nothing is lost; if their disks are gone, see RECOVERY.md",
+            "a cohort has lost its quorum, so its rows cannot be read or written",
+            "bring the peers back online, and no data will be lost; if their disks are lost, see \
+             RECOVERY.md",
         ),
         AlertKind::PeerDown => (
-            "the process, machine or network of a peer is down",
-            "start it again; if it is gone for good, replace it, or `skein forget` it if it held no rows",
+            "a peer's process, machine or network is down",
+            "restart the peer; if it is permanently lost, replace it, or run `skein forget HOST` if \
+             it held no rows",
         ),
         AlertKind::HostMissing => (
-            "the atlas names a host that has not joined, or was forgotten",
-            "start it with an empty directory, or apply an atlas without it",
+            "the atlas lists a host that has not joined, or was removed with `skein forget`",
+            "start the host with an empty directory, or apply an atlas without it",
         ),
         AlertKind::HailUnanswered => (
-            "an address given to `--hail` does not answer, `--hail-file` is faulty, or `--find` finds no peer",
+            "an address given to `--hail` does not respond, `--hail-file` cannot be used, or `--find` \
+             finds no peers",
             "correct or remove the address, or start that peer",
         ),
         AlertKind::AddressUnresolved => (
-            "the name in `--share-peer-addr` has no address yet",
-            "nothing, if it will soon have one; else correct it",
+            "the hostname in `--advertise-peer-addr` does not resolve yet",
+            "wait if the DNS record is about to be created; otherwise, correct the hostname",
         ),
         AlertKind::ReplicaFailed => (
-            "the disk failed, or data is damaged that no other peer has, or that was damaged again soon after it was repaired",
+            "the disk has failed, or corrupt data has no copy on another peer, or data was corrupted \
+             again soon after a repair",
             "stop the peer, run `skein doctor DIR`, then replace its directory",
         ),
         AlertKind::ReplicaRebuilding => (
-            "a replica lacks data that it had acknowledged, and is rebuilt from the others; or a new replica has waited 30 s for its rows, because there is no leader or copying fails",
-            "nothing, if the text gives no reason; else remove the reason: a peer that is down, a full disk",
+            "a replica has lost acknowledged data and is being rebuilt from other replicas, or a new \
+             replica has waited 30 s for its rows because there is no leader or the transfer is \
+             failing",
+            "if the alert reports a cause, such as an unreachable peer or a full disk, fix it; \
+             otherwise, no action is needed",
         ),
         AlertKind::RecoveryNeeded => (
-            "a replica has stopped, and no automatic repair is possible without a risk to acknowledged writes",
-            "start all peers that still exist, then run `skein recover`",
+            "a replica has stopped, and cannot be repaired automatically without risking acknowledged \
+             writes",
+            "start all surviving peers, then run `skein recover`",
         ),
-        AlertKind::LogFailed => {
-            ("the disk failed to make a write durable", "restart the peer; it then finds out what survived")
-        }
+        AlertKind::LogFailed => (
+            "the disk failed to make a write durable",
+            "restart the peer; crash recovery determines which writes reached the disk",
+        ),
         AlertKind::DiskFull => (
-            "writes to the cohorts that this peer leads answer 507",
-            "free space; writes resume by themselves",
+            "the disk is full, so writes to the cohorts that this peer leads return 507",
+            "free some disk space; writes resume automatically",
         ),
         AlertKind::DriveFailed => (
-            "a further drive is missing, broken, or an older copy; its replicas do not run",
-            "bring it back and restart the peer, or replace it",
+            "an additional drive is missing, broken or out of date, so its replicas are offline",
+            "reconnect the drive and restart the peer, or replace the drive",
         ),
         AlertKind::DriveStuck => (
-            "a replica cannot move to another drive; the alert says why",
-            "attach a drive with room; the peer retries by itself",
-        ),
-        AlertKind::DiskSlow => (
-            "a write to the disk hangs, or takes several times as long as on the other peers; other peers lead meanwhile",
-            "check the drive, and what else uses it",
-        ),
-        AlertKind::ClockOff => {
-            ("the clock of a machine is more than a second off the others", "correct the clock")
-        }
-        AlertKind::TimesAhead => (
-            "rows have times in the future, because a clock was ahead",
-            "correct the clock, then run `skein rewind --expired`",
-        ),
-        AlertKind::BackupLate => (
-            "backups fail, or are more than a minute behind",
-            "the alert has the target's answer; see Back up",
-        ),
-        AlertKind::BackupUnverified => (
-            "backups are damaged, or cannot be checked or pruned",
-            "`skein backup verify TARGET --read` names the files; after the next full backup, `skein backup prune TARGET --damaged` ends the alert",
+            "a replica cannot be moved to another drive; the alert gives the reason",
+            "attach a drive with enough free space; the peer retries automatically",
         ),
         AlertKind::LinkStalled => (
-            "the changes of another cell of a group have not arrived for 10 s",
-            "`skein group status` says why; the link resumes by itself",
+            "replication from another cell in the group has been stalled for 10 s",
+            "run `skein group status` to see the cause; replication resumes automatically",
         ),
         AlertKind::CellClockAhead => (
-            "the clock of another cell of a group is more than a second ahead; from 10 s on its writes wait",
-            "correct the clock that is wrong",
+            "the clock of another cell in the group is more than a second ahead; at 10 s or more, \
+             writes from that cell are delayed",
+            "correct whichever clock is wrong",
         ),
         AlertKind::CellBeyondRetention => (
-            "no history is kept for another cell, because it has been away for longer than `keep`, or disk space is short",
-            "bring the cell back, which then merges all rows, or take it out of the group",
+            "history is no longer retained for another cell, because that cell has been unreachable \
+             for longer than `keep`, or disk space is low",
+            "bring the cell back online, which starts a full sync, or remove it from the group",
         ),
         AlertKind::CellsDiffer => (
-            "a check has found rows in which two cells of a group differ",
-            "`skein group check` names them; run `skein group repair` in both cells",
+            "a consistency check has found rows that differ between two cells in a group",
+            "list the rows with `skein group check`, then run `skein group repair` in both cells",
+        ),
+        AlertKind::AppStalled => (
+            "an app has dead letters or events that are a minute overdue, a trigger's table no longer \
+             exists, or the app is paused",
+            "find the cause with `skein app top` and `skein app log`; start the app's workers, or fix \
+             the app and run `skein app dead-letters APP --retry all`",
+        ),
+        AlertKind::CertificateExpiring => (
+            "a peer's certificate expires within 14 days or a fifth of its validity period, whichever \
+             is shorter",
+            "replace the certificate files; the peer reloads them within 10 s",
+        ),
+        AlertKind::TokenExpiring => (
+            "a token that has not been replaced expires within 14 days or a fifth of its validity \
+             period, whichever is shorter",
+            "run `skein user token NAME --replace`, or revoke the token",
+        ),
+        AlertKind::CellRolledBack => (
+            "this cell has lost writes that other cells in the group may still have; the group's \
+             tables return 503 until those writes have been fetched",
+            "no action is needed if all cells are reachable; otherwise, start the missing cell, or \
+             apply a group document without it (with two cells, run `skein group remove`)",
+        ),
+        AlertKind::GroupStuck => (
+            "an initial copy, a change of writer or a full sync has made no progress for a minute",
+            "run `skein group status` in each cell to see what it is waiting for; if it is waiting \
+             for a lost cell, run `skein group failover`",
+        ),
+        AlertKind::DivergentWrites => (
+            "some acknowledged writes were not carried over in a failover; they are kept for 90 days",
+            "list the writes with `skein group divergent`, then apply or discard them",
         ),
         AlertKind::JobFailing => (
             "a background job has crashed, or has been failing for five minutes",
-            "`skein job list` shows the error; a job that has crashed runs again when its peer restarts",
+            "run `skein job list` to see the error; a crashed job runs again when its peer restarts",
         ),
         AlertKind::IndexStuck => (
             "an index is not ready, because rows have duplicate values or cannot be indexed",
-            "`skein table list` names the rows; change or delete them, or remove the index",
+            "find the rows with `skein table list`, then change or delete them, or remove the index",
         ),
-        AlertKind::AppStalled => (
-            "the events of an app have been due for a minute or have failed for good, a trigger has lost its table, or the app is paused",
-            "`skein app top` and `skein app log` show why; start its workers, or mend it and run `skein app dead --retry all`",
+        AlertKind::DiskSlow => (
+            "disk writes are hanging, or are several times slower than on the other peers; leadership \
+             moves to other peers until the disk recovers",
+            "check the drive, and look for other programs that are using it",
         ),
-        AlertKind::CertificateExpiring => (
-            "a certificate of a peer expires within 14 days or a fifth of its lifetime, whichever is shorter",
-            "replace its files; the peer reloads them within 10 s",
+        AlertKind::ClockOff => (
+            "a machine's clock differs from the other peers' clocks by more than a second",
+            "correct the clock",
         ),
-        AlertKind::TokenExpiring => (
-            "a token without a successor expires within 14 days or a fifth of its lifetime, whichever is shorter",
-            "`skein user token NAME --replace`, or revoke the token",
+        AlertKind::TimesAhead => (
+            "rows have timestamps in the future, because a clock was ahead",
+            "correct the clock, then run `skein rewind --expired`",
         ),
-        AlertKind::CellRolledBack => (
-            "this cell has lost writes that other cells of a group may have; the group's tables return 503 until it has fetched them",
-            "nothing, if all cells respond; else start the missing cell, or apply a document without it (with two cells, run `skein group remove`)",
+        AlertKind::BackupLate => (
+            "backups are failing, or are more than a minute behind",
+            "check the alert for the backup target's response, and see the backup guide",
         ),
-        AlertKind::GroupStuck => (
-            "a first copy, a change of the writer or a full sync has made no progress for a minute",
-            "`skein group status` in each cell shows what it waits for; if that cell is lost, run `skein group take-over`",
-        ),
-        AlertKind::DivergentWrites => (
-            "a failover has left acknowledged writes out; they are kept for 90 days",
-            "`skein group strays` lists them; take or drop them",
+        AlertKind::BackupUnverified => (
+            "backups are damaged, or cannot be verified or pruned",
+            "list the affected files with `skein backup verify TARGET --read`; after the next full \
+             backup, run `skein backup prune TARGET --damaged` to clear the alert",
         ),
         AlertKind::NoRoomToReclaim => (
-            "freeing space temporarily needs more room than there is",
-            "make room on that drive, or move cohorts to other peers",
+            "reclaiming disk space needs more temporary space than is available",
+            "free some space on that drive, or move cohorts to other peers",
         ),
     }
 }
@@ -336,7 +363,10 @@ mod tests {
         let (mut cohort, mut catalog) = (status(&[&[1, 2, 3]]), status(&[&[1, 2, 3]]));
         (cohort.cohorts[0].voters_changing, catalog.catalog.voters_changing) = (true, true);
         assert_eq!([&cohort, &catalog].map(|it| diagnose(it).may_fail), [Some(0); 2]);
-        assert_eq!(diagnose(&cohort).summary, "All is well. Voters are changing; no peer may fail yet.");
+        assert_eq!(
+            diagnose(&cohort).summary,
+            "Healthy. Voters are changing; cannot tolerate the loss of a peer yet."
+        );
     }
 
     #[test]
@@ -350,14 +380,14 @@ mod tests {
     #[test]
     fn the_weakest_cohort_or_the_catalog_decides_how_many_peers_may_fail() {
         let mut five = status(&[&[1, 2, 3, 4, 5]]);
-        assert_eq!(diagnose(&five).summary, "All is well. 2 more peers may fail.");
+        assert_eq!(diagnose(&five).summary, "Healthy. Can tolerate the loss of 2 peers.");
         assert_eq!(diagnose(&status(&[&[1, 2, 3, 4, 5], &[1, 2, 3]])).may_fail, Some(1));
         five.cohorts[0].replicas[3..].iter_mut().for_each(|replica| replica.votes = false);
         assert_eq!(diagnose(&five).may_fail, Some(1), "replicas that catch up do not count");
 
         let mut three = status(&[&[1, 2, 3]]);
         three.peers[4].health = Health::Down;
-        assert_eq!(diagnose(&three).summary, "1 peer down. One more peer may fail.");
+        assert_eq!(diagnose(&three).summary, "1 peer down. Can tolerate the loss of 1 peer.");
         let alert = Alert { kind: AlertKind::LogFailed, subject: "log".into(), detail: String::new() };
         three.alerts.push(ReportedAlert { alert, reported_by: HostId(4) });
         assert_eq!(diagnose(&three).may_fail, Some(0), "the catalog has three working voters of five");

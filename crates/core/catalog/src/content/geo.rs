@@ -38,11 +38,11 @@ pub(crate) fn describe(group: &str, change: &GeoChange) -> Option<String> {
             format!("{tables} in {}", list(document.cells.keys().map(String::as_str).collect()))
         }
         GeoChange::Remove => "left".to_owned(),
-        GeoChange::Writer { change: WriterChange::HandOver { to }, .. } => format!("handed over to {to}"),
+        GeoChange::Writer { change: WriterChange::HandOver { to }, .. } => format!("switched over to {to}"),
         GeoChange::Writer { change: WriterChange::TakeOver { lost }, .. } => {
-            format!("took over from {}", list(lost.iter().map(String::as_str).collect()))
+            format!("failed over from {}", list(lost.iter().map(String::as_str).collect()))
         }
-        GeoChange::AllowDeletions(_) => "allowed a merge to delete rows".to_owned(),
+        GeoChange::AllowDeletions(_) => "allowed a full sync to delete rows".to_owned(),
         _ => return None,
     };
     Some(format!("group {group}: {change}"))

@@ -163,13 +163,15 @@ impl GeoState {
         for group in self.groups.values() {
             for Share { table, name, .. } in group.ranges.iter().map(|range| &range.share) {
                 let why = match schema.table(name).filter(|it| it.id == *table) {
-                    None => "the other cells know it by its name and its ID",
-                    Some(it) if it.memory.is_some() => "a table in memory has no changes to copy",
+                    None => "the other cells identify the table by its name and ID",
+                    Some(it) if it.memory.is_some() => {
+                        "an in-memory table cannot be replicated between cells"
+                    }
                     Some(it) if it.expire.is_some_and(|ttl| ttl.sliding) => NO_IDLE,
                     Some(_) => continue,
                 };
                 return Err(format!(
-                    "Table {name} is in group {}: {why}. Apply a document without the table first.",
+                    "Table {name} is in group {}: {why}. Apply a group document without the table first.",
                     group.name
                 ));
             }
@@ -221,8 +223,8 @@ impl GeoState {
             None => Admission::Allowed,
             Some(group) => Admission::Refused(RequestError::InGroup {
                 detail: format!(
-                    "table {} is in group {}, whose other cells have to learn of each deletion; delete its rows \
-                     by range, or take the table out of the group first",
+                    "table {} is in group {}, so each deletion must be replicated to the other cells; \
+                     delete the rows by range, or remove the table from the group first",
                     marker.table, group.name
                 ),
             }),
@@ -255,7 +257,8 @@ impl GeoState {
         } else if *change == GeoChange::Remove && self.former.remove(name).is_some() {
             return Ok(());
         }
-        let group = self.groups.get_mut(name).ok_or_else(|| format!("this cell is in no group {name}"))?;
+        let group =
+            self.groups.get_mut(name).ok_or_else(|| format!("this cell is not a member of group {name}"))?;
         let group = Arc::make_mut(group);
         let mut needs_fence = false;
         let among = |ids: &[u64], range: &GeoRange| ids.contains(&range.id);
@@ -334,10 +337,13 @@ impl GeoState {
         let (shares, me) = (document.shares(schema)?, document.name_of(cell)?.to_owned());
         let before = self.groups.remove(name);
         if GROUPS_MAX <= self.groups.len() {
-            return Err(format!("a cell can be in {GROUPS_MAX} groups at most; remove one first"));
+            return Err(format!("a cell can be in at most {GROUPS_MAX} groups; remove a group first"));
         }
         if let Some(before) = before.as_ref().filter(|before| before.me != me) {
-            return Err(format!("this cell is {} in group {name}, and cannot be renamed to {me}", before.me));
+            return Err(format!(
+                "this cell is named {} in group {name}, and cannot be renamed to {me}",
+                before.me
+            ));
         }
         let is_new = |name: &String| before.as_ref().is_none_or(|it| !it.document.cells.contains_key(name));
         for (cell, member) in document.cells.iter().filter(|(name, _)| is_new(name)) {
@@ -345,7 +351,8 @@ impl GeoState {
                 |it: &&Arc<GeoGroup>| it.document.cells.get(cell).is_some_and(|it| it.cell != member.cell);
             if let Some(other) = self.groups.values().find(is_other) {
                 return Err(format!(
-                    "{cell} is another cell in group {}, and credentials go by that name; choose another one",
+                    "the name {cell} refers to a different cell in group {}, and credentials are looked \
+                     up by cell name; choose another name",
                     other.name
                 ));
             }
@@ -396,7 +403,10 @@ impl GeoState {
         if let Some(other) =
             self.groups.values().find(|it| it.ranges.iter().any(|it| it.share.overlaps(&share)))
         {
-            return Err(format!("rows of {share} are in group {} already; a row has one group", other.name));
+            return Err(format!(
+                "rows of {share} are already in group {}; a row can belong to only one group",
+                other.name
+            ));
         }
         let overlapping: Vec<&GeoRange> = old.iter().filter(|it| it.share.overlaps(&share)).collect();
         let is_same =
@@ -407,7 +417,8 @@ impl GeoState {
                 && !(is_same(range) && range.share.writer == share.writer)
             {
                 return Err(format!(
-                    "{present} writes {}, not {named}; a document cannot change that: use skein group hand-over",
+                    "{present} is the writer of {}, not {named}; a group document cannot change the \
+                     writer, so use skein group switchover",
                     range.share
                 ));
             }
@@ -416,7 +427,7 @@ impl GeoState {
             return Ok(GeoRange { share, ..(*same).clone() });
         }
         if let Some(busy) = overlapping.iter().find(|it| it.pending.is_some() || it.cleaning.is_some()) {
-            return Err(format!("the writer of {} is changing; wait until that is over", busy.share));
+            return Err(format!("the writer of {} is changing; wait for the change to complete", busy.share));
         }
         // A subrange inherits the watermarks and epochs of the original range.
         let whole = overlapping.iter().find(|it| it.share.keys.covers(&share.keys));
@@ -459,12 +470,14 @@ fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
             if group.fenced_at.is_some() { Admission::Refused(error) } else { Admission::Soon(error) }
         }
         _ if range.is_opening(&group.me) => Admission::Soon(RequestError::overloaded(format!(
-            "this cell accepts writes of {} once it has those of the last writer; see skein group status {}",
+            "this cell will accept writes to {} once it has caught up with the previous writer; see \
+             skein group status {}",
             range.share, group.name
         ))),
         _ if !range.filled => Admission::Soon(RequestError::Filling {
             detail: format!(
-                "this cell accepts writes of {} once it has got the newer rows of another cell; see skein group status {}",
+                "this cell will accept writes to {} once it has fetched newer rows from another cell; \
+                 see skein group status {}",
                 range.share, group.name
             ),
         }),
@@ -497,7 +510,10 @@ fn change_writer(
         }
         let is_busy = !range.filled || range.is_opening(&group.me) || range.cleaning.is_some();
         if range.pending.is_some() || (is_busy && matches!(change, WriterChange::HandOver { .. })) {
-            return Err(format!("the writer of {} is changing; wait until that is over", range.share));
+            return Err(format!(
+                "the writer of {} is changing; wait for the change to complete",
+                range.share
+            ));
         }
         (range.pending, changed) = (Some(change.clone()), true);
     }

@@ -116,7 +116,7 @@ impl Inner {
             return self.put_cohorts(by, targets, if_version, deadline).await;
         }
         let Some(founder) = targets.first().and_then(|cohort| cohort.origin().first().copied()) else {
-            let detail = "an atlas needs a cohort with hosts".to_owned();
+            let detail = "an atlas must have at least one cohort with hosts".to_owned();
             return Err(Refusal::BadAtlas { detail }.into());
         };
         if founder == self.me.host {
@@ -130,16 +130,16 @@ impl Inner {
             }
             Ok(CatalogReply::Changed(Err(refusal))) => Err(refusal.into()),
             Ok(CatalogReply::Failed(text)) => {
-                Err(CatalogError::NoFounder { host: founder, why: format!("says: {text}") })
+                Err(CatalogError::NoFounder { host: founder, why: format!("returned an error: {text}") })
             }
             Ok(CatalogReply::Unknown(why)) => Err(CatalogError::Unknown { why }),
             Err(LinkError::NoAnswer(why)) => Err(CatalogError::Unknown { why }),
             Err(LinkError::NotSent(text)) => {
                 Err(CatalogError::NoFounder { host: founder, why: format!("cannot be reached: {text}") })
             }
-            Ok(_) => {
-                Err(CatalogError::Unknown { why: "the founder sent a response of the wrong kind".into() })
-            }
+            Ok(_) => Err(CatalogError::Unknown {
+                why: "the host that creates the cell sent an unexpected response type".into(),
+            }),
         }
     }
 
@@ -215,8 +215,8 @@ impl Inner {
                 }
                 Asked::Free(found) if is_lone(&found) => {
                     self.release_all_hosts();
-                    let why = "none of the peers named with --hail or sought with --find responds; start \
-                               one of them, or start this peer without these flags to create a new cell";
+                    let why = "no peer specified with --hail or --find is responding; start one of those \
+                         peers, or start this peer without these flags to create a new cell";
                     return Err(CatalogError::NotAdmitted { why: why.to_owned() });
                 }
                 Asked::Free(found) => break found,
@@ -273,12 +273,14 @@ impl Inner {
         }
         let unknown = |why: String| CatalogError::Unknown { why };
         let begun = self.group().initialise(&BTreeSet::from([self.me])).await;
-        begun.map_err(|error| unknown(format!("begin the catalog's group: {error}")))?;
+        begun.map_err(|error| unknown(format!("initialise the catalog's Raft group: {error}")))?;
         let mut role = self.group().role();
         let elected = deadline.min(Instant::now() + ELECT_FOR);
         match timeout_at(elected, role.wait_for(|role| role.leading)).await {
             Ok(Ok(_)) => {}
-            _ => return Err(unknown("the catalog's group has begun, and has no leader yet".into())),
+            _ => {
+                return Err(unknown("the catalog's Raft group is initialised, but has no leader yet".into()));
+            }
         }
         let bootstrap_id = bootstrap.bootstrap_id;
         let outcome =
@@ -298,7 +300,8 @@ impl Inner {
         self.known.learn(reached).await?;
         if let Err(error) = self.forget_intent().await {
             // The bootstrap is retried after a restart, and then found to be done.
-            tracing::warn!(%error, "cannot delete the record of the completed bootstrap; the next start does it");
+            tracing::warn!(%error, "cannot delete the record of the completed bootstrap; it will be \
+                 deleted at the next start");
         }
         // Create the file now, because a directory that has rows but no catalog is considered
         // damaged.
@@ -318,16 +321,15 @@ impl Inner {
             let others: BTreeSet<HostId> =
                 bootstrap.members.keys().copied().filter(|host| *host != self.me.host).collect();
             if !others.is_empty() && self.link.reachable().iter().all(|host| !others.contains(host)) {
-                let why = "an interrupted bootstrap cannot continue, because no other peer can be \
-                           reached to check whether the cell exists by now; start another peer of \
-                           the cell";
+                let why = "cannot resume an interrupted bootstrap, because no other peer is reachable to \
+                     check whether the cell already exists; start another peer of the cell";
                 return Err(CatalogError::NotAdmitted { why: why.to_owned() });
             }
             self.look_around(deadline).await?;
             let known = self.known.state().bootstrap_id;
             if known.is_some_and(|known| known != bootstrap.bootstrap_id) {
                 tracing::warn!(
-                    "an interrupted bootstrap is discarded, because another peer has created the cell"
+                    "discarding an interrupted bootstrap, because another peer has created the cell"
                 );
                 return self.forget_intent().await;
             }

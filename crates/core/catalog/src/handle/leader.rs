@@ -59,7 +59,7 @@ impl Inner {
         let mut backoff = Backoff::new(PAUSE, PAUSE_MAX);
         // Whether an attempt without a reply may have taken effect.
         let mut uncertain = false;
-        let mut why = "no host with the catalog is known".to_owned();
+        let mut why = "no host is known to have a catalog replica".to_owned();
         loop {
             let mut round = self.round();
             let mut asked = BTreeSet::new();
@@ -76,7 +76,7 @@ impl Inner {
                 let until = deadline.min(Instant::now() + TIMEOUT);
                 match self.ask(host, ask.clone(), until).await {
                     Ok(CatalogReply::Elsewhere { leader }) => {
-                        why = format!("host {host} does not lead it");
+                        why = format!("host {host} is not the catalog leader");
                         leader.into_iter().for_each(|leader| round.push_front(leader));
                     }
                     Ok(CatalogReply::Failed(text)) => why = format!("host {host}: {text}"),
@@ -100,7 +100,7 @@ impl Inner {
                     }
                     Err(LinkError::NotSent(text)) => why = format!("host {host} cannot be reached: {text}"),
                     Err(LinkError::NoAnswer(text)) => {
-                        why = format!("host {host} did not answer: {text}");
+                        why = format!("host {host} did not respond: {text}");
                         uncertain = true;
                     }
                 }
@@ -139,7 +139,7 @@ impl Inner {
         let answer = self.link.ask(host, link::encode(&ask), deadline);
         let bytes = match timeout_at(deadline, answer).await {
             Ok(answer) => answer?,
-            Err(_) => return Err(LinkError::NoAnswer("it took too long".into())),
+            Err(_) => return Err(LinkError::NoAnswer("the request timed out".into())),
         };
         link::decode(&bytes).map_err(|error| LinkError::NoAnswer(error.to_string()))
     }
@@ -257,7 +257,7 @@ impl Inner {
                 Err(CatalogReply::Elsewhere { leader: leader.map(|leader| leader.host) })
             }
             Ok(Err(error)) => Err(CatalogReply::Failed(error.to_string())),
-            Err(_) => Err(CatalogReply::Failed("too few of the catalog's members respond".into())),
+            Err(_) => Err(CatalogReply::Failed("too few catalog members are responding".into())),
         }
     }
 
@@ -316,7 +316,7 @@ impl Inner {
                 Ok(outcome)
             }
             CatalogReply::Changed(Err(refusal)) => Err(refusal.into()),
-            _ => Err(CatalogError::Unknown { why: "the leader sent a response of the wrong kind".into() }),
+            _ => Err(CatalogError::Unknown { why: "the leader sent an unexpected response type".into() }),
         }
     }
 
@@ -376,7 +376,7 @@ impl Inner {
     ) -> Result<bool, CatalogError> {
         self.known.check(summary.bootstrap_id)?;
         let before = self.known.state().version;
-        let mut why = "no host that may have it is known".to_owned();
+        let mut why = "no known host has the requested catalog version".to_owned();
         for host in hosts.iter().chain(&summary.members).filter(|host| **host != self.me.host) {
             let have = self.known.state().version;
             if summary.version <= have {
@@ -387,7 +387,7 @@ impl Inner {
                 Ok(CatalogReply::State(Some(state))) => {
                     self.known.learn(state).await?;
                 }
-                Ok(_) => why = format!("host {host} does not have it yet"),
+                Ok(_) => why = format!("host {host} does not have the requested catalog version yet"),
                 Err(error) => why = format!("host {host} {error}"),
             }
             if deadline <= Instant::now() {
@@ -413,7 +413,7 @@ impl Inner {
                 Ok(state)
             }
             CatalogReply::State(None) => Ok(self.known.state()),
-            _ => Err(CatalogError::NotLed { why: "the leader sent a response of the wrong kind".into() }),
+            _ => Err(CatalogError::NotLed { why: "the leader sent an unexpected response type".into() }),
         }
     }
 

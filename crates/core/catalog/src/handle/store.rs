@@ -137,7 +137,7 @@ impl Catalog {
 }
 
 fn odd_answer() -> CatalogError {
-    CatalogError::NotLed { why: "the response is of the wrong kind".into() }
+    CatalogError::NotLed { why: "unexpected response type".into() }
 }
 
 impl Inner {
@@ -217,7 +217,7 @@ impl Inner {
                 let until = deadline.min(Instant::now() + wait.min(WATCH_MAX));
                 CatalogReply::Key(self.watch(&key, version, until).await)
             }
-            _ => CatalogReply::Failed("that is not about keys".into()),
+            _ => CatalogReply::Failed("the request is not a key operation".into()),
         }
     }
 

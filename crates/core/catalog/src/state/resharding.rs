@@ -152,25 +152,25 @@ impl CatalogState {
 pub(super) fn check(state: &CatalogState, change: &Resharding) -> Result<(), StateFault> {
     let new = change.cohorts.len();
     if !new.is_power_of_two() || !state.atlas.is_settled() {
-        return Err(StateFault("the number of cohorts that are to be"));
+        return Err(StateFault("invalid number of target cohorts"));
     }
     let groups: BTreeSet<RaftGroupId> = change.cohorts.iter().map(|it| it.group).collect();
     let is_new = |group: &RaftGroupId| {
         RaftGroupId::FIRST <= *group && *group < state.next_group && state.position(*group).is_none()
     };
     if groups.len() != new || !groups.iter().all(is_new) || !change.dropped.is_subset(&groups) {
-        return Err(StateFault("the groups of cohorts that are to be"));
+        return Err(StateFault("invalid Raft group IDs for the target cohorts"));
     }
     let may_be_lost = change.phase != ReshardPhase::Issuing;
     let bootstrapped = |it: &NewCohort| it.founders.keys().eq(it.hosts.iter()) || may_be_lost && it.is_lost();
     let sound = |it: &NewCohort| it.hosts.len() % 2 == 1 && bootstrapped(it);
     if !change.cohorts.iter().all(sound) || state.version < change.since {
-        return Err(StateFault("a cohort that is to be"));
+        return Err(StateFault("invalid target cohort"));
     }
     let slice_count = change.slice_count(state);
     if change.opened.iter().any(|slice| slice_count <= *slice) || slice_count as usize <= change.opened.len()
     {
-        return Err(StateFault("the parts that have arrived"));
+        return Err(StateFault("invalid list of imported slices"));
     }
     Ok(())
 }

@@ -117,7 +117,7 @@ impl TestCatalog {
 #[test]
 fn a_settled_cell_needs_nothing_once_its_groups_have_opened() {
     let mut test = TestCatalog::with(&[&[1], &[1]]);
-    assert!(!test.step(), "nobody has reported");
+    assert!(!test.step(), "no peer has reported");
     test.reports(0, Some(&[1]));
     test.reports(1, None);
     assert!(test.step());

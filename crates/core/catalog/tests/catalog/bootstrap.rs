@@ -116,7 +116,7 @@ async fn a_crash_at_any_moment_of_the_bootstrap_leaves_none_or_a_finished_one() 
         world.at(2).put_atlas(None, vec![settled(&[1])], None, within(60)).await.unwrap();
         assert_eq!(world.state(1).bootstrap_id, world.state(2).bootstrap_id);
     }
-    assert!(0 < finished, "no crash hit a founding under way");
+    assert!(0 < finished, "no crash interrupted a bootstrap");
 }
 
 #[tokio::test(start_paused = true)]

@@ -83,11 +83,11 @@ impl CatalogLink for Wire {
             let Some((_, catalog)) = net.carry(from, to).await else {
                 return Err(LinkError::NotSent("the test cut it off".into()));
             };
-            let answer = tokio::time::timeout_at(deadline, catalog.answer(from, body, deadline)).await;
-            let answer = answer.map_err(|_| LinkError::NoAnswer("too late".into()))?;
+            let response = tokio::time::timeout_at(deadline, catalog.answer(from, body, deadline)).await;
+            let response = response.map_err(|_| LinkError::NoAnswer("too late".into()))?;
             match net.carry(to, from).await {
-                Some(_) => Ok(answer),
-                None => Err(LinkError::NoAnswer("the test lost the answer".into())),
+                Some(_) => Ok(response),
+                None => Err(LinkError::NoAnswer("the test lost the response".into())),
             }
         })
     }
@@ -129,12 +129,12 @@ impl Peers for Wire {
                 Some(_) => return Err(PeerError::Refused("another directory".into())),
                 None => return Err(PeerError::Unreachable("the test cut it off".into())),
             };
-            let answer = tokio::time::timeout_at(deadline, catalog.handle_request(me, body)).await;
-            let answer = answer.map_err(|_| PeerError::NoAnswer("too late".into()))?;
-            let answer = answer.map_err(|error| PeerError::Refused(error.to_string()))?;
+            let response = tokio::time::timeout_at(deadline, catalog.handle_request(me, body)).await;
+            let response = response.map_err(|_| PeerError::NoAnswer("too late".into()))?;
+            let response = response.map_err(|error| PeerError::Refused(error.to_string()))?;
             match net.carry(to.host, me.host).await {
-                Some(_) => Ok(answer),
-                None => Err(PeerError::NoAnswer("the test lost the answer".into())),
+                Some(_) => Ok(response),
+                None => Err(PeerError::NoAnswer("the test lost the response".into())),
             }
         })
     }

@@ -22,7 +22,7 @@ impl Cell {
             && let Ok(state) = self.peer.catalog.read_linearizable(deadline).await
             && let Err(error) = self.peer.catalog.learn(state).await
         {
-            tracing::error!(%error, "cannot apply a change of the catalog");
+            tracing::error!(%error, "cannot apply a catalog change");
         }
         if outcome.changed {
             self.peer.catalog.spread(deadline).await;
@@ -32,7 +32,7 @@ impl Cell {
         let mut routes = self.peer.routes.subscribe();
         let followed = routes.wait_for(|routes| index <= routes.state.version);
         if tokio::time::timeout_at(deadline, followed).await.is_err() {
-            tracing::warn!(index, "this peer does not use the newest catalog yet");
+            tracing::warn!(index, "this peer has not applied the latest catalog yet");
         }
     }
 }
@@ -92,15 +92,15 @@ impl Admin {
             self.check_replicas_fit(&targets)?;
             let changed = self.peer.catalog.put_atlas(self.requester(), targets, if_version, deadline).await;
             let outcome = changed.map_err(|error| match error {
-            CatalogError::NoFounder { .. } => PutAtlasError::Unsupported {
-                detail: format!(
-                    "{error}; start it with --hail and the address of this peer, or begin with this host alone: PUT \
-                     [{{\"hosts\":[\"{}\"]}}].",
-                    self.host()
-                ),
-            },
-            other => other.into(),
-        })?;
+                CatalogError::NoFounder { .. } => PutAtlasError::Unsupported {
+                    detail: format!(
+                        "{error}; start that host with --hail set to the address of this peer, or begin with \
+                     this host alone: PUT [{{\"hosts\":[\"{}\"]}}].",
+                        self.host()
+                    ),
+                },
+                other => other.into(),
+            })?;
             let version = outcome.version;
             self.catch_up(outcome, deadline).await;
             Ok(version)
@@ -122,8 +122,9 @@ impl Admin {
             None => Ok(()),
             Some((host, count)) => Err(PutAtlasError::Unsupported {
                 detail: format!(
-                    "host {host} would hold {count} replicas during this change, and a log has space for {max}; use \
-                     fewer cohorts or more peers, or raise --log-segment on all peers if it is below 32MiB."
+                    "host {host} would hold {count} replicas during this change, but a log has space for \
+                     only {max}; use fewer cohorts or more peers, or raise --log-segment on all peers if \
+                     it is below 32MiB."
                 ),
             }),
         }

@@ -46,7 +46,7 @@ impl PeerState {
             let name = |group: RaftGroupId| match state.position(group) {
                 _ if group == RaftGroupId::CATALOG => "the catalog".to_owned(),
                 Some(position) => format!("cohort {position}"),
-                None => "a cohort that is to be".to_owned(),
+                None => "invalid target cohort".to_owned(),
             };
             let why = match needed(&state, host, &led) {
                 None => return Ok(()),
@@ -55,8 +55,9 @@ impl PeerState {
                     continue;
                 }
                 Some(Needed::NoLeader(group)) => format!(
-                    "{} has no leader that responds, so it may have no majority without this host: restart the host, or repeat the command when \
-                     `skein status` shows a leader; if most directories are gone for good, run `skein recover`",
+                    "{} has no leader that responds, so it may have no majority without this host: \
+                     restart the host, or retry when `skein status` shows a leader; if most data \
+                     directories are permanently lost, run `skein recover`",
                     name(group)
                 ),
                 Some(Needed::Filling(group, lost)) => format!(
@@ -167,6 +168,6 @@ mod tests {
         assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(RaftGroupId::CATALOG)));
         state.cohorts.iter_mut().for_each(|facts| facts.opened = true);
         assert_eq!(needed(&state, HostId(2), &BTreeMap::new()), Some(Needed::NoLeader(group)));
-        assert_eq!(needed(&state, HostId(9), &BTreeMap::new()), None, "nobody knows it");
+        assert_eq!(needed(&state, HostId(9), &BTreeMap::new()), None, "the host is unknown");
     }
 }

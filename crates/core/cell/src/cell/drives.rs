@@ -164,7 +164,7 @@ impl PeerState {
                         Err("the path contains ..".into())
                     }
                     _ if DRIVES_MAX <= table.drives.len() + plan.new.len() => {
-                        Err(format!("a peer has at most {DRIVES_MAX} drives"))
+                        Err(format!("a peer can have at most {DRIVES_MAX} drives"))
                     }
                     Some(other) => Err(format!("it overlaps the drive {}", other.display())),
                     None => set.check_new(&path),
@@ -200,7 +200,7 @@ impl PeerState {
         {
             let name = state.group_name(group);
             return Err(format!(
-                "The failed drive has the only copy of {name}; bring it back, or restore a backup"
+                "The failed drive has the only copy of {name}; reconnect the drive, or restore a backup"
             ));
         }
         let drains = |id| plan.drained.contains(&id) || table.is_draining(id) && !plan.kept.contains_key(&id);
@@ -212,10 +212,11 @@ impl PeerState {
         let needed: u64 =
             leaving.iter().map(|drive| PeerState::rows_bytes(&self.replicas_on(drive.id))).sum();
         match room {
-            None => Err("No working drive would be left; attach another one first".to_owned()),
-            Some(room) if room < needed => {
-                Err(format!("The other drives lack {} bytes; attach another one first", needed - room))
-            }
+            None => Err("No working drive would be left; attach another drive first".to_owned()),
+            Some(room) if room < needed => Err(format!(
+                "The other drives need {} more bytes of free space; attach another drive first",
+                needed - room
+            )),
             Some(_) => Ok(()),
         }
     }
@@ -255,7 +256,8 @@ impl PeerState {
         });
         changed.map_err(DriveChangeError::Disk)?;
         created.into_iter().for_each(|drive| set.add(drive));
-        tracing::info!(attach = ?change.attach, drain = ?change.drain, change.rebalance, "changed the drives");
+        tracing::info!(attach = ?change.attach, drain = ?change.drain, change.rebalance, "changed the \
+             drive configuration");
         Ok(())
     }
 }

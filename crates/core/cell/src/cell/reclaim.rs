@@ -27,7 +27,9 @@ impl PeerState {
         };
         let deadline = Instant::now() + ANSWER_WITHIN;
         match self.client.request(host, Service::Reclaim, body, deadline).await {
-            Ok(answer) => wire::decode("answer about space", &answer).unwrap_or_else(PeerReclaim::silent),
+            Ok(response) => {
+                wire::decode("space reclamation response", &response).unwrap_or_else(PeerReclaim::silent)
+            }
             Err(error) => PeerReclaim::silent(error),
         }
     }

@@ -41,7 +41,7 @@ pub enum RecoveryError {
         why: String,
     },
     /// A running peer rejects this one, so a recovery here would create a second cell.
-    #[error("a recovery here could create a second cell: {0}")]
+    #[error("recovering from this peer could create a second cell: {0}")]
     Rejected(String),
     /// The host whose writes are to be kept is unknown or unreachable.
     #[error("the writes of host {0} cannot be kept, because the cell has no such host, or cannot reach it")]
@@ -324,7 +324,7 @@ impl Admin {
         match seen_by.into_iter().find(|(host, _)| asked.contains(host) && !survey.reports.contains_key(host))
         {
             Some((host, by)) => {
-                let why = format!("host {by} is connected to it, but this peer cannot connect");
+                let why = format!("host {by} can reach that host, but this peer cannot");
                 Err(RecoveryError::Unsurveyed { host, why })
             }
             None => Ok(survey),

@@ -31,7 +31,7 @@ impl Cell {
         // an idle log would not detect.
         match tokio::time::timeout(HANGS_AFTER, self.peer.marks.keep()).await {
             Err(_) => return false,
-            Ok(Err(error)) => tracing::warn!(%error, "cannot save the marks of this peer and others"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot save the rollback detection marks"),
             Ok(Ok(())) => {}
         }
         tokio::select! {
@@ -66,7 +66,7 @@ impl Cell {
         let tasks = std::mem::take(&mut *locked(&peer.tasks));
         for task in tasks {
             if tokio::time::timeout_at(deadline, task).await.is_err() {
-                tracing::warn!("shutting down during a reclaim of superseded versions, which is harmless");
+                tracing::warn!("shutting down while reclaiming superseded versions; this is harmless");
             }
         }
         peer.drive_set.mark_all().await;

@@ -74,7 +74,7 @@ impl Cell {
         let (gossip, inbox) = Gossip::new();
         let hosts = options.hail.iter().map(|(host, _)| *host).filter(|host| *host != options.host).collect();
         let unanswered = (!options.hails_names()).then(Default::default);
-        let unfound = options.multicast().map(|_| "it has not asked yet".to_owned());
+        let unfound = options.multicast().map(|_| "discovery has not started yet".to_owned());
         let client = PeerClient::new(me, HailResults { hosts, unanswered, unfound }, gossip.clone());
         let heartbeats_from = Instant::now();
         let marks = Arc::new(Marks::open(drives.small_files(), me.store, random.random_u64()).await?);
@@ -157,6 +157,7 @@ impl Cell {
                 stopping: peer.stopping.subscribe(),
             };
             peer.gossip.publish(fact::HTTP, Some(peer.options.share_http_addr.clone()));
+            peer.gossip.publish(fact::NAME, peer.options.name.clone());
             peer.gossip.publish(fact::LEADS_LAST, peer.options.lead_last.then(|| "1".into()));
             peer.gossip.publish(fact::BUILD, Some(peer.options.build.clone()));
             gossip = Some(peer.gossip.start(inbox, setup).await?.0);
@@ -171,7 +172,7 @@ impl Cell {
             // Tables may have been renamed while this peer was offline. If the catalog has no
             // quorum, use the last known state.
             if let Err(error) = self.refresh(Instant::now() + CATALOG_WITHIN).await {
-                tracing::info!(%error, "cannot refresh the catalog; starting with the saved one");
+                tracing::info!(%error, "cannot refresh the catalog; starting with the saved copy");
             }
         }
         peer.open_first().await.map_err(OpenError::Cohort)?;
@@ -218,8 +219,8 @@ impl Cell {
             Some((addr, Ok(found))) => {
                 if found.ip().is_loopback() && !listen.ip().is_loopback() {
                     tracing::warn!(
-                        "--share-peer-addr {addr} resolves to {found}, so only peers on this machine \
-                         can connect; for others set an address of this machine's network"
+                        "--advertise-peer-addr {addr} resolves to {found}, so only peers on this machine \
+                         can connect; to allow remote peers, specify a network address of this machine"
                     );
                 }
                 (Some(found), None)

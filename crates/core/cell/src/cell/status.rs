@@ -161,6 +161,7 @@ impl Monitor {
             let own_addr = peer.client.transport().map(|transport| transport.advertised_addr().to_string());
             PeerStatus {
                 host,
+                name: if is_me { options.name.clone() } else { view.names.get(&host).cloned() },
                 store: state.members.get(&host).copied().or(is_me.then_some(options.store)),
                 is_me,
                 health: match () {

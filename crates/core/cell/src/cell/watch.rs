@@ -332,7 +332,7 @@ impl Watch {
                                 // Some rows of a transaction were returned, and a pass would return
                                 // them again.
                                 return Err(RequestError::Overloaded {
-                                    detail: "the next changes are no longer in memory".into(),
+                                    detail: "the requested changes are no longer in memory".into(),
                                     retry_after: HEARTBEAT,
                                 });
                             };

@@ -54,8 +54,8 @@ impl DiskSpace {
         let free = self.free.load(Ordering::Relaxed);
         if free < self.reserve {
             return Err(format!(
-                "{free} bytes are free on the drive of {}, and {} are kept in reserve; \
-                 free some space or lower --disk-reserve",
+                "only {free} bytes are free on the drive containing {}, and {} are reserved; free some \
+                 space or lower --disk-reserve",
                 self.disk.describe(""),
                 self.reserve
             ));

@@ -111,7 +111,7 @@ impl DriveSet {
         let opening = found.additional().into_iter().map(|(id, _)| {
             let found = found.clone();
             let opened = tokio::time::timeout(DEAD_AFTER, set.run(move |set| set.reopen(&found, id)));
-            async move { (id, opened.await.unwrap_or_else(|_| Err("it does not respond".to_owned()))) }
+            async move { (id, opened.await.unwrap_or_else(|_| Err("the drive is not responding".to_owned()))) }
         });
         for (id, opened) in futures_util::future::join_all(opening).await {
             // The replicas in the data directory may have moved to that drive, and changed there.
@@ -150,7 +150,9 @@ impl DriveSet {
     }
 
     fn mounts(&self) -> Result<&dyn Mounts, String> {
-        self.mounts.as_deref().ok_or_else(|| "this peer's storage has no further drives".to_owned())
+        self.mounts
+            .as_deref()
+            .ok_or_else(|| "this peer's storage does not support additional drives".to_owned())
     }
 
     fn reopen(&self, table: &DriveTable, id: u64) -> Result<Arc<Drive>, String> {
@@ -159,7 +161,7 @@ impl DriveSet {
         let stores = mounts.mount(&path).map_err(|error| error.to_string())?;
         // A new log would let the replicas start without their votes.
         if stores.log_disk().list().map_err(|error| error.to_string())?.is_empty() {
-            return Err("its log is missing".to_owned());
+            return Err("the drive's log is missing".to_owned());
         }
         self.with_log(id, path, stores)
     }
@@ -185,14 +187,16 @@ impl DriveSet {
     pub(crate) fn check_new(&self, path: &Path) -> Result<u64, String> {
         match self.label_at(path) {
             None => self.mounts()?.check_empty(path).map_err(|error| error.to_string())?,
-            Some(label) if label.store != self.store => return Err("it is a drive of another peer".into()),
+            Some(label) if label.store != self.store => {
+                return Err("the drive belongs to another peer".into());
+            }
             Some(label) if self.table().drives.contains_key(&label.drive) => {
-                return Err("it is attached under another path".into());
+                return Err("the drive is already attached under another path".into());
             }
             // An earlier attempt to attach the drive was interrupted. A drive is always marked
             // before it receives a replica.
             Some(label) if label.mark == 0 => {}
-            Some(_) => return Err("it holds the files of a former drive; empty it first".into()),
+            Some(_) => return Err("the directory contains files from a former drive; empty it first".into()),
         }
         Ok(self.mounts()?.capacity(path).map_err(|error| error.to_string())?.1)
     }
@@ -312,7 +316,7 @@ impl DriveSet {
     pub(crate) async fn mark_all(self: &Arc<Self>) {
         for drive in self.working().into_iter().skip(1) {
             if let Err(error) = self.run(move |set| set.mark(&drive, false)).await {
-                tracing::warn!(error, "cannot mark a drive");
+                tracing::warn!(error, "cannot write a rollback detection mark to a drive");
             }
         }
     }
@@ -342,7 +346,7 @@ impl DriveSet {
 
     /// Like [`DriveSet::fail`], for a drive that does not respond.
     pub(crate) fn fail_hung(&self, drive: Arc<Drive>) {
-        self.fail(&drive, format!("it has not responded for {DEAD_AFTER:?}"));
+        self.fail(&drive, format!("the drive has not responded for {DEAD_AFTER:?}"));
         // Dropping the last log handle would block on the disk.
         std::mem::forget(drive);
     }
@@ -351,9 +355,10 @@ impl DriveSet {
     pub(crate) fn get(&self, id: u64) -> Result<Arc<Drive>, String> {
         match id {
             PRIMARY => Ok(self.primary.clone()),
-            _ => {
-                locked(&self.additional).get(&id).cloned().unwrap_or_else(|| Err("it is not open".to_owned()))
-            }
+            _ => locked(&self.additional)
+                .get(&id)
+                .cloned()
+                .unwrap_or_else(|| Err("the drive is not open".to_owned())),
         }
     }
 

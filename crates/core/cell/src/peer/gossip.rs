@@ -173,7 +173,8 @@ impl Gossip {
                 // A full disk must not prevent reads. The wall clock makes the next incarnation
                 // later anyway, unless the clock is set back meanwhile.
                 Err(error) if error.is_full() => {
-                    tracing::warn!(%error, "cannot record the start of this process; retrying when there is space");
+                    tracing::warn!(%error, "cannot record the start of this process; retrying when disk \
+                         space is available");
                 }
                 stored => stored?,
             }
@@ -188,7 +189,7 @@ impl Gossip {
         };
         let addrs = memory.addrs.iter().map(|addr| (*addr).into()).collect();
         let remembered = Remembered { addrs, incarnation: memory.incarnation };
-        let mut view = View::default();
+        let mut view = View { names: memory.names.clone(), ..View::default() };
         for (host, addr, http) in &memory.book {
             setup.carrier.learn(*host, *addr);
             let mut facts = PeerFacts::at(*addr);
@@ -505,7 +506,7 @@ impl Driver {
         let mut out = std::mem::take(&mut self.out);
         let taken = self.node.handle(input, now, &mut self.rng, &mut out);
         if let Err(refused) = &taken {
-            tracing::trace!(%refused, "the node dropped an input");
+            tracing::trace!(%refused, "gossip dropped an input");
         }
         for effect in out.effects.drain(..) {
             match effect {
@@ -533,6 +534,9 @@ impl Driver {
                 self.heard_of.remove(&host);
                 let before = self.view.peers.get(&host).map(|it| it.addr);
                 self.view.look_at(&self.node, host);
+                if self.view.names.get(&host) != self.memory.names.get(&host) {
+                    self.remember_soon();
+                }
                 let after = self.view.peers.get(&host).map(|it| it.addr);
                 if let Some(addr) = after.filter(|_| before != after) {
                     self.carrier.learn(host, addr);
@@ -571,7 +575,8 @@ impl Driver {
         let duplicate = DuplicateHost::heard(self.view.duplicate.as_ref(), began < self.wall, now);
         if !was_certain && duplicate.is_certain(now) {
             tracing::warn!(
-                "another process uses this peer's host ID, probably with a copy of its directory; the one that started later shuts down"
+                "another process uses this peer's host ID, probably with a copy of its directory; \
+                 the process that started later will shut down"
             );
         }
         self.view.duplicate = Some(duplicate);
@@ -635,6 +640,7 @@ impl Driver {
             self.view.peers.iter().partition(|(host, _)| self.near.contains(host));
         let peers = near.into_iter().chain(others).take(BOOK_MAX);
         self.memory.book = peers.map(|(host, it)| (*host, it.addr, it.http.clone())).collect();
+        self.memory.names.clone_from(&self.view.names);
         let (memory, disk) = (self.memory.clone(), self.disk.clone());
         self.remembering = Some(tokio::spawn(async move {
             let stored = blocking(move || memory.store(&*disk)).await;

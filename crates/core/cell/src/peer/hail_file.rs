@@ -26,7 +26,7 @@ impl HailFile {
             let mut bytes = Vec::new();
             match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
                 ..=BYTES_MAX => Ok(bytes),
-                _ => Err(io::Error::other(format!("it has more than {BYTES_MAX} bytes"))),
+                _ => Err(io::Error::other(format!("the file is larger than {BYTES_MAX} bytes"))),
             }
         };
         match blocking(read).await.map_err(io::Error::from).flatten() {
@@ -42,8 +42,8 @@ impl HailFile {
         // The alert does not quote the line, because a wrong path may name a file with a secret.
         let fault = invalid.first().map(|(_, number)| {
             let more =
-                if invalid.len() == 1 { String::new() } else { format!(", like {} more", invalid.len() - 1) };
-            format!("its line {number} is not HOST:PORT{more}")
+                if invalid.len() == 1 { String::new() } else { format!(" (and {} more)", invalid.len() - 1) };
+            format!("line {number} is not HOST:PORT{more}")
         });
         let names = valid.into_iter().take(NAMES_MAX).map(|(line, _)| line.to_owned()).collect();
         HailFile { names, fault }
@@ -52,7 +52,7 @@ impl HailFile {
     /// The problem with the file, if any. An empty file is a fault until the peer belongs to a
     /// cell.
     pub(crate) fn fault(&self, is_in_cell: bool) -> Option<&str> {
-        self.fault.as_deref().or((self.names.is_empty() && !is_in_cell).then_some("names no peer yet"))
+        self.fault.as_deref().or((self.names.is_empty() && !is_in_cell).then_some("lists no peers yet"))
     }
 }
 
@@ -71,9 +71,9 @@ mod tests {
     fn valid_lines_count_and_the_first_invalid_one_is_named() {
         let file = HailFile::parse("# peers\n db1:6278 # first\r\n\ndb2\n[::1]:1\na b:1\n_skein._tcp.db");
         assert_eq!(file.names, ["db1:6278", "[::1]:1", "_skein._tcp.db"]);
-        assert_eq!(file.fault(true), Some("its line 4 is not HOST:PORT, like 1 more"));
+        assert_eq!(file.fault(true), Some("line 4 is not HOST:PORT (and 1 more)"));
         assert_eq!(HailFile::parse("db1:6278").fault(false), None);
         let empty = HailFile::parse("# none\n");
-        assert_eq!((empty.fault(false), empty.fault(true)), (Some("names no peer yet"), None));
+        assert_eq!((empty.fault(false), empty.fault(true)), (Some("lists no peers yet"), None));
     }
 }

@@ -42,7 +42,7 @@ impl JobReport {
     /// Records an error after which the job continues automatically.
     pub fn error(&self, error: impl Display) {
         let mut status = self.status();
-        tracing::debug!(job = status.name, %error, "a job has met an error; retrying");
+        tracing::debug!(job = status.name, %error, "a job encountered an error; retrying");
         status.last_error = Some(JobFailure { time: self.now(), error: error.to_string() });
     }
 

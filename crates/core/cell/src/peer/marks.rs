@@ -149,7 +149,8 @@ impl Marks {
         let saved = read.unwrap_or_else(|error| {
             tracing::warn!(
                 error,
-                "the marks of this directory are lost; the other peers will check whether it is the newest copy"
+                "this directory's rollback detection marks are lost; the other peers will check whether \
+                 it is the newest copy"
             );
             SavedMarks::default()
         });
@@ -164,7 +165,8 @@ impl Marks {
         match marks.change(|saved| saved.draw(id)).await {
             // This run continues with the last mark.
             Err(error) if error.is_full() => {
-                tracing::warn!(%error, "cannot mark this start; retrying when there is space")
+                tracing::warn!(%error, "cannot write a rollback detection mark at startup; retrying when \
+                     disk space is available")
             }
             done => done?,
         }

@@ -58,6 +58,8 @@ pub struct CellOptions {
     pub secret: Option<Secret>,
     /// The name of this release, for the status pages.
     pub build: String,
+    /// This peer's display name, which must satisfy [`skein_api::peer_names::is_valid`].
+    pub name: Option<String>,
     /// Whether this host becomes the cell's only cohort at start.
     pub solo: bool,
     /// The address at which clients reach this host, `host:port`.
@@ -177,6 +179,7 @@ impl CellOptions {
             find_ttl: None,
             secret: None,
             build: env!("CARGO_PKG_VERSION").into(),
+            name: None,
             solo: false,
             share_http_addr: "localhost:7070".into(),
             cache_bytes: 256 << 20,
@@ -280,7 +283,7 @@ pub enum OpenError {
     #[error(transparent)]
     Catalog(#[from] OpenCatalogError),
     /// The catalog's file is missing, though the log has entries that depend on it.
-    #[error("{file} is damaged: it is missing, and the log holds entries that rest on it")]
+    #[error("{file} is damaged: it is missing, but the log contains entries that depend on it")]
     CatalogGone {
         /// The missing file.
         file: String,
@@ -301,7 +304,8 @@ pub enum OpenError {
     #[error(transparent)]
     DriveTable(FileError),
     /// The data directory was rolled back to an earlier state, but this drive was not.
-    #[error("the data directory is an older copy than its drive {}; put back both or neither", .0.display())]
+    #[error("the data directory is an older copy than its drive {}; restore both from the same point in \
+         time, or neither", .0.display())]
     OlderThanDrive(PathBuf),
     /// The rows could not be read.
     #[error(transparent)]
@@ -310,7 +314,7 @@ pub enum OpenError {
     #[error("start the cohort")]
     Cohort(#[source] RequestError),
     /// `--solo` was given, but the stored atlas includes other hosts.
-    #[error("the atlas of this store names other hosts than {host}; start without --solo")]
+    #[error("the atlas in this directory lists hosts other than {host}; start without --solo")]
     NotSolo {
         /// This host.
         host: HostId,

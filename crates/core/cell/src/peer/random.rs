@@ -45,7 +45,7 @@ impl Random {
             if let Some(rng) = seeded {
                 rng.fill_bytes(bytes);
             } else if let Err(error) = getrandom::fill(bytes) {
-                tracing::error!(%error, "draw random bytes");
+                tracing::error!(%error, "generate random bytes");
             }
             supply.used = 0;
         }

@@ -81,7 +81,7 @@ pub(crate) fn condition_after(failure: &Failure) -> ReplicaCondition {
 impl PeerState {
     /// Decodes and carries out a [`RecoveryStep`]. The error is for the operator.
     pub(crate) async fn recovery_step(&self, body: Bytes) -> Result<Bytes, String> {
-        let step = wire::decode("step of a recovery", &body).map_err(|error| error.to_string())?;
+        let step = wire::decode("recovery step", &body).map_err(|error| error.to_string())?;
         // Prevent replicas from being opened, moved or deleted during the step.
         let _alone = self.drive_set.replica_changes.lock().await;
         match step {
@@ -91,7 +91,7 @@ impl PeerState {
                 if self.summary(group).is_none() && !self.stored_groups().await?.contains(&group) {
                     return Ok(Bytes::new());
                 }
-                let why = "an operator has discarded it with skein recover";
+                let why = "an operator discarded the replica with skein recover";
                 self.note_recovery(group, surveyed, ReplicaCondition::Discarded, why).await?;
                 self.distrust(group, why);
                 tracing::warn!(%group, "{why}");
@@ -152,7 +152,7 @@ impl PeerState {
 
     async fn finish_forcing(&self, group: RaftGroupId) -> Result<(), String> {
         let name = self.catalog_state().group_name(group);
-        tracing::warn!(%group, "skein recover has made this peer's replica the only one of {name}");
+        tracing::warn!(%group, "skein recover has made this peer the only replica of {name}");
         self.marks.trust(group).await.map_err(|error| error.to_string())?;
         self.rebuilds.state().cases.remove(&group);
         Ok(())

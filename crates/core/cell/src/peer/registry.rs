@@ -36,7 +36,7 @@ impl Registry {
     pub(crate) fn call(&self, service: u8, request: PeerRequest) -> Result<PeerResponse, Failure> {
         match self.0.get(usize::from(service)).and_then(OnceLock::get) {
             Some(handler) => Ok(handler(request)),
-            None => Err(fail(failure::NOT_READY, format!("its service {service} does not run"))),
+            None => Err(fail(failure::NOT_READY, format!("service {service} is not running on the peer"))),
         }
     }
 }

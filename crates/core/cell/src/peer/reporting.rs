@@ -114,9 +114,9 @@ impl PeerState {
         let hosts = state.hosts_that_may_lead();
         let asked =
             hosts.intersection(&connected).filter(|host| **host != self.me().host).map(|host| async {
-                let answer = self.client.request(*host, Service::Status, Bytes::new(), deadline);
-                let answer = tokio::time::timeout_at(deadline, answer).await.ok()?.ok()?;
-                Some((*host, wire::decode::<HostReport>("status", &answer).ok()?))
+                let response = self.client.request(*host, Service::Status, Bytes::new(), deadline);
+                let response = tokio::time::timeout_at(deadline, response).await.ok()?.ok()?;
+                Some((*host, wire::decode::<HostReport>("status", &response).ok()?))
             });
         let collected = futures_util::future::join_all(asked);
         let (collected, ()) =

@@ -113,7 +113,10 @@ impl Handler for PeerServer {
         if let Ok(peer) = self.peer() {
             peer.handle_missing_mark(by.identity.host, mark);
         }
-        Err(format!("directory {} is an older copy; its peer must record that before it connects", self.me))
+        Err(format!(
+            "directory {} is an older copy; its peer must record the rollback before connecting",
+            self.me
+        ))
     }
 
     fn up(&self, peer: &PeerInfo) {
@@ -126,7 +129,7 @@ impl Handler for PeerServer {
     }
 
     fn down(&self, peer: &PeerInfo) {
-        tracing::info!(host = %peer.identity.host, addr = %peer.addr, "no longer connected to a peer");
+        tracing::info!(host = %peer.identity.host, addr = %peer.addr, "disconnected from a peer");
     }
 
     fn wall(&self) -> u64 {
@@ -165,7 +168,8 @@ impl Handler for PeerServer {
                 None => {}
             },
             Ok(_) => {
-                tracing::debug!(service, host = %from.identity.host, "no service that accepts one-way messages")
+                tracing::debug!(service, host = %from.identity.host, "the service is unknown or does not \
+                     accept one-way messages")
             }
             Err(failure) => tracing::debug!(host = %from.identity.host, %failure, "a message"),
         }
@@ -192,7 +196,7 @@ impl Handler for PeerServer {
     fn stream(&self, from: PeerInfo, service: u8, body: Bytes) -> Chunks<Failure> {
         let chunks = self.peer().and_then(|peer| {
             if service != Service::Group as u8 {
-                return Err(refused(format!("service {service} has no streams")));
+                return Err(refused(format!("service {service} does not support streams")));
             }
             let (group, from, body) = self.envelope(&from, body)?;
             match peer.groups.get(group) {

@@ -33,7 +33,7 @@ const APPLIES_WITHIN: Duration = Duration::from_millis(500);
 const SMALL_ANSWER_BYTES: usize = 4 << 10;
 
 fn no_room() -> RequestError {
-    RequestError::overloaded("active requests use all the memory that they may".into())
+    RequestError::overloaded("active requests have exhausted the memory budget".into())
 }
 
 fn encode(answer: &impl Serialize) -> Result<Bytes, Failure> {
@@ -60,11 +60,11 @@ impl PeerState {
             Box::pin(async move { peer.closed_times(request.body).await })
         });
         register(Service::Reclaim, |peer, request| {
-            let ask = wire::decode("question about space", &request.body).map_err(refused);
+            let ask = wire::decode("space reclamation request", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.reclaim_here(ask?)) })
         });
         register(Service::ReadyToLead, |peer, request| {
-            let ask = wire::decode("question about leadership", &request.body).map_err(refused);
+            let ask = wire::decode("leadership request", &request.body).map_err(refused);
             Box::pin(async move { encode(&peer.is_ready_to_lead(ask?).await) })
         });
         register(Service::Recovery, |peer, request| {
@@ -81,7 +81,7 @@ impl PeerState {
         let memory = &self.options.memory;
         // Reserved until the response is sent, as for a client's request.
         let permit = memory.try_reserve(body.len());
-        let ask: RowCall = wire::decode("request about rows", &body).map_err(refused)?;
+        let ask: RowCall = wire::decode("row request", &body).map_err(refused)?;
         drop(body);
         let (begins, reads) = (
             ask.request.begins(),
@@ -118,11 +118,12 @@ impl PeerState {
     /// and saves the reason in the background. Until that is durable, peers that know such a mark
     /// are rejected.
     pub(crate) fn handle_missing_mark(&self, by: HostId, missing: Mark) {
-        let why = format!("this peer's directory is an older copy: host {by} remembers later writes to it");
+        let why =
+            format!("this peer's directory is an older copy: host {by} has a record of later writes to it");
         if !self.marks.accuse(&why) {
             return;
         }
-        tracing::error!("{why}; its replicas stop, and are rebuilt from the others");
+        tracing::error!("{why}; this peer's replicas will stop and be rebuilt from the other peers");
         for (_, cohort) in self.groups.all() {
             cohort.distrust(&why);
         }
@@ -132,7 +133,11 @@ impl PeerState {
             while let Some(peer) = cell.upgrade() {
                 match peer.save_missing_mark(missing, &why).await {
                     Ok(()) => return,
-                    Err(error) => tracing::warn!(error, "cannot record that this is an older copy; retrying"),
+                    Err(error) => tracing::warn!(
+                        error,
+                        "cannot record that the data directory is an \
+                         older copy; retrying"
+                    ),
                 }
                 drop(peer);
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -153,9 +158,9 @@ impl PeerState {
         // An ID takes at most ten bytes. Truncate longer lists to limit the memory used for
         // decoding.
         let body = body.slice(..body.len().min(10 * (GROUPS_MAX + 2)));
-        let groups: Vec<RaftGroupId> = wire::decode("question for closed times", &body).map_err(refused)?;
+        let groups: Vec<RaftGroupId> = wire::decode("closed timestamp request", &body).map_err(refused)?;
         if GROUPS_MAX < groups.len() {
-            return Err(fail(failure::REFUSED, format!("{} groups in one question", groups.len())));
+            return Err(fail(failure::REFUSED, format!("too many groups in one request: {}", groups.len())));
         }
         let until = Instant::now() + WITHIN;
         let answers = groups.into_iter().map(|group| async move {

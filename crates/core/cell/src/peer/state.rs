@@ -114,7 +114,8 @@ impl PeerState {
     pub(crate) fn waits(&self, group: RaftGroupId, what: Option<String>) {
         let mut waits = locked(&self.waits);
         if waits.get(&group) != what.as_ref() {
-            tracing::debug!(%group, for_what = what.as_deref().unwrap_or("nothing"), "a change of a cohort waits");
+            tracing::debug!(%group, for_what = what.as_deref().unwrap_or("nothing"), "a cohort \
+                 membership change is waiting");
         }
         match what {
             Some(what) => waits.insert(group, what),

@@ -91,7 +91,8 @@ impl DriveLabel {
     pub(crate) fn check_mark(&self, in_table: u64) -> Result<(), String> {
         match self.mark.checked_sub(in_table) {
             Some(0 | 1) => Ok(()),
-            None => Err("it is an older copy: the data directory remembers later writes to it".to_owned()),
+            None => Err("it is an older copy: the data directory has a record of later writes to this drive"
+                .to_owned()),
             Some(_) => Err(OLDER_DIRECTORY.to_owned()),
         }
     }

@@ -19,6 +19,8 @@ const OVERHEAD_BYTES: usize = 12;
 pub(crate) mod fact {
     /// The peer's HTTP address, as `host:port`.
     pub(crate) const HTTP: &str = "http";
+    /// The peer's display name.
+    pub(crate) const NAME: &str = "peer.name";
     /// The release that the peer is running.
     pub(crate) const BUILD: &str = "build";
     /// The catalog version that the peer is using, in decimal.
@@ -41,7 +43,7 @@ pub(crate) mod fact {
 
     /// Whether a key belongs to the peer or to the gossip protocol.
     pub(crate) fn is_reserved(key: &str) -> bool {
-        [HTTP, BUILD, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN].contains(&key)
+        [HTTP, NAME, BUILD, SEEN, DRAIN, LEADS_LAST, DISK_FREE, BAD_DISK, CLOCK_OFF, BEGAN].contains(&key)
             || key.starts_with("flock.")
     }
 }
@@ -74,19 +76,28 @@ pub(crate) fn encode_fact(value: FactValue) -> Result<Bytes, FactError> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FactError {
     /// The name is invalid.
-    #[error("a name begins with a letter, and has at most {NAME_BYTES_MAX} of a-z, 0-9, '.', '_' and '-'")]
+    #[error(
+        "a name must begin with a letter and contain at most {NAME_BYTES_MAX} characters from a-z, \
+         0-9, '.', '_' and '-'"
+    )]
     Name,
     /// The name is reserved for an attribute that the peer itself publishes.
-    #[error("the server publishes this fact itself; choose another name")]
+    #[error("this attribute is reserved for the server; choose another name")]
     Reserved,
     /// The value is invalid.
-    #[error("a value is a finite number, one line of text, or counts for up to 256 labels of up to 64 bytes")]
+    #[error(
+        "a value must be a finite number, one line of text, or counts for up to 256 labels of up to \
+         64 bytes each"
+    )]
     Value,
     /// The host has its maximum number of node attributes.
-    #[error("a host has at most {FACTS_MAX} facts; delete one first")]
+    #[error("a host can have at most {FACTS_MAX} attributes; delete one first")]
     TooMany,
     /// The node attributes of the host would be too large.
-    #[error("all facts of a host may take {BYTES_MAX} bytes; shorten the value, or delete a fact first")]
+    #[error(
+        "a host's attributes are limited to {BYTES_MAX} bytes in total; shorten the value, or delete \
+         an attribute first"
+    )]
     TooLarge,
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn of_move(cohort: &Cohort, led: Option<&LedStatus>) -> Option<MoveSt
     let waits_for = match (cohort, led) {
         (Cohort::Issuing { .. }, _) => Some("a quorum of every cohort to confirm the plan".to_owned()),
         (_, Some(led)) => led.waits_for.clone(),
-        (_, None) => Some("a response of the cohort's leader".to_owned()),
+        (_, None) => Some("a response from the cohort's leader".to_owned()),
     };
     let Some(led) = led else { return Some(MoveStatus { waits_for, ..MoveStatus::default() }) };
     let copies: Vec<CopyStatus> =
@@ -54,10 +54,10 @@ pub(crate) fn of_import(
         (Cohort::Issuing { .. }, _) => {
             Some("a quorum of every cohort, old and new, to confirm the plan".to_owned())
         }
-        (_, None) => Some("a response of the new cohort's leader".to_owned()),
+        (_, None) => Some("a response from the new cohort's leader".to_owned()),
         (Cohort::Returning { .. }, Some(_)) => Some("the new cohorts to confirm the cancellation".to_owned()),
         (_, Some(_)) if import.is_some() && this.is_none() => {
-            Some("its turn: a new cohort imports one slice at a time".to_owned())
+            Some("another import to finish: a new cohort imports one slice at a time".to_owned())
         }
         (_, Some(to)) => to.waits_for.clone(),
     };
@@ -226,7 +226,7 @@ mod tests {
         );
         let status = of_import(&moving, (second, 2), Some(&led(vec![])), Some(&to));
         assert_eq!((status.bytes, status.rows, status.seconds_left), (0, 0, None));
-        assert!(status.waits_for.unwrap().contains("its turn"));
+        assert!(status.waits_for.unwrap().contains("another import to finish"));
         let status = of_import(&moving, (second, 2), None, None);
         assert_eq!((status.bytes_total, status.rows_total), (None, None));
         assert!(status.waits_for.unwrap().contains("leader"));

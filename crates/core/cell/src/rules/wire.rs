@@ -92,7 +92,7 @@ pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, WireError> {
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, WireError> {
     match postcard::take_from_bytes(bytes) {
         Ok((message, [])) => Ok(message),
-        Ok((_, rest)) => Err(WireError { what, why: format!("{} bytes follow it", rest.len()) }),
+        Ok((_, rest)) => Err(WireError { what, why: format!("{} trailing bytes", rest.len()) }),
         Err(error) => Err(WireError { what, why: error.to_string() }),
     }
 }
@@ -142,8 +142,8 @@ impl Envelope {
     /// Separates the envelope from the message without copying.
     pub(crate) fn open(mut bytes: Bytes) -> Result<(Envelope, Bytes), WireError> {
         if bytes.len() < Self::BYTES {
-            let why = format!("it has {} bytes, fewer than {}", bytes.len(), Self::BYTES);
-            return Err(WireError { what: "group's message", why });
+            let why = format!("it is {} bytes long, but must be at least {}", bytes.len(), Self::BYTES);
+            return Err(WireError { what: "Raft group message", why });
         }
         let group = RaftGroupId(bytes.get_u64_le());
         let from = StoreId(bytes.get_u64_le());

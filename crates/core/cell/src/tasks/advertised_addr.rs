@@ -45,15 +45,16 @@ pub(crate) async fn look_up(addr: &str) -> Result<SocketAddr, String> {
         return Ok(addr);
     }
     let found = tokio::time::timeout(LOOK_UP_WITHIN, tokio::net::lookup_host(addr)).await;
-    let mut found = found.map_err(|_| "no answer in time".to_owned())?.map_err(|error| error.to_string())?;
-    found.next().ok_or_else(|| "the name has no address".to_owned())
+    let mut found =
+        found.map_err(|_| "the DNS lookup timed out".to_owned())?.map_err(|error| error.to_string())?;
+    found.next().ok_or_else(|| "the name does not resolve to any address".to_owned())
 }
 
 /// The alert message for when this peer's own name cannot be resolved.
 pub(crate) fn unresolved(why: &str) -> String {
     format!(
-        "set with --share-peer-addr, cannot be resolved: {why}; until then this peer advertises the \
-         address of its network interface; retrying every {LOOK_AGAIN:?}"
+        "the name set with --advertise-peer-addr cannot be resolved: {why}; in the meantime, this peer \
+         advertises the address of its network interface; retrying every {LOOK_AGAIN:?}"
     )
 }
 
@@ -69,7 +70,7 @@ impl Job for ResolveOwnAddress {
         match (look_up(name).await, peer.client.transport()) {
             (Ok(addr), Some(transport)) => {
                 if transport.advertised_addr() != addr {
-                    tracing::info!("{name} now resolves to {addr}, which this peer advertises from now on");
+                    tracing::info!("{name} now resolves to {addr}; advertising the new address");
                     peer.gossip.moved(addr).await;
                 }
                 peer.alerts.clear(AlertKind::AddressUnresolved, name);
@@ -135,14 +136,14 @@ impl AdvertisedAddr {
     /// Logs the chosen address, and what to do if it is wrong.
     pub(crate) fn log(&self, port: u16) {
         let addr = SocketAddr::new(self.ip, port);
-        let ask = "if other peers cannot reach it, set --share-peer-addr HOST:PORT";
+        let ask = "if other peers cannot reach that address, set --advertise-peer-addr HOST:PORT";
         match self.reason {
             Reason::Toward(host) if self.ip.is_loopback() => tracing::info!(
-                "this peer advertises {addr}, because the hailed {host} is on this machine; peers on \
-                 other machines cannot connect: for them set --share-peer-addr HOST:PORT"
+                "this peer advertises {addr}, because the seed peer {host} is on this machine; to let \
+                 peers on other machines connect, set --advertise-peer-addr HOST:PORT"
             ),
             Reason::Toward(host) => {
-                tracing::info!("this peer advertises {addr}, its address towards {host}; {ask}")
+                tracing::info!("this peer advertises {addr}, its address on the route to {host}; {ask}")
             }
             Reason::Default => {
                 tracing::info!("this peer advertises {addr}, its address on the default route; {ask}")
@@ -151,8 +152,8 @@ impl AdvertisedAddr {
                 tracing::info!("this peer advertises {addr}, the address of its first interface; {ask}")
             }
             Reason::Nowhere => tracing::warn!(
-                "this peer advertises {addr}, because this machine has no route to others; only \
-                 peers on this machine can connect: for others set --share-peer-addr HOST:PORT"
+                "this peer advertises {addr}, because this machine has no route to other machines; only \
+                 local peers can connect unless you set --advertise-peer-addr HOST:PORT"
             ),
         }
     }

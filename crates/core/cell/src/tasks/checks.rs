@@ -77,7 +77,7 @@ struct HealthInputs {
 pub(crate) struct CheckHealth {
     /// When each fault was first seen.
     since: BTreeMap<(AlertKind, String), Instant>,
-    answered: BTreeSet<HostId>,
+    responded: BTreeSet<HostId>,
     served: bool,
     round: u64,
 }
@@ -87,14 +87,14 @@ impl Job for CheckHealth {
 
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         let peer = &cell.peer;
-        let look = peer.collect(self.round, &mut self.answered).await;
+        let look = peer.collect(self.round, &mut self.responded).await;
         self.round += 1;
         if *peer.stopping.borrow() {
             // A stopping peer closes its connections, which is not a fault.
             return Ok(Next::Done);
         }
         if !std::mem::replace(&mut self.served, look.not_serving.is_none()) && self.served {
-            tracing::info!("rows are served");
+            tracing::info!("ready to serve rows");
         }
         let mut found = faults(&look);
         for (name, detail) in peer.client.hails().unanswered.iter().flatten() {
@@ -103,7 +103,7 @@ impl Job for CheckHealth {
         if let Some(why) = &peer.client.hails().unfound {
             found.insert(
                 (AlertKind::HailUnanswered, "--find lan".to_owned()),
-                format!("finds no peer: {why}"),
+                format!("no peers found: {why}"),
             );
         }
         let mut lasting = lasting(found, &mut self.since, Instant::now());
@@ -167,34 +167,36 @@ fn faults(look: &HealthInputs) -> Faults {
         };
         if !led {
             let lost = match *group {
-                RaftGroupId::CATALOG => "atlas and schema cannot be changed",
+                RaftGroupId::CATALOG => "the atlas and the schema cannot be changed",
                 _ => "its rows can neither be read nor written",
             };
             let next = match down.is_empty() {
                 true => "next: see the other alerts for replicas that have stopped".to_owned(),
                 false => format!(
-                    "waiting for {} of its {} hosts, which cannot be reached ({}); next: bring a majority \
-                     back, and nothing is lost; if their directories are gone for good, run `skein recover`",
+                    "waiting for {} of its {} hosts, which cannot be reached ({}); next: bring a \
+                     majority back online to recover without data loss; if their directories are \
+                     permanently lost, run `skein recover`",
                     down.len(),
                     hosts.len(),
                     listed(&down)
                 ),
             };
-            let detail = format!("no majority follows a leader, so {lost}; {next}");
+            let detail = format!("no leader has a quorum, so {lost}; {next}");
             fault(AlertKind::NoMajority, state.group_name(*group), detail);
         }
     }
     for (host, why) in look.unreachable.iter().filter(|(host, _)| state.members.contains_key(host)) {
         let next = match named.iter().any(|(_, hosts)| hosts.contains(host)) {
-            true => "start it again, or replace it if it does not come back",
-            false => "it holds no rows: start it again, or run `skein forget` if it is gone for good",
+            true => "restart the peer, or replace it if it cannot be recovered",
+            false => "restart the peer, or run `skein forget` if it is permanently lost (it holds no rows)",
         };
         fault(AlertKind::PeerDown, host.to_string(), format!("cannot be reached: {why}; next: {next}"));
     }
     let hosts: BTreeSet<HostId> = named.iter().flat_map(|(_, hosts)| hosts).copied().collect();
     for host in hosts.into_iter().filter(|host| !state.members.contains_key(host)) {
-        let detail = "the atlas names it, but it has not joined the cell or was forgotten; next: start it with an empty \
-                      directory (and a new ticket or certificate, if it had one), or apply an atlas without it";
+        let detail = "the host is in the atlas, but has not joined the cell or was forgotten; next: \
+             start it with an empty directory (and a new ticket or certificate, if it had one), or apply \
+             an atlas without it";
         fault(AlertKind::HostMissing, host.to_string(), detail.to_owned());
     }
     for (host, (addr, why)) in look.unanswered.iter().filter(|it| !state.peer_keys.is_revoked(*it.0)) {
@@ -206,15 +208,15 @@ fn faults(look: &HealthInputs) -> Faults {
     }
     // A failed log stops all replicas, although their data is intact.
     for (group, why) in look.failed.iter().filter(|_| look.log.is_none()) {
-        let detail = format!("{why}; next: stop the peer, then skein doctor DIR");
+        let detail = format!("{why}; next: stop the peer, then run skein doctor DIR");
         fault(AlertKind::ReplicaFailed, format!("{} on {me}", state.group_name(*group)), detail);
     }
     if let Some(why) = &look.log {
-        let detail = format!("{why}; next: restart the peer, which finds out what survived");
+        let detail = format!("{why}; next: restart the peer to recover the data that reached the disk");
         fault(AlertKind::LogFailed, me.to_string(), detail);
     }
     if let Some(why) = &look.full {
-        fault(AlertKind::DiskFull, me.to_string(), format!("writes are refused: {why}"));
+        fault(AlertKind::DiskFull, me.to_string(), format!("writes are rejected: {why}"));
     }
     faults
 }
@@ -238,8 +240,8 @@ impl PeerState {
             let host = self.me().host;
             return Some(refused.unwrap_or_else(|| {
                 format!(
-                    "there is no atlas; next: skein atlas apply --hosts {host}, with more hosts if they are to hold the rows, too, or \
-                     restart with --solo"
+                    "there is no atlas; next: run skein atlas apply --hosts {host}, adding any other \
+                     hosts that should store rows, or restart with --solo"
                 )
             }));
         }
@@ -250,22 +252,22 @@ impl PeerState {
             return None;
         }
         let stranded = || self.drive_set.of(*self.drive_set.stranded().first()?).err();
-        let why = refused
-            .or_else(stranded)
-            .unwrap_or_else(|| "no majority is up, or this peer is cut off".to_owned());
-        Some(format!("this peer reaches the leader of no cohort: {why}"))
+        let why = refused.or_else(stranded).unwrap_or_else(|| {
+            "no majority is running, or this peer is partitioned from the others".to_owned()
+        });
+        Some(format!("this peer cannot reach any cohort leader: {why}"))
     }
 
-    /// Collects the input of [`faults`]. `answered` holds the hailed hosts that have been reached
+    /// Collects the input of [`faults`]. `responded` holds the hailed hosts that have been reached
     /// since startup.
-    async fn collect(&self, round: u64, answered: &mut BTreeSet<HostId>) -> HealthInputs {
+    async fn collect(&self, round: u64, responded: &mut BTreeSet<HostId>) -> HealthInputs {
         let (me, state) = (self.me().host, self.catalog_state());
         let mut replicas: BTreeMap<RaftGroupId, bool> =
             self.groups.all().iter().map(|(group, cohort)| (*group, cohort.is_led())).collect();
         let connected: BTreeSet<HostId> =
             self.client.connected().into_iter().map(|peer| peer.identity.host).collect();
-        answered.extend(&connected);
-        let hailed = self.options.hail.iter().filter(|(host, _)| *host != me && !answered.contains(host));
+        responded.extend(&connected);
+        let hailed = self.options.hail.iter().filter(|(host, _)| *host != me && !responded.contains(host));
         let hailed: BTreeMap<HostId, &String> = hailed.map(|(host, addr)| (*host, addr)).collect();
         let watched = watched(&state, me);
         let leader = self.check_results.leader();
@@ -281,8 +283,8 @@ impl PeerState {
         let asked: BTreeSet<HostId> = asked.collect();
         let answers = asked.iter().map(|host| async move { (*host, self.ask_whether_it_leads(*host).await) });
         let (mut unreachable, mut leaders) = (BTreeMap::new(), BTreeSet::new());
-        for (host, answer) in futures_util::future::join_all(answers).await {
-            match answer {
+        for (host, response) in futures_util::future::join_all(answers).await {
+            match response {
                 Ok(true) => drop(leaders.insert(host)),
                 Ok(false) => {}
                 Err(why) => drop(unreachable.insert(host, why)),
@@ -328,8 +330,8 @@ impl PeerState {
     async fn ask_whether_it_leads(&self, host: HostId) -> Result<bool, String> {
         let deadline = Instant::now() + ANSWER_WITHIN;
         match self.client.request(host, Service::Status, Bytes::new(), deadline).await {
-            Ok(answer) => {
-                let report = wire::decode::<HostReport>("status", &answer);
+            Ok(response) => {
+                let report = wire::decode::<HostReport>("status", &response);
                 Ok(report.is_ok_and(|report| report.led.iter().any(|led| led.group != RaftGroupId::CATALOG)))
             }
             Err(CallError::NotSent { why, .. }) => {

@@ -38,7 +38,8 @@ impl Job for CompareClocks {
             wrong.insert(peer.me().host.to_string(), describe(offset, clocks));
         }
         for (host, _) in peer.gossip.look().peers.iter().filter(|(_, it)| it.clock_off) {
-            let what = "the peer's clock differs from the others by more than a second, so it leads no cohort; next: correct the clock";
+            let what = "the peer's clock differs from the others by more than a second, so the peer will \
+                 not lead any cohort; next: correct the clock";
             wrong.insert(host.to_string(), what.to_owned());
         }
         peer.alerts.set(AlertKind::ClockOff, wrong);
@@ -52,13 +53,14 @@ fn describe(offset: i64, clocks: usize) -> String {
     let by = length(offset.unsigned_abs());
     let side = if 0 < offset { "ahead of" } else { "behind" };
     let whose = match clocks {
-        2 => "the other peer's clock; either may be wrong, and of two clocks Skein trusts the earlier one"
+        2 => "the other peer's clock; either may be wrong, and with only two clocks Skein trusts the \
+             earlier one"
             .to_owned(),
-        _ => format!("the median of the {clocks} clocks known here"),
+        _ => format!("the median of the {clocks} known clocks"),
     };
     format!(
-        "this machine's clock is {by} {side} {whose}; this peer uses the time of the others and \
-         leads no cohort; next: correct the wrong clock, for example with `chronyc makestep`"
+        "this machine's clock is {by} {side} {whose}; this peer is using the other peers' time and will \
+         not lead any cohort; next: correct the wrong clock, for example with `chronyc makestep`"
     )
 }
 
@@ -83,8 +85,9 @@ impl PeerState {
             return self.alerts.clear(AlertKind::TimesAhead, "rows");
         }
         let detail = format!(
-            "the newest stored time is {} ahead of the clock: a clock was ahead, or this one is behind; new rows get later times still, and \
-             rows with a TTL may have expired early; next: correct the clock if it is wrong, then run `skein rewind --expired`",
+            "the newest stored timestamp is {} ahead of the clock: either a clock was ahead earlier, or \
+             this clock is behind; new rows get even later timestamps, and rows with a TTL may have \
+             expired early; next: correct the clock if it is wrong, then run `skein rewind --expired`",
             length(ahead)
         );
         self.alerts.raise(AlertKind::TimesAhead, "rows", detail);

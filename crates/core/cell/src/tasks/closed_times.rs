@@ -67,12 +67,12 @@ impl PeerState {
     async fn fetch_closed_times_from(&self, host: HostId, groups: Vec<RaftGroupId>) {
         let Ok(body) = wire::encode(&groups) else { return };
         let asked = Instant::now();
-        let answer = self.client.request(host, Service::Closed, body, asked + WITHIN);
-        let Ok(Ok(answer)) = tokio::time::timeout_at(asked + WITHIN, answer).await else { return };
-        let closed_times = match wire::decode::<Vec<Option<Closed>>>("closed times", &answer) {
+        let response = self.client.request(host, Service::Closed, body, asked + WITHIN);
+        let Ok(Ok(response)) = tokio::time::timeout_at(asked + WITHIN, response).await else { return };
+        let closed_times = match wire::decode::<Vec<Option<Closed>>>("closed timestamp response", &response) {
             Ok(closed_times) => closed_times,
             Err(error) => {
-                tracing::debug!(%host, %error, "cannot fetch closed times");
+                tracing::debug!(%host, %error, "cannot fetch closed timestamps");
                 return;
             }
         };

@@ -197,7 +197,8 @@ impl PeerState {
         let me = self.me().host;
         match why {
             Some(why) => {
-                let next = "other peers take over the leaderships if they can; next: check the drive, and what else uses it";
+                let next = "leadership is transferred to other peers where possible; next: check the \
+                     drive and any other processes that use it";
                 self.alerts.raise(AlertKind::DiskSlow, me, format!("{why}; {next}"));
             }
             None => self.alerts.clear(AlertKind::DiskSlow, me),
@@ -320,7 +321,7 @@ mod tests {
         assert!(!bench().watch(1400, 200, &[OwnDisk]), "too few looks");
         assert!(!bench().watch(60_000, 200, &[OwnDisk, Others]), "the others are hardly faster");
         assert!(!bench().watch(60_000, 10, &[OwnDisk]), "it is fast enough");
-        assert!(!bench().watch(60_000, 200, &[Nothing]), "no entry is under way");
+        assert!(!bench().watch(60_000, 200, &[Nothing]), "no entry is in progress");
     }
 
     #[test]

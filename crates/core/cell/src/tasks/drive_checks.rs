@@ -91,8 +91,14 @@ impl PeerState {
             let path = table.drives.get(&id)?.path.display();
             let names: Vec<_> = table.groups_on(id).into_iter().map(|it| state.group_name(it)).collect();
             let names = if names.is_empty() { "no replica".to_owned() } else { names.join(", ") };
-            let next = format!("bring it back and restart the peer, or give it up: skein drive drain {path}");
-            Some((format!("{path} on {}", self.me().host), format!("{why}; it holds {names}; next: {next}")))
+            let next = format!(
+                "reconnect the drive and restart the peer, or abandon the drive with \
+                 skein drive drain {path}"
+            );
+            Some((
+                format!("{path} on {}", self.me().host),
+                format!("{why}; the drive holds {names}; next: {next}"),
+            ))
         });
         self.alerts.set(AlertKind::DriveFailed, alerts.collect());
     }

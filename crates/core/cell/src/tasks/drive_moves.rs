@@ -156,7 +156,7 @@ impl PeerState {
         let bytes = set.run(move |_| Ok(PeerState::rows_bytes(&replica))).await?;
         let to = match (self.drive_for(bytes), set.table().is_draining(from.id)) {
             (None, true) => {
-                return Err(format!("no other drive has room for {bytes} bytes; attach one").into());
+                return Err(format!("no other drive has room for {bytes} bytes; attach another drive").into());
             }
             (Some(to), true) if to.id != from.id => to,
             (Some(to), _) if self.share_of(to.id).density(1) < self.share_of(from.id).density(0) => to,

@@ -59,14 +59,14 @@ impl Job for ResolveSeeds {
                 Err(why) => {
                     let flag = if given.contains(name) { "--hail" } else { "--hail-file" };
                     unanswered
-                        .insert(name.clone(), format!("was set with {flag}, and does not respond: {why}"));
+                        .insert(name.clone(), format!("was set with {flag}, but does not respond: {why}"));
                 }
             }
         }
         if let Some(path) = &peer.options.hail_file
             && let Some(fault) = self.file.fault(peer.catalog_state().is_bootstrapped())
         {
-            unanswered.insert(path.display().to_string(), format!("was set with --hail-file, and {fault}"));
+            unanswered.insert(path.display().to_string(), format!("was set with --hail-file, but {fault}"));
         }
         if unanswered.is_empty() {
             self.due = Some(Instant::now() + RELAXED);
@@ -90,7 +90,7 @@ fn verdict(addrs: &[Hailed]) -> Result<(), String> {
     let failed: Vec<String> =
         counted.filter_map(|(addr, it)| Some(format!("{addr}: {}", it.as_ref().err()?))).collect();
     match (addrs, &failed[..]) {
-        ([], _) => Err("the name has no address".to_owned()),
+        ([], _) => Err("the name does not resolve to any address".to_owned()),
         (_, []) => Ok(()),
         _ => Err(failed.join("; ")),
     }
@@ -100,7 +100,7 @@ impl PeerState {
     /// Resolves a name, and contacts each address that has not responded before.
     async fn hail_name(&self, name: &str, answered: &BTreeSet<SocketAddr>) -> Result<Vec<Hailed>, String> {
         let found = timeout(WITHIN, skein_transport::addresses_of(name)).await;
-        let mut addrs = found.map_err(|_| "the name server does not answer".to_owned())??;
+        let mut addrs = found.map_err(|_| "the name server is not responding".to_owned())??;
         // In a large cell, the same few addresses are hailed in every round.
         addrs.sort_by_key(|addr| (!answered.contains(addr), *addr));
         addrs.dedup();
@@ -112,7 +112,7 @@ impl PeerState {
 
     /// Connects to an address, and joins the gossip network through that peer.
     pub(super) async fn hail_addr(&self, addr: SocketAddr) -> Result<(), String> {
-        let transport = self.client.transport().ok_or("this peer has no port for peers")?;
+        let transport = self.client.transport().ok_or("this peer is not listening for peer connections")?;
         let host = match transport.identify(addr, Instant::now() + WITHIN).await {
             Ok(host) if host == self.me().host => return Ok(()),
             Ok(host) => host,

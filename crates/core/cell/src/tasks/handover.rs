@@ -94,7 +94,7 @@ impl PeerState {
     async fn agrees_to_lead(&self, host: HostId, group: RaftGroupId, status: &RaftGroupStatus) -> bool {
         let Ok(body) = wire::encode(&(group, status.committed_end)) else { return false };
         let response = self.client.request(host, Service::ReadyToLead, body, Instant::now() + ASK_WITHIN);
-        response.await.is_ok_and(|body| wire::decode("readiness to lead", &body) == Ok(true))
+        response.await.is_ok_and(|body| wire::decode("leadership readiness response", &body) == Ok(true))
     }
 
     /// Transfers the leadership of all groups that this peer leads, before shutdown.
@@ -156,7 +156,7 @@ where
     for transferee in transferees {
         match transfer(transferee.store).await {
             Ok(()) => return true,
-            Err(error) => tracing::debug!(%error, to = %transferee.host, "cannot hand over leadership"),
+            Err(error) => tracing::debug!(%error, to = %transferee.host, "cannot transfer leadership"),
         }
     }
     false

@@ -94,7 +94,7 @@ async fn hail(peer: &PeerState, found: impl IntoIterator<Item = (HostId, SocketA
     hosts.sort_by_cached_key(|(host, _)| peer.gossip.look().peers.contains_key(host));
     hosts.truncate(HAIL_ADDRS_MAX);
     let hailed: Vec<_> = hosts.into_iter().map(|(host, addrs)| hail_host(peer, host, addrs)).collect();
-    let none = "no peer with the same cell ID and secret answers; check that the network passes multicast";
+    let none = "no peer with the same cell ID and secret responded; check that the network allows multicast";
     join_all(hailed).await.into_iter().fold(Err(none.to_owned()), Result::or)
 }
 
@@ -105,9 +105,9 @@ async fn hail_host(peer: &PeerState, host: HostId, mut addrs: Vec<SocketAddr>) -
     for addr in addrs {
         match peer.hail_addr(addr).await {
             Ok(()) if peer.client.hails().hosts.contains(&host) => return Ok(()),
-            Ok(()) => failures.push(format!("{addr} leads to another host")),
+            Ok(()) => failures.push(format!("{addr} belongs to another host")),
             Err(why) => failures.push(format!("{addr}: {why}")),
         }
     }
-    Err(format!("{host} answers, but cannot be reached: {}", failures.join("; ")))
+    Err(format!("{host} was discovered, but cannot be reached: {}", failures.join("; ")))
 }

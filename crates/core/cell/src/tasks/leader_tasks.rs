@@ -27,7 +27,7 @@ impl Job for LeadCohorts {
         let peer = &cell.peer;
         let led: Vec<_> =
             peer.groups.all().into_iter().filter(|(_, cohort)| cohort.leader().borrow().leading).collect();
-        report.progress(format_args!("leads {} cohorts", led.len()));
+        report.progress(format_args!("leading {} cohorts", led.len()));
         let preferred = peer.preferred();
         let duties = led.into_iter().map(|(group, cohort)| {
             let preferred =
@@ -62,7 +62,7 @@ impl PeerState {
         let wanted = state.wanted_replicas(position);
         let hosts = skein_catalog::state::wanted(&state.atlas.cohorts[position]);
         if hosts.len() != wanted.len() {
-            self.waits(group, Some("a host of the cohort has to join first".into()));
+            self.waits(group, Some("a host of the cohort to join the cell".into()));
             // After a forced recovery, the surviving hosts need not wait for the excluded ones.
             if (hosts - &state.excluded_hosts()).len() == wanted.len() && !wanted.is_empty() {
                 // Any unfinished work continues in the next round.

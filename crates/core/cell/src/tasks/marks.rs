@@ -44,9 +44,9 @@ impl Job for MarkDirectory {
         let was_failing = std::mem::replace(&mut self.is_failing, saved.is_err());
         if let Err(error) = saved {
             if !was_failing {
-                tracing::warn!(%error, "cannot save the marks of this peer and others; retrying");
+                tracing::warn!(%error, "cannot save the rollback detection marks; retrying");
             }
-            report.error(format!("cannot save the marks of this peer and others: {error}"));
+            report.error(format!("cannot save the rollback detection marks: {error}"));
         } else if !witnesses.is_empty() {
             // A data directory that is recovered from a drive must not be mistaken for an older
             // copy.

@@ -35,7 +35,8 @@ use tokio::time::Instant;
 /// The timeout for responses from other replicas.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 /// Why a diverged replica waits for the operator.
-const DIVERGED: &str = "it has acknowledged writes that the other replicas lack, and keeps them";
+const DIVERGED: &str =
+    "the replica is preserved, because it has acknowledged writes that the other replicas lack";
 /// Corruption that recurs within this time is attributed to the drive, and requires operator
 /// action.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(600);
@@ -50,12 +51,12 @@ fn missed(unled: Option<Instant>, failed: Option<&FailedCopies>, now: Instant) -
     let lasts = |since: Instant| since + MISSED_AFTER <= now;
     if let Some(failed) = failed.filter(|it| FAILED_MIN <= it.count && lasts(it.since)) {
         return Some(format!(
-            "{} attempts to copy the rows have failed; the last error: {}",
+            "{} attempts to copy the rows have failed; last error: {}",
             failed.count, failed.why
         ));
     }
     let since = unled.filter(|since| lasts(*since))?;
-    Some(format!("no leader has sent it anything for {} s", (now - since).as_secs()))
+    Some(format!("nothing has been received from a leader for {} s", (now - since).as_secs()))
 }
 
 fn is_voter(status: &RaftGroupStatus) -> bool {
@@ -79,11 +80,12 @@ fn wait_for_others(advice: &RebuildAdvice, others: usize) -> RebuildWait {
     if advice.absent.is_empty() && 2 * could_vote <= others + 1 {
         return RebuildWait::Operator("too many replicas have stopped for the others to form a majority");
     }
-    let majority = "a majority of the other replicas with all writes";
+    let majority = "an up-to-date majority of the other replicas";
     RebuildWait::For(match advice.absent.is_empty() {
         true => majority.to_owned(),
         false => format!(
-            "{majority}; {} must return first, and nothing is lost; if that is impossible, run `skein recover`",
+            "{majority}; {} must return to recover without data loss; if that is impossible, run `skein \
+             recover`",
             listed(&advice.absent)
         ),
     })
@@ -102,7 +104,8 @@ impl PeerState {
             && let Ok(state) = self.catalog.read_linearizable(Instant::now() + ASK_WITHIN).await
             && let Err(error) = self.marks.bound_forgotten(state.next_group).await
         {
-            tracing::warn!(%error, "cannot record which groups an older copy may lack; retrying");
+            tracing::warn!(%error, "cannot record which Raft groups may be missing from this outdated \
+                 directory; retrying");
         }
         let given_up = self.close_stranded().await;
         let unreadable = self.find_lost().await;
@@ -124,7 +127,7 @@ impl PeerState {
                 Ok(RebuildStep::Renewed) => {
                     probe::reached(Probe::ReplicaRebuilt);
                     metrics::counter!("skein_replicas_rebuilt_total").increment(1);
-                    tracing::info!(%group, why = lost[&group], "the replica starts again from scratch");
+                    tracing::info!(%group, why = lost[&group], "rebuilding the replica from scratch");
                     self.rebuilds.state().renewed.insert(group, Instant::now());
                     None
                 }
@@ -152,28 +155,30 @@ impl PeerState {
             let missed = missed.remove(group);
             let detail = match &case.waits_for {
                 Some(RebuildWait::Operator(why)) => {
-                    let next = "next: run `skein recover`, which shows what each replica has";
+                    let next = "next: run `skein recover`, which shows the state of each replica";
                     stuck.insert(subject(*group), format!("{}; {why}; {next}", case.why));
                     return true;
                 }
                 Some(RebuildWait::For(what)) => {
-                    format!("it will be rebuilt from the other replicas; waiting for {what}")
+                    format!("the replica will be rebuilt from the other replicas; waiting for {what}")
                 }
                 None if self.votes(*group) => {
                     let took = case.since.elapsed();
-                    tracing::info!(%group, ?took, "the replica is rebuilt");
+                    tracing::info!(%group, ?took, "the replica has been rebuilt");
                     return false;
                 }
                 None => missed.map_or_else(
-                    || "it is being rebuilt from the other replicas".to_owned(),
-                    |why| format!("it is being rebuilt, but {why}"),
+                    || "the replica is being rebuilt from the other replicas".to_owned(),
+                    |why| format!("the replica is being rebuilt, but {why}"),
                 ),
             };
             alerts.insert(subject(*group), format!("{}; {detail}", case.why));
             true
         });
         let missed = missed.into_iter();
-        alerts.extend(missed.map(|(group, why)| (subject(group), format!("it lacks rows, and {why}"))));
+        alerts.extend(
+            missed.map(|(group, why)| (subject(group), format!("the replica is missing rows, and {why}"))),
+        );
         self.alerts.set(AlertKind::ReplicaRebuilding, alerts);
         self.alerts.set(AlertKind::RecoveryNeeded, stuck);
     }
@@ -396,7 +401,7 @@ mod tests {
         assert_eq!(missed(None, None, after(99)), None);
         assert_eq!(missed(Some(start), None, after(29)), None);
         let why = missed(Some(start), None, after(31)).unwrap();
-        assert!(why.contains("no leader has sent it anything for 31 s"), "{why}");
+        assert!(why.contains("nothing has been received from a leader for 31 s"), "{why}");
         let mut failed = FailedCopies { log_end: 0, count: 1, since: start, why: "the disk is full".into() };
         assert_eq!(missed(None, Some(&failed), after(99)), None, "the next copy may be on its way");
         failed.count = 2;

@@ -373,8 +373,8 @@ impl PeerState {
 
     /// Stops a replica until an operator decides what to do with it.
     pub(super) async fn note_divergence(&self, group: RaftGroupId) -> Result<(), String> {
-        let why = "its committed entries differ from those of the leader".to_owned();
-        tracing::error!(%group, why, "a replica has diverged, and is kept");
+        let why = "the replica's committed entries differ from those of the leader".to_owned();
+        tracing::error!(%group, why, "a replica has diverged; preserving its data");
         let diverged = Distrust { condition: ReplicaCondition::Diverged, why };
         self.marks.lose([(group, diverged)].into()).await.map_err(|error| error.to_string())
     }

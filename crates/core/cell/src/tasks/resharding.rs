@@ -82,10 +82,10 @@ const LET_IN_FOR: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 enum Interrupted {
     /// The target or the leader has changed.
-    #[error("a new leader, or another target atlas")]
+    #[error("a new leader or a new target atlas")]
     Overtaken,
     /// The old cohort has a new leader, or has dropped the change log.
-    #[error("a leader of the cohort that exports the rows")]
+    #[error("a leader of the exporting cohort")]
     Anew,
     #[error(transparent)]
     Failed(#[from] RequestError),
@@ -351,7 +351,8 @@ impl PeerState {
                     // How long the rows were unavailable.
                     let pause_ms = frozen.elapsed().as_millis() as u64;
                     let number = slice_move.number;
-                    tracing::info!(slice = number, group = %to, pause_ms, "rows are served by their new cohort");
+                    tracing::info!(slice = number, group = %to, pause_ms, "the moved rows are now served \
+                         by their new cohort");
                     return Ok(());
                 }
             }
@@ -373,7 +374,8 @@ impl PeerState {
             let import = cohort.ownership().import.clone().filter(|it| it.epoch == of.epoch);
             let import = import.ok_or(Interrupted::Anew)?;
             let (since, from, bytes) = (import.since, import.at, at_most(CHUNK_BYTES, cohort));
-            tracing::trace!(slice = slice_move.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor, "a piece of rows");
+            tracing::trace!(slice = slice_move.number, epoch = of.epoch, %since, from = from.len(), floor = %import.floor,
+                "a chunk of rows");
             let extract = HandoffRequest::Extract { of, change_log: export.change_log, since, from, bytes };
             let HandoffResponse::Rows(piece) = self.ask_exporting_replica(host, slice_move, extract).await?
             else {
@@ -477,7 +479,7 @@ impl PeerState {
             if closed.is_some_and(|since| FROZEN_FOR <= since.elapsed()) {
                 // A pending transaction cannot finish, perhaps because it needs a third cohort. It
                 // must not block other transactions.
-                self.waits(slice_move.to, Some("the end of transactions over several cohorts".to_owned()));
+                self.waits(slice_move.to, Some("multi-cohort transactions to finish".to_owned()));
                 turn = None;
                 tokio::time::sleep(LET_IN_FOR).await;
                 closed = None;
@@ -501,7 +503,11 @@ impl PeerState {
                 if backlog.is_stuck(Instant::now()) {
                     self.waits(
                         slice_move.to,
-                        Some("fewer writes: they arrive faster than the import can copy them".to_owned()),
+                        Some(
+                            "the write rate to drop: writes are arriving faster than the import can \
+                             copy them"
+                                .to_owned(),
+                        ),
                     );
                     turn = None;
                 }

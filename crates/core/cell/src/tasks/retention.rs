@@ -126,7 +126,7 @@ impl PeerState {
     fn pinned_history(&self) -> TxClock {
         let pinned = self.catalog_state().backups.pinned(self.now());
         if pinned.is_some() && self.is_short_of_space() {
-            let why = "disk space is short, so history is no longer kept for backups; they may have gaps";
+            let why = "disk space is low, so history is no longer kept for backups; backups may have gaps";
             self.alerts.raise(AlertKind::BackupLate, "history", why);
             return TxClock::MAX;
         }
@@ -138,8 +138,8 @@ impl PeerState {
     /// low.
     fn keeps_history_for_groups(&self) -> bool {
         if !self.catalog_state().geo.groups.is_empty() && self.is_short_of_space() {
-            let why = "disk space is short, so history is no longer kept for other cells; \
-                       a cell that is away merges all rows when it returns";
+            let why = "disk space is low, so history is no longer kept for other cells; a disconnected \
+                 cell will need a full sync when it reconnects";
             self.alerts.raise(AlertKind::CellBeyondRetention, "history", why);
             return false;
         }
@@ -179,7 +179,8 @@ async fn purge_old_tables(
         let tx = TxId::draw_at(peer.wall(), peer.random.random_bytes(), row_hash(DROPPED_TABLES, &key));
         let tx = table.transaction(tx, TableEvent::Purged, routes.len());
         if let TxOutcome::Committed(_) = transactions::run(peer.clone(), routes, tx, None, deadline).await? {
-            tracing::info!(table = %id, name = table.name, "purged a dropped table at the end of its retention");
+            tracing::info!(table = %id, name = table.name, "purged a dropped table at the end of its \
+                 retention period");
         }
     }
     Ok(())

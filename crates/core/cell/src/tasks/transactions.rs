@@ -92,7 +92,9 @@ pub(crate) async fn run(
     let running = tokio::spawn(async move { coordinate(&peer, Arc::new(plan), reserver, deadline).await });
     match running.await {
         Ok(outcome) => outcome,
-        Err(error) => Err(RequestError::Unknown { id, why: format!("its coordinator stopped: {error}") }),
+        Err(error) => {
+            Err(RequestError::Unknown { id, why: format!("the transaction coordinator stopped: {error}") })
+        }
     }
 }
 
@@ -394,7 +396,7 @@ async fn follow(
             _ => {}
         }
         if until <= Instant::now() + LOOK {
-            let why = "another request runs it, and it is not decided yet".to_owned();
+            let why = "another request is running the same transaction, which is still undecided".to_owned();
             return NextStep::End(End::Unknown(RequestError::Unknown { id: plan.id.clone(), why }));
         }
         tokio::time::sleep(LOOK).await;

@@ -230,7 +230,7 @@ async fn a_drive_that_is_missing_old_or_foreign_starts_no_replica_and_swapped_on
         (None, "missing"),
         (Some(MemDrives::new()), "has no skein.drive"),
         (Some(additional(&old, "/b")), "it is an older copy"),
-        (Some(additional(&other, "/b")), "in its place"),
+        (Some(additional(&other, "/b")), "the path now contains another"),
         (Some(without_log), "log is missing"),
     ] {
         let image = drives.killed();
@@ -314,9 +314,7 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     assert!(recover(&image, &[]).err().unwrap().contains("--without /c"));
     let cell = start(&recover(&image, &["/c"]).unwrap()).await;
     assert!((1..20).contains(&writable(&cell).await));
-    assert!(
-        matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains("a drive that is gone"))
-    );
+    assert!(matches!(cell.monitor().readiness(), Readiness::NotReady(it) if it.contains("a lost drive")));
     assert_eq!(cell.monitor().replicas().len(), 1, "the lost replica does not start empty");
     stop(cell).await;
 }

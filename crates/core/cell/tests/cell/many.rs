@@ -185,7 +185,11 @@ async fn a_peer_that_steps_down_serves_on_without_leading_until_it_is_started_ag
     assert!(!peers.cell(1).admin().is_draining(), "only a drained peer stays drained");
     // Wait longer than the leader placement check interval.
     tokio::time::sleep(Duration::from_millis(1200)).await;
-    peers.until_leads("nobody hands it back", |leads| leads[0] == 0 && leads.iter().sum::<u32>() == 1).await;
+    peers
+        .until_leads("no peer transfers leadership back", |leads| {
+            leads[0] == 0 && leads.iter().sum::<u32>() == 1
+        })
+        .await;
     peers.restart(1).await;
     peers.until_leads("it leads again", |leads| leads == [1, 0, 0]).await;
     peers.stop().await;

@@ -295,7 +295,7 @@ impl Peers {
             if let Some(leader) = self.cell(host).monitor().status(soon()).await.cohorts[0].leader {
                 return leader.0;
             }
-            assert!(Instant::now() < until, "nobody leads");
+            assert!(Instant::now() < until, "there is no leader");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -308,7 +308,7 @@ impl Peers {
             if let Some(leader) = leader.filter(|leader| Some(*leader) != not) {
                 return leader;
             }
-            assert!(Instant::now() < until, "nobody leads the catalog; last told {leader:?}");
+            assert!(Instant::now() < until, "the catalog has no leader; last reported: {leader:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }

@@ -36,7 +36,7 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
     let last = times.iter().map(|(_, time)| *time).max().unwrap();
     // These reads make peer 3 ask for closed timestamps.
     peers
-        .until("peer 3 reads all rows by itself", |peers| {
+        .until("peer 3 reads all rows locally", |peers| {
             let cell = peers.cell(3).clone();
             futures_util::future::FutureExt::now_or_never(async move {
                 // The replica takes a while to become fresh enough.

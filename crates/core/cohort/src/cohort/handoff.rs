@@ -121,7 +121,7 @@ impl Cohort {
     ) -> Result<(), RequestError> {
         let ExportedRows { chunk, rows, next, .. } = piece;
         let entries = raw_entries(&chunk).map_err(|error| {
-            tracing::warn!(%error, "refused a chunk of rows from another cohort; it is fetched again");
+            tracing::warn!(%error, "rejected a chunk of rows from another cohort; fetching it again");
             RequestError::StaleHandoff
         })?;
         let records = entries.iter().filter_map(|entry| entry.record()).collect();

@@ -307,7 +307,8 @@ impl<'a> LookUp<'a> {
                 index_bytes += indexed.bytes;
                 if max < index_bytes {
                     let detail = format!(
-                        "the indexes need more than the {max} bytes of a log entry; write fewer rows at a time"
+                        "the index updates exceed the log entry limit of {max} bytes; write fewer rows \
+                         at a time"
                     );
                     return Err(RequestError::TooLarge { detail }.into());
                 }

@@ -162,7 +162,10 @@ impl Cohort {
         let asked = TxQuery { id: id.clone(), fingerprint: 0, question, outcome: Outcome::Aborted, about };
         match self.ask(asked, deadline).await? {
             TxState::Decided(outcome) => Ok(outcome),
-            other => Err(RequestError::Unknown { id, why: format!("it is still undecided: {other:?}") }),
+            other => Err(RequestError::Unknown {
+                id,
+                why: format!("the transaction is still undecided: {other:?}"),
+            }),
         }
     }
 

@@ -20,7 +20,8 @@ impl Cohort {
     pub async fn close(&self, grace: Duration) {
         self.finish_requests(grace).await;
         if let Err(error) = self.checkpoint().await {
-            tracing::warn!(%error, "shutting down without a checkpoint; the next start replays the log");
+            tracing::warn!(%error, "shutting down without a checkpoint; the log will be replayed at the \
+                 next start");
         }
         self.inner.group.close().await;
     }

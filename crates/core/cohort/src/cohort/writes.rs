@@ -213,7 +213,8 @@ impl Cohort {
             let age = self.inner.shared.backlog.age(since);
             if self.inner.queue_max < age {
                 let detail = format!(
-                    "transactions have been waiting for {age:.1?} to be written, so another one would time out"
+                    "transactions have been waiting for {age:.1?} to be written, so a new transaction \
+                     would time out"
                 );
                 return Err(RequestError::overloaded(detail));
             }

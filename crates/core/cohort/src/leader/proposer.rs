@@ -391,7 +391,7 @@ impl Proposer {
             leadership.sequencer.awaited_no_more(&tx.id);
         }
         probe::reached(Probe::StoreFull);
-        let detail = self.shared.store_full().unwrap_or_else(|| "the store had no space".to_owned());
+        let detail = self.shared.store_full().unwrap_or_else(|| "the store ran out of space".to_owned());
         let error = self.shared.failure().unwrap_or(RequestError::Full { detail });
         let _ = request.reply.send(Reply::Failed(error));
     }

@@ -133,7 +133,7 @@ pub struct WriteEntry {
 pub enum EntryError {
     /// The entry was written by a different release.
     #[error(
-        "the entry has format version {found}, and this release reads version {ENTRY_VERSION} only; \
+        "the entry has format version {found}, but this release supports only version {ENTRY_VERSION}; \
          start the release that wrote it"
     )]
     OtherVersion {
@@ -349,7 +349,7 @@ impl WriteEntry {
         for _ in 0..r.u32("horizon count")? {
             let flag = r.u8("horizon flag")?;
             let table = TableId(r.u64("horizon table")?);
-            let time = TxClock(r.u64("horizon time")?);
+            let time = TxClock(r.u64("horizon timestamp")?);
             horizons.push((
                 match flag {
                     0 => None,

@@ -18,7 +18,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RequestError {
     /// The request timed out before it could change anything.
-    #[error("no quorum answered within {waited:?}")]
+    #[error("no quorum responded within {waited:?}")]
     TimedOut {
         /// How long the request waited.
         waited: Duration,
@@ -56,7 +56,10 @@ pub enum RequestError {
         retry_after: Duration,
     },
     /// The request timed out while queued or while waiting for row locks.
-    #[error("the request waited {waited:.1?} for {}", if *locked { "rows that other transactions have locked" } else { "its turn" })]
+    #[error(
+        "the request waited {waited:.1?} for {}",
+        if *locked { "rows locked by other transactions" } else { "its turn in the queue" }
+    )]
     Waited {
         /// The time spent waiting.
         waited: Duration,
@@ -64,10 +67,10 @@ pub enum RequestError {
         locked: bool,
     },
     /// Undecided transactions kept the rows locked until the lock wait timed out.
-    #[error("other transactions, which are still undecided, have locked rows of this one")]
+    #[error("rows needed by this transaction are locked by other transactions that are still undecided")]
     RowsLocked,
     /// The ID belongs to a transaction with different operations. This request wrote nothing.
-    #[error("transaction {id} was used before with different operations")]
+    #[error("transaction ID {id} was already used with different operations")]
     IdReused {
         /// The transaction's ID.
         id: TxId,
@@ -87,7 +90,10 @@ pub enum RequestError {
     },
     /// This replica is not the cohort's leader, or no longer exists. Retry the request on the
     /// leader.
-    #[error("this replica does not lead the cohort{}", leader.map(|l| format!("; {} does", l.host)).unwrap_or_default())]
+    #[error(
+        "this replica is not the cohort's leader{}",
+        leader.map(|l| format!("; the leader is {}", l.host)).unwrap_or_default()
+    )]
     NotLeader {
         /// The leader, as far as this replica knows.
         leader: Option<ReplicaAddr>,
@@ -105,7 +111,7 @@ pub enum RequestError {
         detail: String,
     },
     /// Undecided multi-cohort transactions prevent the request. Nothing was done.
-    #[error("{held} transactions over several cohorts are still undecided")]
+    #[error("{held} multi-cohort transactions are still undecided")]
     TransactionsPending {
         /// The number of blocking transactions.
         held: usize,
@@ -123,7 +129,7 @@ pub enum RequestError {
         detail: String,
     },
     /// The cell has no atlas, so no cohort serves any row.
-    #[error("this cell has no atlas: no cohort serves any row")]
+    #[error("this cell has no atlas, so it cannot serve rows")]
     NoAtlas,
     /// This peer has not been admitted to the cell, so it has no atlas or table definitions.
     #[error("this peer is not part of the cell: {why}")]
@@ -138,23 +144,26 @@ pub enum RequestError {
         detail: String,
     },
     /// The peer that checked the user's permissions has an older access list than the leader.
-    #[error("users or rights have changed, and this peer is learning of it")]
+    #[error("users or permissions have changed, and this peer has not received the change yet")]
     StaleAccess,
     /// The table has been dropped, and has not yet been restored or purged.
-    #[error("table {table} is dropped")]
+    #[error("table {table} has been dropped")]
     TableDropped {
         /// The table.
         table: TableId,
     },
     /// The table is an in-memory table, and the request needs more than the current value of a
     /// single row.
-    #[error("table {table} is kept in memory only, so it has no scans, history, watches or batches")]
+    #[error(
+        "table {table} is kept in memory only, so it does not support scans, history, watches or \
+         batches"
+    )]
     MemoryTable {
         /// The table.
         table: TableId,
     },
     /// A row exceeds its table's entire memory limit.
-    #[error("the row takes {bytes} bytes, and its table may keep only {max} in memory")]
+    #[error("the row is {bytes} bytes, but its table's memory limit is {max}")]
     LargerThanTable {
         /// The size of the row in memory, in bytes.
         bytes: u64,
@@ -163,10 +172,10 @@ pub enum RequestError {
     },
     /// The write must be rechecked against a newer version of the cell's replication group
     /// configuration.
-    #[error("the group of a table is changing")]
+    #[error("the table's replication group is changing")]
     Fenced,
     /// The row must be written through another cell in the table's replication group.
-    #[error("cell {writer} of group {group} accepts the writes of this row")]
+    #[error("writes to this row must be sent to cell {writer} of group {group}")]
     WrittenElsewhere {
         /// The replication group name.
         group: String,
@@ -187,7 +196,8 @@ pub enum RequestError {
     },
     /// The transaction adds index keys to unique indexes, and must reserve them first.
     #[error(
-        "there was no time to check the unique members: other writes use the same values, or the batch is large"
+        "timed out while checking unique indexes: concurrent writes use the same values, or the batch is \
+         large"
     )]
     Unreserved {
         /// The index keys.

@@ -261,7 +261,7 @@ impl BroadcastMessage {
             0x20 => return Ok(Self::Gossip(read_gossip(reader)?)),
             0x21 => return Ok(Self::Supply(read_gossip(reader)?)),
             0x22 => Self::Have(list(&mut reader, |reader| {
-                Ok(Have { short: read_short(reader)?, held: reader.u8("how long it waited")? })
+                Ok(Have { short: read_short(reader)?, held: reader.u8("the wait time")? })
             })?),
             0x23 => Self::Scout(list(&mut reader, read_short)?),
             0x24 => Self::Graft(list(&mut reader, read_short)?),
@@ -288,9 +288,9 @@ fn read_short(reader: &mut Reader) -> Result<Short, DecodeError> {
 }
 
 fn read_seq(reader: &mut Reader) -> Result<u32, DecodeError> {
-    match u32::try_from(reader.varint("the number of a broadcast")?) {
+    match u32::try_from(reader.varint("the broadcast sequence number")?) {
         Ok(seq) if seq != 0 => Ok(seq),
-        _ => Err(DecodeError::Range("the number of a broadcast")),
+        _ => Err(DecodeError::Range("the broadcast sequence number")),
     }
 }
 
@@ -310,9 +310,9 @@ fn list<T>(
 
 fn read_span(reader: &mut Reader) -> Result<Span, DecodeError> {
     let first = read_short(reader)?;
-    let more = reader.count(Mark::BYTES, "how many follow")?;
+    let more = reader.count(Mark::BYTES, "the item count")?;
     if u32::try_from(more).ok().and_then(|more| first.seq.checked_add(more)).is_none() {
-        return Err(DecodeError::Range("how many follow"));
+        return Err(DecodeError::Range("the item count"));
     }
     Ok(Span { first, more: (0..more).map(|_| Mark::read(reader)).collect::<Result<_, _>>()? })
 }
@@ -324,9 +324,9 @@ fn read_gossip(mut reader: Reader) -> Result<Gossip, DecodeError> {
     if usize::from(path) > PATH_MAX {
         return Err(DecodeError::Range("the path"));
     }
-    let hops = reader.u8("the hops")?;
+    let hops = reader.u8("the hop count")?;
     if hops == 0 {
-        return Err(DecodeError::Range("the hops"));
+        return Err(DecodeError::Range("the hop count"));
     }
     let (body, id) = Body::read(reader)?;
     match (body.bytes.len() - body.after_id()).checked_sub(4 * usize::from(path)) {
@@ -420,10 +420,10 @@ mod tests {
     #[test]
     fn a_list_of_nothing_a_zeroth_broadcast_and_a_span_without_end_are_refused() {
         assert_eq!(refused(&[0x22]), DecodeError::Short("the tag of an origin"));
-        assert_eq!(refused(&[0x23, 1, 2, 3, 4, 0]), DecodeError::Range("the number of a broadcast"));
+        assert_eq!(refused(&[0x23, 1, 2, 3, 4, 0]), DecodeError::Range("the broadcast sequence number"));
         assert_eq!(
             refused(&[0x29, 1, 2, 3, 4, 1, 0, 0, 0, 0, 0, 0, 0xFF, 0x7F]),
-            DecodeError::Short("how many follow")
+            DecodeError::Short("the item count")
         );
         assert_eq!(refused(&[0x26, 1, 2, 3, 4, 1, 0, 0, 0, 0, 0, 0, 9]), DecodeError::Trailing(1));
     }

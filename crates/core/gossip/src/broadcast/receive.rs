@@ -71,22 +71,28 @@ impl Broadcast {
             let is_ahead = (id.incarnation, id.seq) > (self.incarnation, self.seq);
             self.is_forged |= is_ahead;
             if is_ahead || (id.incarnation == self.incarnation && self.cache.has_only_others(short)) {
-                return Err(Refused::Implausible("a broadcast of ours that we never made"));
+                return Err(Refused::Implausible(
+                    "the broadcast names this peer as its origin, but this peer never sent it",
+                ));
             }
         }
         if gossip.hops == u8::MAX {
             // The broadcast is looping between peers that see more origins than they can track.
-            return Err(Refused::Implausible("a broadcast that passed too many links"));
+            return Err(Refused::Implausible("the broadcast exceeds the hop limit"));
         }
         let path = match self.config.keying {
             Keying::Origin => 0,
             Keying::LastPeers(count) => gossip.hops.min(count),
         };
         if gossip.path != path {
-            return Err(Refused::Implausible("a path of another length than agreed"));
+            return Err(Refused::Implausible("the broadcast path has an unexpected length"));
         }
         let is_news = match self.seen.sight_of(id) {
-            Sight::TooFar => return Err(Refused::Implausible("a broadcast far ahead of its origin")),
+            Sight::TooFar => {
+                return Err(Refused::Implausible(
+                    "the broadcast's sequence number is too far ahead of its origin",
+                ));
+            }
             Sight::TooOld => return Err(Refused::Stale),
             // With many origins, this one may have been evicted. If the payload is still retained,
             // it is a duplicate nevertheless.
@@ -108,7 +114,7 @@ impl Broadcast {
         }
         if !gossip.is_true_to_its_name() {
             // The genuine payload is still expected from other neighbours.
-            return Err(Refused::Implausible("a payload that is not what its name says"));
+            return Err(Refused::Implausible("the payload does not match its ID"));
         }
         let want = self.wanted.remove(short);
         self.take(gossip, Some(from), want, supplied, cx);
@@ -374,7 +380,9 @@ impl Broadcast {
         let key = self.cache.key(short);
         if let Some(kept) = self.cache.find(short) {
             if kept.from() == Some(from) {
-                return Err(Refused::Implausible("a request for what the asker itself gave us"));
+                return Err(Refused::Implausible(
+                    "the sender requested a broadcast that it sent to this peer",
+                ));
             }
             if !kept.give(from) {
                 return Err(Refused::Flood);
@@ -439,7 +447,7 @@ impl Broadcast {
         }
         let tree = self.trees.plant(tag, self.config.trees_max);
         if tree.parent == Some(from) {
-            return Err(Refused::Implausible("a parent that wants to be a child"));
+            return Err(Refused::Implausible("a parent in the broadcast tree asked to become a child"));
         }
         tree.children.insert(from);
         Ok(())

@@ -131,7 +131,7 @@ impl Facts {
             }
             Some(_) => {}
             None if self.records.len() >= self.config.hosts_max => {
-                return Err(Refused::TooMany { what: "owners of facts", max: self.config.hosts_max });
+                return Err(Refused::TooMany { what: "attribute owners", max: self.config.hosts_max });
             }
             None => {}
         }
@@ -217,7 +217,9 @@ impl Facts {
         value: Option<Bytes>,
         back: &mut Back,
     ) -> Result<(), Refused> {
-        let Ok(key) = std::str::from_utf8(key) else { return Err(Refused::Implausible("a setting's name")) };
+        let Ok(key) = std::str::from_utf8(key) else {
+            return Err(Refused::Implausible("invalid setting name"));
+        };
         match self.settings.put(key, version, value.as_deref(), self.bounds()) {
             Ok(place) => {
                 self.spread.setting_was_sent(place);
@@ -271,21 +273,21 @@ impl Facts {
             Some(0) => version.counter <= known.counter.saturating_add(self.config.counter_leap_max),
             Some(leap) => leap <= self.config.incarnation_leap_max,
         };
-        if leap { Ok(()) } else { Err(Refused::Implausible("a version that no owner reaches")) }
+        if leap { Ok(()) } else { Err(Refused::Implausible("the version is implausibly high")) }
     }
 
     fn plausible(&self, ours: Option<&Record>, new: &Record) -> Result<(), Refused> {
         ours.map_or(Ok(()), |ours| self.plausible_leap(ours.version, new.version))?;
         if new.body().len() > self.config.record_bytes_max {
-            return Err(Refused::Implausible("facts over their owner's budget"));
+            return Err(Refused::Implausible("the attributes exceed their owner's size limit"));
         }
         if new.entries().count() > self.config.keys_max {
-            return Err(Refused::Implausible("more keys than an owner may have"));
+            return Err(Refused::Implausible("the attributes exceed their owner's key limit"));
         }
         let bytes = self.record_bytes + new.body().len() - ours.map_or(0, |it| it.body().len());
         if bytes > self.config.total_bytes_max {
             return Err(Refused::TooLarge {
-                what: "the facts of all peers",
+                what: "the attribute data of all peers",
                 bytes,
                 max: self.config.total_bytes_max,
             });
@@ -311,7 +313,9 @@ impl Facts {
 
 fn only_the_owner(host: HostId, origin: Option<HostId>) -> Result<(), Refused> {
     match origin {
-        Some(origin) if origin != host => Err(Refused::Implausible("a broadcast of somebody else's facts")),
+        Some(origin) if origin != host => {
+            Err(Refused::Implausible("the broadcast contains another peer's attributes"))
+        }
         _ => Ok(()),
     }
 }

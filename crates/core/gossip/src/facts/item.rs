@@ -168,9 +168,9 @@ impl Item {
             }
             2 => Ok(Item::Gone { host: reader.host("an owner")?, version: Version::read_owners(reader)? }),
             3 => {
-                let key = reader.slice(SETTING_KEY_BYTES_MAX, "a setting's name")?;
+                let key = reader.slice(SETTING_KEY_BYTES_MAX, "invalid setting name")?;
                 if key.is_empty() || std::str::from_utf8(&key).is_err() {
-                    return Err(DecodeError::Range("a setting's name"));
+                    return Err(DecodeError::Range("invalid setting name"));
                 }
                 let version = reader.varint("a setting's version")?;
                 let value = match reader.varint("a setting's length")?.checked_sub(1) {

@@ -198,10 +198,10 @@ impl FactsMessage {
                 FactsMessage::Have { set, differ: byte & 2 != 0, elements }
             }
             tag::ITEMS => {
-                let more = match reader.u8("whether there is more")? {
+                let more = match reader.u8("the continuation flag")? {
                     0 => false,
                     1 => true,
-                    _ => return Err(DecodeError::Range("whether there is more")),
+                    _ => return Err(DecodeError::Range("the continuation flag")),
                 };
                 FactsMessage::Items { more, items: read_all(&mut reader, Item::read)? }
             }
@@ -310,7 +310,7 @@ impl Range {
         if prefix.depth == DEPTH_MAX {
             return Err(DecodeError::Range("a depth"));
         }
-        let present = u16::from_le_bytes(reader.array("which parts there are")?);
+        let present = u16::from_le_bytes(reader.array("the bitmap of parts")?);
         let mut subranges = [None; 16];
         for (at, part) in subranges.iter_mut().enumerate() {
             if present & 1 << at != 0 {

@@ -17,7 +17,7 @@ impl Facts {
     /// or [`Refused::TooMany`] if there are too many keys. Nothing is changed on error.
     pub fn publish(&mut self, key: &str, value: &[u8], cx: &mut Cx<'_>) -> Result<(), Refused> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
-            return Err(Refused::TooLarge { what: "a fact's key", bytes: key.len(), max: KEY_BYTES_MAX });
+            return Err(Refused::TooLarge { what: "an attribute key", bytes: key.len(), max: KEY_BYTES_MAX });
         }
         let old = self.own_record();
         if old.is_some_and(|it| it.get(key) == Some(value) && it.addr == cx.me.addr) {
@@ -83,7 +83,7 @@ impl Facts {
                 }
                 None => {
                     let (bytes, max) = (new.body().len(), self.config.record_bytes_max);
-                    return Err(Refused::TooLarge { what: "all facts of this peer", bytes, max });
+                    return Err(Refused::TooLarge { what: "this peer's attribute data", bytes, max });
                 }
             }
         }

@@ -108,19 +108,19 @@ impl Settings {
     ) -> Result<u64, Refused> {
         if key.is_empty() || key.len() > SETTING_KEY_BYTES_MAX {
             return Err(Refused::TooLarge {
-                what: "a setting's name",
+                what: "invalid setting name",
                 bytes: key.len(),
                 max: SETTING_KEY_BYTES_MAX,
             });
         }
         if version == 0 {
-            return Err(Refused::Implausible("a setting at version 0"));
+            return Err(Refused::Implausible("a setting has version 0"));
         }
         let place = place_of(key);
         let mut less = 0;
         if let Some(old) = self.forest.get(place) {
             if &*old.key != key {
-                return Err(Refused::Implausible("the name of a setting that shares its hash with another"));
+                return Err(Refused::Implausible("two setting names have the same hash"));
             }
             if (version, value) <= (old.version, old.value.as_deref()) {
                 return Err(Refused::Stale);
@@ -132,7 +132,7 @@ impl Settings {
         let setting = Setting { key: key.into(), version, value: value.map(Box::from) };
         let bytes = self.bytes - less + setting.bytes();
         if bytes > bounds.bytes {
-            return Err(Refused::TooLarge { what: "all settings", bytes, max: bounds.bytes });
+            return Err(Refused::TooLarge { what: "the settings data", bytes, max: bounds.bytes });
         }
         self.bytes = bytes;
         self.forest.insert(place, setting);
@@ -175,7 +175,7 @@ mod tests {
         let mut settings = Settings::default();
         settings.put("a", 1, Some(&[0; 15]), BOUNDS).unwrap();
         let sum = settings.forest.sum();
-        let too_large = Refused::TooLarge { what: "all settings", bytes: 21, max: 20 };
+        let too_large = Refused::TooLarge { what: "the settings data", bytes: 21, max: 20 };
         assert_eq!(settings.put("b", 1, Some(&[0; 4]), BOUNDS), Err(too_large));
         assert_eq!((settings.forest.sum(), settings.bytes()), (sum, 16));
         settings.put("a", 2, Some(&[0; 9]), BOUNDS).unwrap();

@@ -138,7 +138,9 @@ impl Membership {
     ) -> Result<(), Refused> {
         match usize::from(self.shuffle.asked) {
             0 => return Err(Refused::Stale),
-            asked if known.len() > asked => return Err(Refused::Implausible("more contacts than asked for")),
+            asked if known.len() > asked => {
+                return Err(Refused::Implausible("the response has more contacts than requested"));
+            }
             _ => self.shuffle.asked = 0,
         }
         let mine = self.book.sample(known.len().max(usize::from(self.config.shuffle_count)), step.rng);

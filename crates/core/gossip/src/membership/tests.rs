@@ -40,7 +40,7 @@ impl One {
 fn addresses_from_facts_are_tried_when_the_book_is_at_its_end() {
     let mut one = One::knowing(&[2]);
     assert_eq!(one.at(Time(0), |it, step| it.start(step)), [peer(2).addr]);
-    assert!(!one.membership.is_at_a_loss(), "one dial is under way");
+    assert!(!one.membership.is_at_a_loss(), "one dial is in progress");
     let due = one.membership.next_deadline().unwrap();
     one.at(due, |it, step| _ = it.deadline(step));
     assert!(one.membership.is_at_a_loss() && !one.membership.is_at_a_loss(), "said once");

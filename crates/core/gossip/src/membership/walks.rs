@@ -65,7 +65,7 @@ impl Membership {
         }
         self.serve(link, step.now)?;
         if self.contradicts(joiner, step.me) {
-            return Err(Refused::Implausible("a joiner by the name or at the address of another"));
+            return Err(Refused::Implausible("the joining peer uses another peer's ID or address"));
         }
         Ok(())
     }

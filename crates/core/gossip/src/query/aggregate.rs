@@ -97,18 +97,20 @@ impl Aggregate {
         let own = match self {
             Self::Count | Self::Sum { .. } | Self::Range { .. } => None,
             Self::List { listed } => {
-                (!(1..=LISTED_MAX).contains(listed)).then_some("a list of that length is not given")
+                (!(1..=LISTED_MAX).contains(listed)).then_some("the list length is out of range")
             }
             Self::Histogram { bounds, .. } => {
                 let fine = (1..=BOUNDS_MAX).contains(&bounds.len()) && bounds.is_sorted_by(|a, b| a < b);
-                (!fine).then_some("the bounds of a histogram have to rise, and are not too many")
+                (!fine).then_some(
+                    "the histogram bounds are not in ascending order, or their number is out of range",
+                )
             }
             Self::TopPeers { k, .. } => {
-                (!(1..=TOP_MAX).contains(k)).then_some("a top of that size is not given")
+                (!(1..=TOP_MAX).contains(k)).then_some("the number of top peers is out of range")
             }
             Self::TopLabels { k, kept, .. } => {
                 let fine = (1..=TOP_MAX).contains(k) && (*k..=KEPT_MAX).contains(kept);
-                (!fine).then_some("a top of labels of that size is not given")
+                (!fine).then_some("the number of top labels is out of range")
             }
         };
         own.or_else(|| self.key().and_then(key_fault))

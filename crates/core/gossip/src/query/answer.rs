@@ -46,7 +46,7 @@ impl fmt::Display for Coverage {
         }
         write!(f, "partial: {} of {} known peers", self.counted, self.known)?;
         if let Some((first, others)) = self.missing_named.split_first() {
-            write!(f, "; nothing from {first}")?;
+            write!(f, "; no response from {first}")?;
             match (others.first(), self.missing) {
                 (None, _) => {}
                 (Some(second), 2) => write!(f, " and {second}")?,

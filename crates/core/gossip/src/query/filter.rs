@@ -137,7 +137,7 @@ impl Filter {
     fn fault_below(&self, depth: usize, parts: &mut usize) -> Option<&'static str> {
         *parts += 1;
         if depth >= DEPTH_MAX {
-            return Some("the filter is nested too deep");
+            return Some("the filter is nested too deeply");
         }
         if *parts > PARTS_MAX {
             return Some("the filter has too many conditions");
@@ -145,9 +145,8 @@ impl Filter {
         match self {
             Self::All => None,
             Self::Exists { key } | Self::Number { key, .. } => key_fault(key),
-            Self::Text { key, with } | Self::Prefix { key, with } => {
-                key_fault(key).or((with.len() > TEXT_BYTES_MAX).then_some("a text in the filter is too long"))
-            }
+            Self::Text { key, with } | Self::Prefix { key, with } => key_fault(key)
+                .or((with.len() > TEXT_BYTES_MAX).then_some("a string in the filter is too long")),
             Self::Not(filter) => filter.fault_below(depth + 1, parts),
             Self::And(filters) | Self::Or(filters) => {
                 filters.iter().find_map(|filter| filter.fault_below(depth + 1, parts))

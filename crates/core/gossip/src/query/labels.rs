@@ -94,7 +94,7 @@ impl LabelTotals {
         let sum = listed.zip(shortest).and_then(|(listed, shortest)| listed.checked_add(shortest));
         match sum {
             Some(sum) if sum <= self.total && self.total <= most && self.counts.len() <= kept_max => None,
-            _ => Some("counters that cannot be so"),
+            _ => Some("the label counters are inconsistent"),
         }
     }
 

@@ -81,13 +81,13 @@ fn tokens(text: &str) -> Result<Vec<(usize, Token)>, ParseError> {
                     }
                 }
             }
-            let end = end.ok_or(ParseError { at, what: "the quotes are not closed" })?;
+            let end = end.ok_or(ParseError { at, what: "unterminated quoted string" })?;
             tokens.push((at, Token::Quoted(quoted)));
             at += end;
         } else {
             let end = rest.find(|c| !is_word(c)).unwrap_or(rest.len());
             if end == 0 {
-                return Err(ParseError { at, what: "this character belongs in double quotes" });
+                return Err(ParseError { at, what: "this character must be enclosed in double quotes" });
             }
             tokens.push((at, Token::Word(rest[..end].to_owned())));
             at += end;
@@ -132,7 +132,7 @@ impl Parser {
         let key = match self.peek() {
             Some(Token::Quoted(key)) => key.clone(),
             Some(Token::Word(key)) if !RESERVED.contains(&key.to_lowercase().as_str()) => key.clone(),
-            _ => return self.error("the key of a fact is expected"),
+            _ => return self.error("expected an attribute key"),
         };
         self.next += 1;
         Ok(key)
@@ -197,14 +197,14 @@ impl Parser {
     fn unary(&mut self, depth: usize) -> Result<Filter, ParseError> {
         // Redundant brackets count as well, which limits the depth of the recursion.
         if depth >= 2 * DEPTH_MAX {
-            return self.error("the filter is nested too deep");
+            return self.error("the filter is nested too deeply");
         }
         if self.take_word("not") {
             return Ok(Filter::Not(Box::new(self.unary(depth + 1)?)));
         }
         if self.take_sign("(") {
             let filter = self.filter(depth + 1)?;
-            return if self.take_sign(")") { Ok(filter) } else { self.error("`)` is expected") };
+            return if self.take_sign(")") { Ok(filter) } else { self.error("expected `)`") };
         }
         if self.take_word("all") {
             return Ok(Filter::All);
@@ -227,7 +227,7 @@ impl Parser {
             _ => None,
         };
         let Some(compare) = sign else {
-            return self.error("one of < <= = != >= > ^= is expected");
+            return self.error("expected one of < <= = != >= > ^=");
         };
         self.next += 1;
         if let Some(with) = self.number() {
@@ -239,14 +239,14 @@ impl Parser {
                 let equal = Filter::Text { key: key.clone(), with: self.text()? };
                 Ok(Filter::And(vec![Filter::Exists { key }, Filter::Not(Box::new(equal))]))
             }
-            _ => self.error("a number is expected"),
+            _ => self.error("expected a number"),
         }
     }
 
     fn text(&mut self) -> Result<String, ParseError> {
         let text = match self.peek() {
             Some(Token::Quoted(text) | Token::Word(text)) => text.clone(),
-            _ => return self.error("a text is expected"),
+            _ => return self.error("expected a string"),
         };
         self.next += 1;
         Ok(text)
@@ -271,28 +271,28 @@ impl Parser {
             while bounds.is_empty() && self.take_word("by") || !bounds.is_empty() && self.take_sign(",") {
                 match self.number() {
                     Some(bound) => bounds.push(bound),
-                    None => return self.error("a number is expected"),
+                    None => return self.error("expected a number"),
                 }
             }
             return Ok(Aggregate::Histogram { key, bounds });
         }
         for (word, end) in [("top", End::Largest), ("bottom", End::Smallest)] {
             if self.take_word(word) {
-                let Some(k) = self.size() else { return self.error("how many?") };
+                let Some(k) = self.size() else { return self.error("expected the number of results") };
                 return Ok(Aggregate::TopPeers { key: self.key()?, k, end });
             }
         }
         if self.take_word("trends") {
-            let Some(k) = self.size() else { return self.error("how many?") };
+            let Some(k) = self.size() else { return self.error("expected the number of results") };
             let kept = k.saturating_mul(8).min(super::aggregate::KEPT_MAX);
             return Ok(Aggregate::TopLabels { key: self.key()?, k, kept });
         }
-        self.error("one of count, list, sum, range, histogram, top, bottom, trends is expected")
+        self.error("expected one of count, list, sum, range, histogram, top, bottom, trends")
     }
 
     fn end<T>(&self, parsed: T, fault: Option<&'static str>) -> Result<T, ParseError> {
         match fault {
-            _ if self.next < self.tokens.len() => self.error("this is one word too many"),
+            _ if self.next < self.tokens.len() => self.error("unexpected word after the end of the query"),
             Some(what) => Err(ParseError { at: 0, what }),
             None => Ok(parsed),
         }

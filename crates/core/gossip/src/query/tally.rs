@@ -144,7 +144,7 @@ impl Tally {
     pub(crate) fn fault(&self, peers: &PeerSet, aggregate: &Aggregate) -> Option<&'static str> {
         let most = peers.len() as u64;
         if self.matched > most || self.valued > self.matched {
-            return Some("more peers match than were asked");
+            return Some("more peers match than were queried");
         }
         let whose = |held: &[Held]| held.iter().all(|(_, host)| peers.has(*host));
         let fine = match (&self.found, aggregate) {
@@ -181,7 +181,7 @@ impl Tally {
             (Found::TopLabels(totals), _) => return totals.fault(self.valued, kept(aggregate)),
             (Found::List(_) | Found::TopPeers(_), _) => false,
         };
-        (!fine).then_some("an aggregate that cannot be so")
+        (!fine).then_some("the aggregate is inconsistent")
     }
 
     /// Heap usage in bytes.

@@ -18,9 +18,9 @@ const LONG: Duration = Duration::from_secs(12);
 fn a_peer_alone_answers_itself_at_once() {
     let mut world = World::new(1, 0, 1);
     world.ask(0, sum_of_bits(LONG));
-    let (counted, answer) = world.sum_of_bits();
-    assert_eq!((counted, answer.took), (BTreeSet::from([0]), Duration::ZERO));
-    assert!(answer.coverage.is_complete());
+    let (counted, response) = world.sum_of_bits();
+    assert_eq!((counted, response.took), (BTreeSet::from([0]), Duration::ZERO));
+    assert!(response.coverage.is_complete());
 }
 
 #[test]
@@ -30,9 +30,9 @@ fn in_a_settled_tree_all_answer_with_one_message_each() {
         world.settle_tree(3);
         world.ask(3, sum_of_bits(LONG));
         world.run();
-        let (counted, answer) = world.sum_of_bits();
+        let (counted, response) = world.sum_of_bits();
         assert_eq!(counted.len(), 60);
-        assert!(answer.coverage.is_complete(), "{}", answer.coverage);
+        assert!(response.coverage.is_complete(), "{}", response.coverage);
         assert_eq!((world.messages, world.refused.len()), (59, 0));
         assert!(world.peers.values().all(|one| one.queries.next_deadline().is_none()), "all is forgotten");
     }
@@ -44,9 +44,9 @@ fn in_a_flood_the_links_that_decline_are_not_waited_for() {
         let mut world = World::new(60, 5, seed);
         world.ask(3, sum_of_bits(LONG));
         world.run();
-        let (counted, answer) = world.sum_of_bits();
+        let (counted, response) = world.sum_of_bits();
         assert_eq!(counted.len(), 60);
-        assert!(answer.coverage.is_complete() && answer.took < ms(3_000), "{:?}", answer.took);
+        assert!(response.coverage.is_complete() && response.took < ms(3_000), "{:?}", response.took);
     }
 }
 
@@ -57,12 +57,12 @@ fn a_known_peer_that_is_dead_is_told_to_be_missing_after_a_short_wait() {
     world.settle_tree(0);
     world.ask(0, sum_of_bits(LONG));
     world.run();
-    let (counted, answer) = world.sum_of_bits();
-    assert_eq!((counted.len(), &answer.coverage.missing_named[..]), (30, &[HostId(99)][..]));
-    assert!(!answer.coverage.is_complete() && !answer.coverage.cut_off);
-    assert!(answer.took < ms(3_000), "{:?}", answer.took);
-    let text = answer.coverage.to_string();
-    assert_eq!(text, "partial: 30 of 31 known peers; nothing from 0x0000000000000063");
+    let (counted, response) = world.sum_of_bits();
+    assert_eq!((counted.len(), &response.coverage.missing_named[..]), (30, &[HostId(99)][..]));
+    assert!(!response.coverage.is_complete() && !response.coverage.cut_off);
+    assert!(response.took < ms(3_000), "{:?}", response.took);
+    let text = response.coverage.to_string();
+    assert_eq!(text, "partial: 30 of 31 known peers; no response from 0x0000000000000063");
 }
 
 #[test]
@@ -71,8 +71,8 @@ fn a_counted_peer_that_the_asker_had_not_heard_of_is_told() {
     world.one(0).facts.known.truncate(20);
     world.ask(0, sum_of_bits(LONG));
     world.run();
-    let (counted, answer) = world.sum_of_bits();
-    assert_eq!((counted.len(), answer.coverage.unheard_of, answer.coverage.known), (30, 10, 30));
+    let (counted, response) = world.sum_of_bits();
+    assert_eq!((counted.len(), response.coverage.unheard_of, response.coverage.known), (30, 10, 30));
 }
 
 #[test]
@@ -86,10 +86,10 @@ fn what_comes_after_the_deadline_is_neither_waited_for_nor_silently_left_out() {
         world.after(ms(1), Happens::Kill { at: victim });
         world.ask(0, sum_of_bits(ms(2_000)));
         world.run();
-        let (counted, answer) = world.sum_of_bits();
-        assert!(!counted.contains(&victim) && !answer.coverage.is_complete());
-        assert_eq!(answer.took, ms(2_000));
-        assert!(answer.coverage.cut_off);
+        let (counted, response) = world.sum_of_bits();
+        assert!(!counted.contains(&victim) && !response.coverage.is_complete());
+        assert_eq!(response.took, ms(2_000));
+        assert!(response.coverage.cut_off);
     }
 }
 
@@ -109,12 +109,12 @@ fn the_children_of_a_parent_that_died_after_their_answers_are_counted_once() {
         world.after(ms(at), Happens::Kill { at: 2 });
         world.ask(0, sum_of_bits(LONG));
         world.run();
-        let (counted, answer) = world.sum_of_bits();
+        let (counted, response) = world.sum_of_bits();
         assert!(counted.is_superset(&BTreeSet::from([0, 1])));
         // If the query got past the middle peer, the peers beyond it are always counted.
         let asked = |id: u64| world.peers[&id].queries.counters().questions == 1;
         for id in [3, 4] {
-            assert_eq!(counted.contains(&id), asked(id), "killed after {at} ms: {}", answer.coverage);
+            assert_eq!(counted.contains(&id), asked(id), "killed after {at} ms: {}", response.coverage);
         }
     }
 }
@@ -127,10 +127,10 @@ fn a_busy_peer_says_so_at_once_and_is_missing() {
     world.tree.clear();
     world.ask(0, sum_of_bits(LONG));
     world.run();
-    let (counted, answer) = world.sum_of_bits();
+    let (counted, response) = world.sum_of_bits();
     assert!(!counted.contains(&5) && counted.contains(&0));
-    assert!(answer.coverage.missing_named.contains(&HostId(5)), "{}", answer.coverage);
-    assert!(answer.took < Duration::from_secs(6), "{:?}", answer.took);
+    assert!(response.coverage.missing_named.contains(&HostId(5)), "{}", response.coverage);
+    assert!(response.took < Duration::from_secs(6), "{:?}", response.took);
 }
 
 #[test]
@@ -140,17 +140,17 @@ fn every_aggregate_comes_through_whole() {
         let (aggregate, filter) = Aggregate::parse_question(text).unwrap();
         world.ask(7, Question { filter, aggregate, within: LONG });
         world.run();
-        let (_, answer) = world.answers.remove(0);
-        assert!(answer.coverage.is_complete());
-        answer
+        let (_, response) = world.answers.remove(0);
+        assert!(response.coverage.is_complete());
+        response
     };
-    let answer = world("count where id >= 10 and not id = 11");
-    assert_eq!((answer.tally.matched, answer.coverage.counted), (39, 50));
-    let answer = world("list 3 where id > 40");
-    assert_eq!(answer.tally.found, Found::List(vec![HostId(41), HostId(42), HostId(43)]));
-    assert_eq!(answer.more(), 6);
-    let answer = world("sum id");
-    assert_eq!((answer.sum(), answer.mean()), (Some(1225.0), Some(24.5)));
+    let response = world("count where id >= 10 and not id = 11");
+    assert_eq!((response.tally.matched, response.coverage.counted), (39, 50));
+    let response = world("list 3 where id > 40");
+    assert_eq!(response.tally.found, Found::List(vec![HostId(41), HostId(42), HostId(43)]));
+    assert_eq!(response.more(), 6);
+    let response = world("sum id");
+    assert_eq!((response.sum(), response.mean()), (Some(1225.0), Some(24.5)));
     let held = |id: i64| (Number::Int(id), HostId(id as u64));
     assert_eq!(world("range id where id < 30").tally.found, Found::Range(Some((held(0), held(29)))));
     assert_eq!(world("histogram id by 10, 20.5").tally.found, Found::Histogram(vec![10, 11, 29]));
@@ -158,8 +158,8 @@ fn every_aggregate_comes_through_whole() {
     assert_eq!(world("bottom 2 id").tally.found, Found::TopPeers(vec![held(0), held(1)]));
     let Found::TopLabels(totals) = world("trends 2 topics").tally.found else { panic!() };
     assert_eq!((totals.top(2), totals.short()), (vec![("all".into(), 100), ("t0".into(), 17)], 0));
-    let answer = world("sum nowhere");
-    assert_eq!((answer.tally.matched, answer.tally.valued, answer.mean()), (50, 0, None));
+    let response = world("sum nowhere");
+    assert_eq!((response.tally.matched, response.tally.valued, response.mean()), (50, 0, None));
 }
 
 #[test]
@@ -204,13 +204,13 @@ fn survivors_are_counted_once(
     }
     world.ask(0, sum_of_bits(Duration::from_secs(30)));
     world.run();
-    let (counted, answer) = world.sum_of_bits();
+    let (counted, response) = world.sum_of_bits();
     let survivors = world.reachable(0);
     let late: Vec<_> = survivors.difference(&counted).collect();
-    prop_assert!(late.is_empty(), "{late:?} of {survivors:?} are not counted: {}", answer.coverage);
-    prop_assert_eq!(answer.coverage.known as u64, n);
+    prop_assert!(late.is_empty(), "{late:?} of {survivors:?} are not counted: {}", response.coverage);
+    prop_assert_eq!(response.coverage.known as u64, n);
     let dead: BTreeSet<u64> = (0..n).filter(|id| !counted.contains(id)).collect();
-    let named: BTreeSet<u64> = answer.coverage.missing_named.iter().map(|host| host.0).collect();
+    let named: BTreeSet<u64> = response.coverage.missing_named.iter().map(|host| host.0).collect();
     prop_assert_eq!(dead, named);
     prop_assert!(
         world.peers.values().filter(|one| one.alive).all(|one| one.queries.next_deadline().is_none())
@@ -254,8 +254,8 @@ proptest! {
         }
         world.ask(0, sum_of_bits(ms(within)));
         world.run();
-        let (counted, answer) = world.sum_of_bits();
-        prop_assert_eq!(answer.coverage.is_complete(), counted.len() as u64 == n);
-        prop_assert_eq!(answer.coverage.known as u64, n);
+        let (counted, response) = world.sum_of_bits();
+        prop_assert_eq!(response.coverage.is_complete(), counted.len() as u64 == n);
+        prop_assert_eq!(response.coverage.known as u64, n);
     }
 }

@@ -232,13 +232,19 @@ fn lies_about_our_own_broadcasts_and_about_numbers_are_refused() {
     let mut world = world(6, 10);
     let neighbour = world.neighbours(0)[0];
     let mut bring = |gossip: Gossip| world.inject(neighbour, 0, BroadcastMessage::Gossip(gossip).encode());
-    assert_eq!(bring(gossip(0, 1)), Err(Refused::Implausible("a broadcast of ours that we never made")));
+    assert_eq!(
+        bring(gossip(0, 1)),
+        Err(Refused::Implausible("the broadcast names this peer as its origin, but this peer never sent it"))
+    );
     assert_eq!(
         bring(gossip(3, 1).by_path(&[0; 4])),
-        Err(Refused::Implausible("a path of another length than agreed"))
+        Err(Refused::Implausible("the broadcast path has an unexpected length"))
     );
     assert_eq!(bring(gossip(3, 500)), Ok(()));
-    assert_eq!(bring(gossip(3, u32::MAX)), Err(Refused::Implausible("a broadcast far ahead of its origin")));
+    assert_eq!(
+        bring(gossip(3, u32::MAX)),
+        Err(Refused::Implausible("the broadcast's sequence number is too far ahead of its origin"))
+    );
     assert_eq!(bring(gossip(3, 300)), Err(Refused::Stale));
     assert_eq!(bring(gossip(3, 499)), Ok(()));
     let counters = *world.nodes[0].broadcast.counters();
@@ -257,7 +263,7 @@ fn a_payload_that_is_not_what_its_name_says_is_refused_and_asked_for_elsewhere()
     }
     let mut bytes = BroadcastMessage::Gossip(true_one.clone()).encode().to_bytes().to_vec();
     *bytes.last_mut().unwrap() ^= 1;
-    let refused = Refused::Implausible("a payload that is not what its name says");
+    let refused = Refused::Implausible("the payload does not match its ID");
     assert_eq!(world.inject(around[0], 0, Bytes::from(bytes)), Err(refused));
     assert_eq!(world.inject(around[1], 0, BroadcastMessage::Gossip(true_one.clone()).encode()), Ok(()));
     assert!(delivered(&world, true_one.id).contains(&0));

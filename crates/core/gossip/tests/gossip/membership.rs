@@ -81,7 +81,10 @@ fn a_silent_neighbour_is_asked_and_then_given_up() {
         .collect();
     assert_eq!(asked, [begin + membership::MembershipConfig::default().probe], "asked once");
     assert_eq!(one.node.membership().counters().silent, 1);
-    assert!(one.neighbours().iter().filter(|number| **number < 7).count() == ACTIVE - 1, "nobody else is");
+    assert!(
+        one.neighbours().iter().filter(|number| **number < 7).count() == ACTIVE - 1,
+        "the other neighbours remain"
+    );
 }
 
 #[test]
@@ -129,7 +132,7 @@ fn refused_dials_never_end_the_search() {
             sent = one.handle(Input::Deadline).1;
         }
     }
-    assert_eq!(tried.len(), 60, "everybody was tried");
+    assert_eq!(tried.len(), 60, "every address was tried");
     // Minutes later a peer comes back.
     let begin = one.now;
     let mut found = false;
@@ -261,7 +264,7 @@ fn who_leaves_introduces_its_neighbours_and_falls_silent() {
         sent.iter().filter(|(_, it)| matches!(it, MembershipMessage::Leave { instead: Some(_) })).count();
     assert_eq!(introduced, ACTIVE / 2);
     assert_eq!((one.node.links().len(), one.node.next_deadline()), (0, None));
-    assert!(one.hears(9, &MembershipMessage::Join).1.is_empty(), "nothing is answered any more");
+    assert!(one.hears(9, &MembershipMessage::Join).1.is_empty(), "the peer no longer responds");
     // On the receiving side, a peer that left is removed from the contacts.
     let mut other = One::settled();
     other.hears(3, &MembershipMessage::Leave { instead: Some(peer(77)) }).0.unwrap();

@@ -15,17 +15,18 @@ pub type AccessProblem = TextProblem<AccessFault>;
 pub enum AccessFault {
     /// The clause is neither a role nor a user, or lacks its braces.
     #[error(
-        "Bad definition of clause, expected\nrole <name> {{ <right>; .. }};\nor\nuser <name> {{ <right or role>; .. }};\nor\nissuer <name> {{ url: ..; audience: ..; roles: ..; keys: ..; }};\nstarting"
+        "Invalid definition, expected\nrole <name> {{ <permission>; .. }};\nor\nuser <name> {{ <permission \
+         or role>; .. }};\nor\nissuer <name> {{ url: ..; audience: ..; roles: ..; keys: ..; }};\nstarting"
     )]
     Clause,
     /// The word after `role` or `user` is not a valid name.
-    #[error("Bad name, expected ASCII letters, digits, _ and $, and no digit first, but found")]
+    #[error("Invalid name, expected ASCII letters, digits, _ and $ (not starting with a digit), but found")]
     Name,
     /// The name is too long.
     #[error("This name has more than {ACCESS_NAME_BYTES_MAX} characters")]
     NameTooLong,
     /// The name of a role is a keyword, or is reserved for future use.
-    #[error("Reserved name {0}, which this language needs for itself,")]
+    #[error("Reserved name {0} cannot be used")]
     Reserved(String),
     /// Two roles have this name.
     #[error("Duplicate role {0}")]
@@ -41,11 +42,13 @@ pub enum AccessFault {
     Semicolon,
     /// A field is not a permission (or, in a user definition, a role or a limit).
     #[error(
-        "Unknown right, expected\nget <table>; read <table>; write <table>; copy <group>; call <app>;\nobserve; operate; schema; backup; access; all;\nor for a user also\n<role>; limit: <number>/s; cert: <name>;\nbut found"
+        "Unknown permission, expected\nget <table>; read <table>; write <table>; copy <group>; call \
+         <app>;\nobserve; operate; schema; backup; access; all;\nor, for a user,\n<role>; limit: \
+         <number>/s; cert: <name>;\nbut found"
     )]
     Field,
     /// A semicolon is missing at the end of a field.
-    #[error("Expected ; after the right, but found")]
+    #[error("Expected ; after the permission, but found")]
     FieldEnd,
     /// `get`, `read` or `write` is not followed by a table.
     #[error(
@@ -53,7 +56,7 @@ pub enum AccessFault {
     )]
     Table,
     /// The table is not in the schema.
-    #[error("Unknown table {0}, which the schema has to define first,")]
+    #[error("Unknown table {0} (define it in the schema first)")]
     UnknownTable(String),
     /// A slash is not followed by a quoted string.
     #[error("Expected a key prefix in quotes, such as orders/\"eu:\", but found")]
@@ -62,25 +65,27 @@ pub enum AccessFault {
     #[error("Empty key prefix (leave it out to mean the whole table)")]
     PrefixEmpty,
     /// A backslash is followed by something other than a quote, a backslash or a byte.
-    #[error("Expected \\\", \\\\ or two hexadecimal digits as in \\x0a after each \\ of the text starting")]
+    #[error("Expected \\\", \\\\ or two hexadecimal digits as in \\x0a after each \\ in the string starting")]
     Escape,
     /// The limit is not a number of requests per second.
-    #[error("Limit improper, expected\nlimit: <number>/s;\nwith a number from 1 to {}, but found", u32::MAX)]
+    #[error("Invalid limit, expected\nlimit: <number>/s;\nwith a number from 1 to {}, but found", u32::MAX)]
     Limit,
     /// A rate limit is specified for a role.
-    #[error("A role has no limit, because limits count for each user; found one")]
+    #[error("Rate limits apply only to users, but a role has a limit")]
     LimitOfRole,
     /// Two issuers have this name, or this URL.
     #[error("Duplicate issuer {0}")]
     DuplicateIssuer(String),
     /// An issuer has an unknown or duplicate field, or an empty or unquoted value.
     #[error(
-        "Issuer improper, expected once each\nurl: \"..\"; audience: \"..\"; roles: <claim>; keys: \"<file>\";\nbut found"
+        "Invalid issuer, expected exactly one of each of\nurl: \"..\"; audience: \"..\"; roles: <claim>; \
+         keys: \"<file>\";\nbut found"
     )]
     Issuer,
     /// The certificate name is missing or identifies a peer.
     #[error(
-        "Expected the name in a client certificate, as in cert: \"spiffe://acme/till\", and none in .skein, which are for peers, but found"
+        "Expected a client certificate name such as cert: \"spiffe://acme/till\" (names in .skein are \
+         reserved for peers), but found"
     )]
     Certificate,
     /// Two users have the same certificate.
@@ -90,7 +95,7 @@ pub enum AccessFault {
     #[error("Duplicate field limit")]
     DuplicateLimit,
     /// A quoted string is unterminated at the end of the line.
-    #[error("Expected a closing quote for the text starting")]
+    #[error("Expected a closing quote for the string starting")]
     Unclosed,
     /// The whole text is one line, and a comment in it hides a definition.
     #[error("Comment hides a definition (were the line breaks stripped? curl keeps them with --data-binary)")]

@@ -334,9 +334,9 @@ impl std::error::Error for Forbidden {}
 impl fmt::Display for Forbidden {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Forbidden { user, needs, allowed } = self;
-        write!(f, "user {user} needs the right \"{needs}\" for this")?;
+        write!(f, "user {user} needs the permission \"{needs}\" for this request")?;
         match allowed {
-            Some(range) => write!(f, ", and has it for keys {range}"),
+            Some(range) => write!(f, ", but has it only for keys {range}"),
             None => f.write_str("; an administrator can add it to the access list"),
         }
     }

@@ -10,9 +10,7 @@ use serde::{Deserialize, Serialize};
 #[non_exhaustive]
 pub enum AccessRefusal {
     /// The expected access list version does not match the current version.
-    #[error(
-        "the access list is at version {current}, not {expected}; look at it again, then repeat the change"
-    )]
+    #[error("the access list is at version {current}, not {expected}; read it again, then retry the change")]
     Stale {
         /// The current version.
         current: u64,
@@ -27,7 +25,8 @@ pub enum AccessRefusal {
     },
     /// A name now refers to a different table than when the list was accepted.
     #[error(
-        "the schema now uses the name {table} for another table, and the list gives rights to the old one; remove these rights from the list first, then add them again"
+        "the name {table} now refers to a different table, but the access list grants permissions on the \
+         old table; remove those permissions first, then add them again"
     )]
     TableMoved {
         /// The table name.
@@ -35,37 +34,39 @@ pub enum AccessRefusal {
     },
     /// The cell has run out of user numbers.
     #[error(
-        "the cell has had {USER_NUMBERS_MAX} users, and that is the most it can tell apart; give new users the names of former ones"
+        "the cell has reached its lifetime limit of {USER_NUMBERS_MAX} user names; reuse the name of a \
+         former user"
     )]
     TooManyUsers,
     /// The user is not in the access list.
-    #[error("there is no user {user}; `skein user add {user}` adds one")]
+    #[error("there is no user {user}; create the user with `skein user add {user}`")]
     UnknownUser {
         /// The user name.
         user: String,
     },
     /// The token does not exist.
-    #[error("there is no token {id} of this user; `skein user list` shows all tokens")]
+    #[error("there is no token {id} for this user; `skein user list` shows all tokens")]
     UnknownToken {
         /// The token ID.
         id: TokenId,
     },
     /// Another token has this ID.
-    #[error("there is already a token {id}; make another one")]
+    #[error("token {id} already exists; generate a new token")]
     TokenExists {
         /// The token ID.
         id: TokenId,
     },
     /// The user has too many tokens.
     #[error(
-        "user {user} has {TOKENS_PER_USER_MAX} tokens, and that is the most; end one with `skein user revoke {user} ID`"
+        "user {user} already has the maximum of {TOKENS_PER_USER_MAX} tokens; revoke one with `skein user \
+         revoke {user} ID`"
     )]
     TooManyTokens {
         /// The user's name.
         user: String,
     },
     /// The token would expire before it is valid.
-    #[error("the token would end at {ends}, and it is {now} already")]
+    #[error("the token's expiry time, {ends}, has already passed; the current time is {now}")]
     EndsInThePast {
         /// The requested expiry time.
         ends: TxClock,
@@ -84,9 +85,9 @@ impl From<AccessError> for AccessRefusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
     /// The ID or the secret is wrong, or the token was revoked. The error does not reveal which.
-    #[error("the cell does not know this token; it may have been revoked")]
+    #[error("the cell does not recognise this token; it may have been revoked")]
     Unknown,
     /// The token has expired.
-    #[error("this token has expired; ask for another one")]
+    #[error("this token has expired; request a new token")]
     Expired,
 }

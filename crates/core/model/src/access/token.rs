@@ -84,21 +84,25 @@ pub struct AccessToken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text does not start with the token prefix.
-    #[error("this is not a token of Skein, which begins with {PREFIX}")]
+    #[error("this is not a Skein token; tokens begin with {PREFIX}")]
     Prefix,
     /// The token has the wrong length.
-    #[error("the token has {length} characters instead of {}; copy it again as a whole", AccessToken::LENGTH)]
+    #[error(
+        "the token has {length} characters instead of {}; copy the whole token again",
+        AccessToken::LENGTH
+    )]
     Length {
         /// The length of the text in bytes.
         length: usize,
     },
     /// The text contains a character that is not valid in a token.
     #[error(
-        "the token contains a character that no token has; it consists of digits and lower-case letters without i, l, o and u"
+        "the token contains an invalid character; tokens consist of digits and lower-case letters other \
+         than i, l, o and u"
     )]
     Digit,
     /// The checksum does not match, so at least one character is wrong.
-    #[error("the token has a typing error: its checksum is wrong; copy it again as a whole")]
+    #[error("the token's checksum is wrong, which suggests a typing error; copy the whole token again")]
     Checksum,
 }
 
@@ -160,7 +164,9 @@ impl fmt::Debug for TokenId {
 
 /// The input is not a valid token ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the ID of a token has {CHUNK_DIGITS} digits or lower-case letters; `skein user list` shows them")]
+#[error(
+    "a token ID consists of {CHUNK_DIGITS} digits or lower-case letters; `skein user list` shows the IDs"
+)]
 pub struct TokenIdError;
 
 impl FromStr for TokenId {

@@ -24,7 +24,7 @@ const QUOTE_CHARS_MAX: usize = 40;
 #[non_exhaustive]
 pub enum AtlasError {
     /// The text is longer than [`ATLAS_BYTES_MAX`].
-    #[error("The atlas has {bytes} bytes, and at most {ATLAS_BYTES_MAX} are allowed.")]
+    #[error("The atlas has {bytes} bytes, but at most {ATLAS_BYTES_MAX} are allowed.")]
     TooLong {
         /// The input length.
         bytes: usize,
@@ -34,7 +34,7 @@ pub enum AtlasError {
     #[error("The atlas is not well-formed JSON: {0}")]
     Json(String),
     /// The text is JSON, but not an array.
-    #[error("The atlas needs to be a JSON array of cohorts.")]
+    #[error("The atlas must be a JSON array of cohorts.")]
     NotArray,
     /// The number of cohorts is zero or not a power of two.
     #[error("Number of cohorts must be a power of two. There are {cohorts}.")]

@@ -40,13 +40,13 @@ pub struct Share {
 #[non_exhaustive]
 pub enum SpreadError {
     /// An even number of replicas tolerates no more failures than the next smaller odd one.
-    #[error("a cohort needs an odd number of replicas, and {replicas} is even")]
+    #[error("a cohort needs an odd number of replicas, but {replicas} is even")]
     EvenReplicas {
         /// The requested replica count.
         replicas: usize,
     },
     /// There are too few peers to place each replica on a different peer.
-    #[error("{replicas} replicas need as many peers, and there are {peers}")]
+    #[error("{replicas} replicas need the same number of peers, but only {peers} are available")]
     TooFewPeers {
         /// The requested replica count.
         replicas: usize,
@@ -54,13 +54,13 @@ pub enum SpreadError {
         peers: usize,
     },
     /// An atlas cannot have this number of cohorts.
-    #[error("the number of cohorts has to be a power of two, and {cohorts} is none")]
+    #[error("the number of cohorts must be a power of two, but got {cohorts}")]
     Count {
         /// The requested cohort count.
         cohorts: usize,
     },
     /// A peer is listed twice, or has no capacity.
-    #[error("peer {0} is named twice, or without capacity")]
+    #[error("peer {0} is listed twice or has no capacity")]
     Site(HostId),
 }
 

@@ -108,7 +108,7 @@ fn each_broken_rule_has_its_message() {
             r#"[{"hosts":[1]},{"hosts":[2]},{"hosts":[3]}]"#,
             "Number of cohorts must be a power of two. There are 3.",
         ),
-        (r#"{"hosts":[1]}"#, "The atlas needs to be a JSON array of cohorts."),
+        (r#"{"hosts":[1]}"#, "The atlas must be a JSON array of cohorts."),
         ("", "The atlas is not well-formed JSON"),
         (r#"[{"hosts":[1]}"#, "The atlas is not well-formed JSON"),
         (r#"[{"hosts":[1]}] and"#, "The atlas is not well-formed JSON"),

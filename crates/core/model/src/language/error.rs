@@ -35,7 +35,7 @@ impl<F: LanguageFault> fmt::Display for TextError<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooLong { bytes } => {
-                write!(f, "{} has {bytes} bytes, and at most {} are allowed.", F::SUBJECT, F::BYTES_MAX)
+                write!(f, "{} has {bytes} bytes, but at most {} are allowed.", F::SUBJECT, F::BYTES_MAX)
             }
             Self::Invalid { problems, more } => {
                 problems.iter().try_for_each(|problem| write!(f, "{problem}\n\n"))?;

@@ -210,7 +210,7 @@ fn a_malformed_patch_is_refused_with_its_place() {
         ("{}", "array"),
         (r#"[{"op":"remove","path":"/a"},{"op":"add","path":"/a"}]"#, "operation 2"),
         (r#"[{"op":"remove","path":"a"}]"#, "JSON Pointer"),
-        (r#"[{"op":"delete","path":"/a"}]"#, "none of add"),
+        (r#"[{"op":"delete","path":"/a"}]"#, "must be add"),
         (r#"[{"op":"move","path":"/a"}]"#, "from"),
         ("[7]", "object"),
         (r#"[{"op":"move","from":"/0","path":"/0/child"}]"#, "own children"),

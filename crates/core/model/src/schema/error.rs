@@ -18,10 +18,12 @@ pub enum SchemaFault {
     #[error("Bad definition of clause, expected\ntable <tablename> {{\n  Field1;Field2;..\n}};\nstarting")]
     Clause,
     /// The word after `table` is not a valid name.
-    #[error("Bad table name, expected ASCII letters, digits, _ and $, and no digit first, but found")]
+    #[error(
+        "Invalid table name, expected ASCII letters, digits, _ and $ (not starting with a digit), but found"
+    )]
     Name,
     /// `resource` is not followed by a quoted string and a semicolon.
-    #[error("Resource improper, expected\nresource \"<regex>\" ;\nbut found")]
+    #[error("Invalid resource, expected\nresource \"<regex>\" ;\nbut found")]
     Resource,
     /// A semicolon is missing after a closing brace.
     #[error("Expected ; after }}")]
@@ -35,7 +37,8 @@ pub enum SchemaFault {
     Field,
     /// `keep` or `size` is invalid, or only one of them is present.
     #[error(
-        "A table in memory needs both\nkeep : memory ; size : <bytes> ;\nwith a size such as 256MiB, but found"
+        "An in-memory table needs both\nkeep : memory ; size : <bytes> ;\nwith a size such as 256MiB, but \
+         found"
     )]
     Memory,
     /// The field `writes` or `backup` is neither `yes` nor `no`.
@@ -43,24 +46,25 @@ pub enum SchemaFault {
     YesOrNo,
     /// An index has no name, or has an invalid pointer.
     #[error(
-        "Index field improper, expected\nindex : <name> ;\nor, with a JSON Pointer of up to 256 bytes,\n\
-         index : <name> \"/customer/id\" ;\nbut found"
+        "Invalid index field, expected\nindex : <name> ;\nor, with a JSON Pointer of up to 256 \
+         bytes,\nindex : <name> \"/customer/id\" ;\nbut found"
     )]
     Index,
     /// Two indexes have the same name or field, or their hidden table IDs collide.
-    #[error("Index {0} repeats the name or the member of another index")]
+    #[error("Index {0} has the same name or field as another index")]
     DuplicateIndex(String),
     /// A table has too many indexes.
     #[error(
-        "A table on disk has at most {} indexes, and a table in memory has none",
+        "In-memory tables cannot have indexes, and other tables can have at most {} indexes; found one too \
+         many",
         crate::index::INDEXES_MAX
     )]
     TooManyIndexes,
     /// The compression setting is not recognised.
-    #[error("Compress field improper, expected\ncompress : zstd ;\nbut found")]
+    #[error("Invalid compress field, expected\ncompress : zstd ;\nbut found")]
     Compress,
     /// The ID is reserved for the server.
-    #[error("The IDs from 0xFFFFFFFF00000000 on are reserved for the server, but found")]
+    #[error("IDs of 0xFFFFFFFF00000000 and above are reserved for the server, but found")]
     ReservedId,
     /// A table has the same field twice.
     #[error("Duplicate field {0}")]
@@ -80,24 +84,24 @@ pub enum SchemaFault {
     #[error("This number does not fit in 64 bits")]
     NumberTooLarge,
     /// The retention is missing or lacks its semicolon.
-    #[error("Retain field improper, expected\nretain : <duration> ;\nbut found")]
+    #[error("Invalid retain field, expected\nretain : <duration> ;\nbut found")]
     Retain,
     /// The TTL is missing, too long or not a duration.
     #[error(
-        "Expire field improper, expected\nexpire : <duration> ;\nsuch as 30m, 30m idle or never, but found"
+        "Invalid expire field, expected\nexpire : <duration> ;\nsuch as 30m, 30m idle or never, but found"
     )]
     Expire,
     /// The `audit` field has a value other than `reads`.
-    #[error("Audit field improper, expected\naudit : reads ;\nbut found")]
+    #[error("Invalid audit field, expected\naudit : reads ;\nbut found")]
     Audit,
     /// The retention is not a duration.
     #[error("Expected forever, yesterday or an integer with a unit s, m, h, d or w such as 7d")]
     Duration,
     /// The retention is zero: even a running scan could not finish.
-    #[error("A table needs to retain at least 1s")]
+    #[error("The retention period must be at least 1s")]
     DurationZero,
     /// The retention in microseconds overflows 64 bits.
-    #[error("This duration is too long, write forever instead")]
+    #[error("This duration is too long (use forever instead)")]
     DurationTooLong,
     /// Two tables have this name.
     #[error("Duplicate table name {0}")]
@@ -106,10 +110,10 @@ pub enum SchemaFault {
     #[error("Duplicate id {0}")]
     DuplicateId(TableId),
     /// The name is reserved for a server route.
-    #[error("Reserved table name {0}, which the server needs for itself,")]
+    #[error("Reserved table name {0} cannot be used")]
     Reserved(String),
     /// A quoted string is unterminated at the end of the line.
-    #[error("Expected a closing quote for the text starting")]
+    #[error("Expected a closing quote for the string starting")]
     Unclosed,
     /// The whole text is one line, and a comment in it hides a definition.
     #[error("Comment hides a definition (were the line breaks stripped? curl keeps them with --data-binary)")]

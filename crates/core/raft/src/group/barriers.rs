@@ -26,14 +26,14 @@ impl<M: Machine> Group<M> {
             // leader change.
             return self.read_barrier().await;
         }
-        let mut answer = locked(&self.inner.barriers.next).get_or_insert_with(|| self.ask_next()).clone();
+        let mut response = locked(&self.inner.barriers.next).get_or_insert_with(|| self.ask_next()).clone();
         // A missing response means that the sender was dropped.
-        let answered = answer.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone());
-        answered.unwrap_or_else(|| Err(GroupError::NoQuorum("no response arrived in time".into())))
+        let responded = response.wait_for(Option::is_some).await.ok().and_then(|response| response.clone());
+        responded.unwrap_or_else(|| Err(GroupError::NoQuorum("no response arrived in time".into())))
     }
 
     fn ask_next(&self) -> watch::Receiver<Answer> {
-        let (sender, answer) = watch::channel(None);
+        let (sender, response) = watch::channel(None);
         let group = self.clone();
         tokio::spawn(async move {
             let barriers = &group.inner.barriers;
@@ -46,6 +46,6 @@ impl<M: Machine> Group<M> {
             let asked = tokio::time::timeout(2 * group.inner.timing.lease, group.read_barrier()).await;
             sender.send_replace(asked.ok());
         });
-        answer
+        response
     }
 }

@@ -172,7 +172,7 @@ impl<M: Machine> Group<M> {
         }
         let silent = wanted().filter(|member| !answers(member)).map(|member| member.replica.host.to_string());
         let silent: Vec<String> = silent.collect();
-        Some(Reconcile::Waiting(format!("a majority that responds; {} does not", silent.join(", "))))
+        Some(Reconcile::Waiting(format!("a majority to respond; no response from {}", silent.join(", "))))
     }
 
     /// Starts a change to the membership recorded in entry `at`, provided that the term still

@@ -84,13 +84,15 @@ impl<M: Machine> Group<M> {
     fn check_endpoints(&self, from: ReplicaAddr, endpoints: Endpoints) -> Result<(), GroupError> {
         let replica_id = self.inner.replica_id;
         if endpoints.to != replica_id.0 {
-            let text = format!("the replica here has the ID {replica_id}, not {}", ReplicaId(endpoints.to));
+            let text = format!("the local replica has ID {replica_id}, not {}", ReplicaId(endpoints.to));
             return Err(refused("a life that is over", text));
         }
         match self.inner.engine.replica_of(endpoints.from) {
             Some(known) if known != from => {
-                let text =
-                    format!("{} sent a message of a replica that belongs to {}", from.host, known.host);
+                let text = format!(
+                    "{} sent a message on behalf of a replica that belongs to {}",
+                    from.host, known.host
+                );
                 Err(refused("another life", text))
             }
             _ => Ok(()),

@@ -100,7 +100,7 @@ impl<M: Machine> Relocation<M> {
             purged.last() == Some(*id) || self.log().leader(id.index).is_ok_and(|it| it == id.leader)
         };
         let span = self.place.last.filter(is_in_log).zip(applied.and_then(|it| it.last).filter(is_in_log));
-        Ok(span.ok_or("the replica's log no longer continues the copy")?)
+        Ok(span.ok_or("the replica's log no longer contains the entries that follow the copy")?)
     }
 
     /// Brings the copy up to the replica's applied position and makes it durable.
@@ -114,7 +114,7 @@ impl<M: Machine> Relocation<M> {
                 let mut done = 0;
                 while done < entries.len() {
                     match self.copy.apply(&entries[done..]).await? {
-                        0 => return Err("an entry was neither applied nor refused".into()),
+                        0 => return Err("an entry was neither applied nor rejected".into()),
                         applied => done += applied,
                     }
                     tokio::task::yield_now().await;

@@ -134,9 +134,9 @@ impl<M: Machine> Group<M> {
     async fn who(&self, replica: ReplicaAddr) -> Result<Presence, PeerError> {
         let inner = &*self.inner;
         let deadline = Instant::now() + inner.timing.lease;
-        let answer =
+        let response =
             ask(&inner.peers, inner.group, inner.replica_id, replica, Request::Who, deadline).await?;
-        Presence::decode(answer).map_err(|error| PeerError::Refused(error.to_string()))
+        Presence::decode(response).map_err(|error| PeerError::Refused(error.to_string()))
     }
 
     /// The response to a replica that has lost entries it had acknowledged.
@@ -190,8 +190,8 @@ async fn ask(
     deadline: Instant,
 ) -> Result<Bytes, PeerError> {
     let request = request.encode(Endpoints { from: from.0, to: 0 });
-    let answer = timeout_at(deadline, peers.call(to, group, request, deadline)).await;
-    answer.unwrap_or_else(|_| Err(PeerError::NoAnswer("no response arrived in time".into())))
+    let response = timeout_at(deadline, peers.call(to, group, request, deadline)).await;
+    response.unwrap_or_else(|_| Err(PeerError::NoAnswer("no response arrived in time".into())))
 }
 
 /// Asks these replicas of a group whether a retired replica may be deleted. Only the leader can
@@ -209,8 +209,8 @@ pub async fn may_remove(
 ) -> Option<Lineage> {
     for to in others {
         let deadline = Instant::now() + election_timeout;
-        if let Ok(answer) = ask(peers, group, replica_id, *to, Request::MayEnd, deadline).await
-            && let Ok(may) = decode_may_end(answer)
+        if let Ok(response) = ask(peers, group, replica_id, *to, Request::MayEnd, deadline).await
+            && let Ok(may) = decode_may_end(response)
         {
             return may;
         }
@@ -232,8 +232,8 @@ pub async fn ask_to_rebuild(
         (to.host, ask(peers, group, replica_id, *to, Request::MayRebuild, deadline).await)
     });
     let mut advice = RebuildAdvice::default();
-    for (host, answer) in futures_util::future::join_all(asks).await {
-        match answer.ok().and_then(|answer| RebuildAnswer::decode(answer).ok()) {
+    for (host, response) in futures_util::future::join_all(asks).await {
+        match response.ok().and_then(|response| RebuildAnswer::decode(response).ok()) {
             Some(RebuildAnswer::Yes(lineage)) => advice.confirmed = Some(lineage),
             Some(RebuildAnswer::Stopped) => _ = advice.stopped.insert(host),
             Some(RebuildAnswer::NotNow) => {}

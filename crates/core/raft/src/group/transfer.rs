@@ -30,7 +30,7 @@ impl<M: Machine> Group<M> {
         match done.await {
             Ok(done) => done,
             Err(error) => {
-                Err(GroupError::NoQuorum(format!("the transfer of leadership was interrupted: {error}")))
+                Err(GroupError::NoQuorum(format!("the leadership transfer was interrupted: {error}")))
             }
         }
     }
@@ -60,7 +60,7 @@ impl<M: Machine> Group<M> {
             Ok(()) => {}
             Err(NotTaken::NotLeader) => return Err(GroupError::NotLeader { leader: role.borrow().leader }),
             Err(NotTaken::Changing) => {
-                return Err(GroupError::Membership("a transfer of leadership is already in progress".into()));
+                return Err(GroupError::Membership("a leadership transfer is already in progress".into()));
             }
         }
         // The transferee's vote requests reveal its new term, and should arrive well within one

@@ -166,7 +166,7 @@ impl<M: Machine> Applier<M> {
             let (done, left) = rest.split_at(applied.min(rest.len()));
             let Some(last) = done.last() else {
                 let next = rest[0].index;
-                return Err(Failure::Damaged(format!("entry {next} was neither applied nor refused")));
+                return Err(Failure::Damaged(format!("entry {next} was neither applied nor rejected")));
             };
             self.engine.applied_up_to(LogId { leader: *leader, index: last.index }, first);
             (first, rest) = (false, left);

@@ -243,7 +243,8 @@ impl Engine {
             Ok(()) => Ok(()),
             // The leader sends rejected entries again. A leader's own proposals fail.
             Err(error) if error.is_passing() => {
-                tracing::warn!(group = %self.group, %error, "cannot append entries; the leader sends them again");
+                tracing::warn!(group = %self.group, %error, "cannot append entries; the leader will \
+                     resend them");
                 state.core.not_written(first.id.index);
                 for entry in entries {
                     if let Some(settle) = state.proposals.remove(&(entry.id.index, entry.id.leader)) {

@@ -14,7 +14,7 @@ pub enum Failure {
     Damaged(String),
     /// Entries that this replica had acknowledged are gone from its disk. It must not vote any
     /// more, and a new replica takes its place.
-    #[error("acknowledged entries are missing on the disk: {0}")]
+    #[error("acknowledged entries are missing from the disk: {0}")]
     Forgot(String),
     /// The group has committed entries that differ from this replica's, because some replica was
     /// restored from an older copy. The data is intact, and only an operator may discard it.

@@ -112,7 +112,9 @@ impl Inbound {
         let done = state.wait_for(|state| !matches!(state, Installing::Working { .. }));
         match tokio::time::timeout(NEWS_PATIENCE, done).await {
             Ok(Ok(state)) => return state.clone(),
-            Ok(Err(_)) => return Installing::Failed { why: "receiving the snapshot was stopped".into() },
+            Ok(Err(_)) => {
+                return Installing::Failed { why: "the incoming snapshot transfer was cancelled".into() };
+            }
             Err(_) => {}
         }
         let working = state.borrow();
@@ -176,13 +178,14 @@ impl<M: Machine> Receiver<M> {
                     if SILENCE_MAX < heard.elapsed() {
                         return Err(why);
                     }
-                    tracing::info!(from = %self.from.replica.host, group = %self.engine.group, why, arrived, "the transfer of a snapshot was interrupted; resuming");
+                    tracing::info!(from = %self.from.replica.host, group = %self.engine.group, why, arrived,
+                        "a snapshot transfer was interrupted; resuming");
                     tokio::time::sleep(RETRY).await;
                 }
             }
         }
         let place = self.install.place.clone();
-        let last = place.last.ok_or("the snapshot contains no last log entry")?;
+        let last = place.last.ok_or("the snapshot does not specify its last log entry")?;
         let (done, installed) = oneshot::channel();
         let lineage = self.install.lineage.clone();
         let received = Received { staged, last, membership: place.membership, lineage, done, alone };

@@ -16,7 +16,7 @@ pub(crate) enum ReadError {
     /// The log returned bytes that are not a valid entry.
     #[error("the log contains an invalid entry: {0}")]
     Malformed(#[from] io::Error),
-    #[error("entry {0} is missing in the log")]
+    #[error("entry {0} is missing from the log")]
     Lost(u64),
 }
 

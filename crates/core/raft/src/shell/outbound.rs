@@ -193,7 +193,7 @@ impl<M: Machine> Outbound<M> {
                     }
                 }
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "no answer".to_owned(),
+                Err(_) => "no response".to_owned(),
             };
             if silence_max < heard.elapsed() {
                 return Err(error);

@@ -44,8 +44,8 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
     {
         if place.rests_on().is_some() {
             let text = format!(
-                "entry {} of the log is not the one that the store has applied: log and store come from \
-                 two directories, or one of them is older than the other",
+                "log entry {} differs from the entry that the store applied: the log and the store come \
+                 from two directories, or one is older than the other",
                 last.index
             );
             return Err(Failure::Damaged(text));

@@ -333,12 +333,12 @@ impl Message {
                 }
             }
             7 | 8 => {
-                let asked = get_u64(&mut bytes, "term asked for")?;
+                let asked = get_u64(&mut bytes, "requested term")?;
                 Message::VoteResponse {
                     pre: kind == 8,
                     term,
                     asked,
-                    granted: get_flag(&mut bytes, "answer")?,
+                    granted: get_flag(&mut bytes, "response")?,
                 }
             }
             9 => Message::TimeoutNow { term, last: get_optional_log_id(&mut bytes)? },
@@ -369,7 +369,7 @@ impl Presence {
 
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Presence> {
         version(&mut bytes)?;
-        let stays = get_flag(&mut bytes, "answer")?;
+        let stays = get_flag(&mut bytes, "response")?;
         let replica_id = get_u64(&mut bytes, "life")?;
         at_end(&bytes)?;
         Ok(Presence { replica_id, stays })
@@ -387,7 +387,7 @@ pub(crate) fn encode_may_end(committed: &Option<Lineage>) -> Bytes {
 
 pub(crate) fn decode_may_end(mut bytes: Bytes) -> io::Result<Option<Lineage>> {
     version(&mut bytes)?;
-    match get_flag(&mut bytes, "answer")? {
+    match get_flag(&mut bytes, "response")? {
         true => decode_lineage(bytes).map(Some),
         false => at_end(&bytes).map(|()| None),
     }
@@ -409,11 +409,11 @@ impl RebuildAnswer {
 
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<RebuildAnswer> {
         version(&mut bytes)?;
-        match get_u8(&mut bytes, "answer")? {
+        match get_u8(&mut bytes, "response")? {
             0 => at_end(&bytes).map(|()| RebuildAnswer::NotNow),
             1 => decode_lineage(bytes).map(RebuildAnswer::Yes),
             2 => at_end(&bytes).map(|()| RebuildAnswer::Stopped),
-            _ => Err(malformed("answer")),
+            _ => Err(malformed("response")),
         }
     }
 }
@@ -439,7 +439,7 @@ impl Installing {
 
     pub(crate) fn decode(mut bytes: Bytes) -> io::Result<Installing> {
         version(&mut bytes)?;
-        match get_u8(&mut bytes, "answer")? {
+        match get_u8(&mut bytes, "response")? {
             0 => {
                 let arrived = get_u64(&mut bytes, "bytes")?;
                 let rows = get_u64(&mut bytes, "rows")?;
@@ -448,7 +448,7 @@ impl Installing {
             }
             1 => at_end(&bytes).map(|()| Installing::Done),
             2 => Ok(Installing::Failed { why: String::from_utf8_lossy(&bytes).into_owned() }),
-            _ => Err(malformed("answer")),
+            _ => Err(malformed("response")),
         }
     }
 }
@@ -501,7 +501,7 @@ impl Piece {
         if found != expected {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("a chunk of a snapshot has checksum {found:016x}, expected {expected:016x}"),
+                format!("a snapshot chunk has checksum {found:016x}, expected {expected:016x}"),
             ));
         }
         Ok(if last { Piece::End } else { Piece::Chunk { bytes: piece, next } })

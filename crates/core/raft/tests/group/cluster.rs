@@ -306,7 +306,7 @@ impl Cluster {
 
     /// Waits for a leader with a lease.
     pub async fn leader(&mut self) -> HostId {
-        self.until("somebody leads", |cluster| cluster.leader_now().is_some()).await;
+        self.until("there is a leader", |cluster| cluster.leader_now().is_some()).await;
         self.leader_now().unwrap()
     }
 

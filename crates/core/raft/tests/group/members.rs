@@ -149,7 +149,7 @@ fn who_retires_is_not_made_a_member_and_gets_leave_to_end_only_where_it_is_none(
             assert!(matches!(step, Ok(Reconcile::Waiting(_))), "{step:?}");
         }
         let leave = ask(&cluster, 4);
-        assert!(cluster.while_stepping(leave).await, "nobody counts on it");
+        assert!(cluster.while_stepping(leave).await, "the group does not depend on this replica");
         cluster.group(HostId(2)).retire(true);
         let leave = ask(&cluster, 2);
         assert!(!cluster.while_stepping(leave).await, "it is a member");

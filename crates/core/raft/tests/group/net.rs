@@ -108,7 +108,7 @@ impl Net {
             None if state.up.keys().any(|other| other.host == of.host) => {
                 Err(PeerError::Refused("another store lives there now".into()))
             }
-            None => Err(PeerError::Unreachable("nobody listens".into())),
+            None => Err(PeerError::Unreachable("the peer is not listening".into())),
         })
     }
 }

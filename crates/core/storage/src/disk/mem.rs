@@ -59,7 +59,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn missing(name: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("no file {name} on the disk in memory"))
+    io::Error::new(io::ErrorKind::NotFound, format!("no file {name} on the in-memory disk"))
 }
 
 impl MemDisk {
@@ -207,7 +207,7 @@ impl Disk for MemDisk {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} already exists")));
         }
         if bytes > state.free() {
-            return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the disk in memory"));
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the in-memory disk"));
         }
         let zeros = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
         let contents = Contents { seen: zeros.clone(), durable: zeros, unsynced: BTreeSet::new() };
@@ -316,7 +316,7 @@ impl DiskFile for MemFile {
         let unsynced = std::mem::take(&mut contents.unsynced);
         if fails {
             // Like Linux, which marks the pages clean although they never reached the disk.
-            return Err(io::Error::other("the disk in memory was told to fail this sync"));
+            return Err(io::Error::other("injected sync failure on the in-memory disk"));
         }
         for sector in unsynced {
             contents.settle(sector);

@@ -57,7 +57,10 @@ impl Mounts for RealMounts {
         // A server recursively deletes subdirectories of its directories.
         let is_used = |dir: &&Path| [LABEL_FILE, IDENTITY_FILE].iter().any(|name| dir.join(name).exists());
         if let Some(dir) = existing(path).canonicalize()?.ancestors().find(is_used) {
-            return Err(io::Error::other(format!("it is part of {}, which a server uses", dir.display())));
+            return Err(io::Error::other(format!(
+                "it is part of {}, which is in use by a server",
+                dir.display()
+            )));
         }
         let entries = match fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -70,7 +73,7 @@ impl Mounts for RealMounts {
                 || FOLDERS.contains(&&*name) && fs::read_dir(path.join(&name))?.next().is_none();
             if !is_left && name != "lost+found" {
                 // The caller may not be allowed to list the directory.
-                return Err(io::Error::other("it is not empty"));
+                return Err(io::Error::other("the directory is not empty"));
             }
         }
         Ok(())
@@ -89,7 +92,7 @@ impl Mounts for RealMounts {
         }
         let held = HeldDir::open(path)?;
         if let Err(TryLockError::WouldBlock) = held.try_lock() {
-            return Err(io::Error::other("it is in use"));
+            return Err(io::Error::other("the directory is in use"));
         }
         match RealDrives::open_with_pool(Arc::new(held), self.0.clone()) {
             Ok(drives) => Ok(Arc::new(drives)),

@@ -293,7 +293,8 @@ impl RealDrives {
                 && group.exists()
             {
                 let cause = std::error::Error::source(&error).map(ToString::to_string);
-                tracing::warn!(%error, cause, "cannot delete an old store; the next start deletes it");
+                tracing::warn!(%error, cause, "cannot delete an old store; it will be deleted at the \
+                     next start");
             }
         });
         let engine = self.pool.open_deletable(&dir.join(generation.to_string()), delete)?;
@@ -326,7 +327,8 @@ impl Stores {
         }
         if let Err(error) = delete(dir, generation) {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
-            tracing::warn!(%error, cause, "cannot delete an old store; the next start deletes it");
+            tracing::warn!(%error, cause, "cannot delete an old store; it will be deleted at the next \
+                 start");
         }
     }
 }

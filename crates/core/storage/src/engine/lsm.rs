@@ -351,7 +351,7 @@ fn open_tree(config: Config, path: &Path) -> Result<Tree, EngineError> {
         Ok(Ok(AnyTree::Standard(tree))) => Ok(tree),
         Ok(Ok(AnyTree::Blob(_))) => Err(EngineError::Damaged {
             what: shown(path),
-            detail: "it is a tree with separated values, which Skein never creates".to_owned(),
+            detail: "the LSM tree uses key-value separation, which Skein never enables".to_owned(),
         }),
         Ok(Err(e)) => Err(check::tree_error(path, e)),
         Err(_) => {

@@ -105,7 +105,7 @@ pub enum LogError {
     },
     /// The log's directory was removed, moved or given to another process. Writes since then may be
     /// lost, so none of them is acknowledged. The log accepts no more writes.
-    #[error("the log has stopped, because its directory is no longer this server's: {why}")]
+    #[error("the log has stopped, because its directory no longer belongs to this server: {why}")]
     Displaced {
         /// How the displacement was detected.
         why: String,

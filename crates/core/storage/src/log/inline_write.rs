@@ -10,7 +10,7 @@ use super::{Handle, lock};
 
 /// Permission to write the next round. Until it is [taken](InlineWrite::take) or dropped, the
 /// writer thread does not write.
-#[must_use = "until it is taken or dropped the log waits"]
+#[must_use = "the log is blocked until this value is used or dropped"]
 pub struct InlineWrite<'a> {
     handle: &'a Handle,
     writer: MutexGuard<'a, Writer>,

@@ -78,7 +78,7 @@ fn begin(disk: &dyn Disk, salt: u32, store: u64) -> Result<Scan, LogError> {
     let found = scan(disk, 0)?;
     found.ok_or_else(|| LogError::Missing {
         file: disk.describe(control::CONTROL_NAME),
-        why: "it was written a moment ago".to_owned(),
+        why: "the file was written a moment ago".to_owned(),
     })
 }
 
@@ -158,7 +158,8 @@ fn with_room_for(groups: usize, mut options: LogOptions) -> LogOptions {
             groups,
             wanted,
             segment_bytes = options.segment_bytes,
-            "log segments of the wanted size have no room for the state of all groups; larger ones are used"
+            "the configured log segment size is too small for the state of all Raft groups; using larger \
+             segments"
         );
     }
     options

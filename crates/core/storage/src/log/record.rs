@@ -209,9 +209,9 @@ fn take_blob(rest: &mut &[u8]) -> Option<Bytes> {
 pub(super) enum RecordDamage {
     #[error("no record (length {0})")]
     Length(u32),
-    #[error("a record with checksum {stored:08x} over bytes that have {computed:08x}")]
+    #[error("a record with checksum {stored:08x}, but computed checksum {computed:08x}")]
     Checksum { stored: u32, computed: u32 },
-    #[error("a record with the impossible number {0}")]
+    #[error("a record with invalid sequence number {0}")]
     Count(u64),
     #[error("a record of unknown type {0}")]
     Kind(u8),

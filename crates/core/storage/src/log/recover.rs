@@ -83,7 +83,7 @@ pub(super) fn scan(disk: &dyn Disk, cache_bytes: usize) -> Result<Option<Scan>, 
         ControlRead::Nothing => {
             return Err(LogError::Missing {
                 file: disk.describe(control::CONTROL_NAME),
-                why: format!("there are {} log segments, which need it", generations.len()),
+                why: format!("{} log segments depend on this file", generations.len()),
             });
         }
     };
@@ -312,7 +312,7 @@ impl LogWalk<'_> {
             file: self.path(number),
             offset: at,
             expected: "the state of every group at the start of the segment".to_owned(),
-            found: format!("record {sequence} after some of them"),
+            found: format!("record {sequence} after the state of only some groups"),
         }
     }
 
@@ -372,8 +372,14 @@ impl LogWalk<'_> {
                 let known = &group.summary;
                 if (&state.vote, &state.purged, state.span) != (&known.vote, &known.purged, known.span) {
                     return Err(contradiction(
-                        format!("a state of group {} that follows from the records before", head.group),
-                        format!("entries {:?} where those give {:?}", state.span, known.span),
+                        format!(
+                            "a state for group {} that is consistent with the preceding records",
+                            head.group
+                        ),
+                        format!(
+                            "entries {:?}, whereas the preceding records imply {:?}",
+                            state.span, known.span
+                        ),
                     ));
                 }
             }
@@ -397,7 +403,7 @@ impl LogWalk<'_> {
         if self.expected <= self.covered.max(marked) {
             let why = match witness {
                 Some(witness) if self.covered <= witness.mark => format!(
-                    "record {} (byte {} of {} says that it is durable)",
+                    "record {} (byte {} of {} marks it as durable)",
                     self.expected,
                     witness.at,
                     self.path(witness.segment),

@@ -90,14 +90,14 @@ impl Segment {
                 file: path,
                 offset: 32,
                 expected: format!("the salt of this log, {salt:08x}"),
-                found: format!("{found_salt:08x}: a file of another log"),
+                found: format!("{found_salt:08x}: the file belongs to another log"),
             });
         }
         if found != generation {
             return Err(LogError::Corrupt {
                 file: path,
                 offset: 16,
-                expected: format!("generation {generation}, as in its name"),
+                expected: format!("generation {generation}, as in the file name"),
                 found: format!("generation {found}"),
             });
         }
@@ -106,7 +106,7 @@ impl Segment {
             return Err(LogError::Corrupt {
                 file: path,
                 offset: len,
-                expected: format!("{bytes} bytes, as its header says"),
+                expected: format!("{bytes} bytes, as stated in the header"),
                 found: format!("the end of the file after {len}"),
             });
         }

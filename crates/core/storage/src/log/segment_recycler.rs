@@ -142,7 +142,8 @@ pub(super) fn note_close(shared: &Shared) {
         drop(queue);
         if let Err(error) = lock(&shared.control).write(&control) {
             // Without this record, the log is scanned the next time it is opened.
-            tracing::warn!(%error, "cannot record that the log was closed cleanly; the next start checks the log");
+            tracing::warn!(%error, "cannot record that the log was closed cleanly; the log will be \
+                 checked at the next start");
         }
     }
 }
@@ -230,7 +231,7 @@ pub(super) fn make_segment(
     let needed = options.segment_bytes;
     let name = segment_name(generation);
     let path = || disk.describe(&name);
-    let free = || disk.free_bytes().map_err(LogError::io("ask for the free space beside", path()));
+    let free = || disk.free_bytes().map_err(LogError::io("determine the free space for", path()));
     if spare.is_none() && free()? < needed {
         return Err(LogError::Full { needed, free: free()? });
     }

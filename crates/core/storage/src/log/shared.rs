@@ -338,7 +338,8 @@ impl Shared {
     /// Stops the log, because the state of the disk is unknown. The writer reports the error to all
     /// waiting callers.
     pub fn fail(&self, fault: LogError) {
-        tracing::error!(error = %fault, "the log has stopped; it accepts no more writes until a restart");
+        tracing::error!(error = %fault, "the log has stopped, and will not accept writes until the peer \
+             is restarted");
         lock(&self.queue).fault.get_or_insert(fault);
         self.wake_all();
     }
@@ -467,8 +468,8 @@ pub(super) struct Metrics {
 impl Metrics {
     pub fn register() -> Metrics {
         use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
-        describe_histogram!("skein_log_sync_seconds", Unit::Seconds, "Time of one sync of the log.");
-        describe_histogram!("skein_log_group_bytes", Unit::Bytes, "Bytes written with one sync.");
+        describe_histogram!("skein_log_sync_seconds", Unit::Seconds, "Duration of each log sync.");
+        describe_histogram!("skein_log_group_bytes", Unit::Bytes, "Bytes written per sync.");
         describe_histogram!("skein_log_group_appends", Unit::Count, "Appends made durable by one sync.");
         describe_counter!("skein_log_records_total", Unit::Count, "Records written to the log.");
         describe_counter!("skein_log_bytes_total", Unit::Bytes, "Bytes written to the log.");

@@ -123,20 +123,20 @@ impl ChunkWriter {
 pub(super) fn decode(chunk: &Bytes) -> Result<(ChunkHeader, Vec<(Bytes, Bytes)>), ChunkError> {
     let damaged = |at, detail: String| ChunkError::damaged(at, detail);
     if chunk.len() < HEADER {
-        return Err(damaged(chunk.len(), format!("it ends within its header of {HEADER} bytes")));
+        return Err(damaged(chunk.len(), format!("the chunk is shorter than its {HEADER}-byte header")));
     }
     let mut head = &chunk[..HEADER];
     let checksum = head.get_u32_le();
     let length = head.get_u32_le() as usize;
     if length != chunk.len() {
-        return Err(damaged(4, format!("it should have {length} bytes, but has {}", chunk.len())));
+        return Err(damaged(4, format!("expected {length} bytes, but found {}", chunk.len())));
     }
     let found = crc32c::crc32c(&chunk[4..]);
     if checksum != found {
         return Err(damaged(0, format!("its checksum is {found:08x}, expected {checksum:08x}")));
     }
     if head[..4] != MAGIC {
-        return Err(damaged(8, "it does not begin like a chunk of rows".to_owned()));
+        return Err(damaged(8, "the data does not begin with a chunk header".to_owned()));
     }
     head.advance(4);
     let version = head.get_u16_le();
@@ -145,7 +145,7 @@ pub(super) fn decode(chunk: &Bytes) -> Result<(ChunkHeader, Vec<(Bytes, Bytes)>)
     }
     let (keyspace, last) = (head.get_u8(), head.get_u8());
     let Some(keyspace) = KEYSPACES.get(usize::from(keyspace)).copied().filter(|_| last <= 1) else {
-        return Err(damaged(14, format!("it names keyspace {keyspace} and has flag {last}")));
+        return Err(damaged(14, format!("invalid keyspace {keyspace} or flag {last}")));
     };
     let (series, number, count) = (head.get_u64_le(), head.get_u64_le(), head.get_u32_le());
     let mut rest = chunk.slice(HEADER..);
@@ -169,7 +169,7 @@ pub(super) fn decode(chunk: &Bytes) -> Result<(ChunkHeader, Vec<(Bytes, Bytes)>)
         entries.push((key, value));
     }
     if entries.len() != count as usize {
-        return Err(damaged(32, format!("it should have {count} entries, but has {}", entries.len())));
+        return Err(damaged(32, format!("expected {count} entries, but found {}", entries.len())));
     }
     Ok((ChunkHeader { keyspace, last: last == 1, series, number }, entries))
 }

@@ -23,10 +23,10 @@ pub(super) const ENDS: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input is truncated.
-    #[error("it ends early")]
+    #[error("it is truncated")]
     Short,
     /// The input has trailing bytes.
-    #[error("it has extra bytes at its end")]
+    #[error("it has trailing bytes")]
     Long,
     /// A flag or kind that this release does not recognise.
     #[error("it has an unknown flag or type")]

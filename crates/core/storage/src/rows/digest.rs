@@ -51,7 +51,11 @@ pub struct Misdated {
 impl fmt::Display for Misdated {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Misdated { row: (table, key), time, superseded: (said, found) } = self;
-        write!(f, "version {time} of {key:?} in {table} has the wrong end: {said} instead of {found}")
+        write!(
+            f,
+            "version {time} of {key:?} in {table} has the wrong end timestamp: {said} instead of \
+             {found}"
+        )
     }
 }
 

@@ -110,7 +110,7 @@ impl RawEntry {
 pub fn raw_entries(chunk: &Bytes) -> Result<Vec<RawEntry>, ChunkError> {
     let (ChunkHeader { keyspace, .. }, entries) = chunk::decode(chunk)?;
     if !STEPS.contains(&keyspace) {
-        return Err(ChunkError::damaged(14, format!("no extract has entries of {keyspace}")));
+        return Err(ChunkError::damaged(14, format!("an extract cannot contain entries from {keyspace}")));
     }
     Ok(entries.into_iter().map(|(key, value)| RawEntry { keyspace, key, value }).collect())
 }

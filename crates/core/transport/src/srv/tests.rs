@@ -85,7 +85,7 @@ async fn a_silent_name_server_is_passed_over_or_named() {
     let (second, none) =
         tokio::join!(ports(vec![silent, server], "_skein._tcp.db"), ports(vec![silent], "_skein._tcp.db"));
     assert_eq!(second, Ok(vec![7002, 7001]));
-    assert!(none.unwrap_err().contains("name server 127.0.0.1: no answer in time"));
+    assert!(none.unwrap_err().contains("name server 127.0.0.1: the DNS lookup timed out"));
 }
 
 #[test]

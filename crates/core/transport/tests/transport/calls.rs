@@ -96,10 +96,10 @@ async fn dropping_a_request_cancels_the_handler() {
 async fn what_cannot_be_sent_is_told_apart_from_what_may_have_arrived() {
     let network = MemoryNetwork::new();
     let (a, b) = two(&network).await;
-    let nobody = a.transport.request(skein_model::HostId(9), ECHO, Bytes::new(), soon()).await;
+    let no_address = a.transport.request(skein_model::HostId(9), ECHO, Bytes::new(), soon()).await;
     assert!(
-        matches!(&nobody, Err(CallError::NotSent { why, .. }) if why.contains("its address is unknown")),
-        "{nobody:?}"
+        matches!(&no_address, Err(CallError::NotSent { why, .. }) if why.contains("its address is unknown")),
+        "{no_address:?}"
     );
     a.transport.learn(skein_model::HostId(9), addr(9));
     let refused = a.transport.request(skein_model::HostId(9), ECHO, Bytes::new(), soon()).await;
@@ -152,7 +152,7 @@ async fn small_requests_pass_large_ones() {
         tokio::select! {
             biased;
             _ = &mut large => panic!("the large one was faster"),
-            answer = a.ask(&b, ECHO, "beat") => assert_eq!(answer, Ok(Bytes::from("beat"))),
+            response = a.ask(&b, ECHO, "beat") => assert_eq!(response, Ok(Bytes::from("beat"))),
         }
     }
     assert_eq!(large.await.map(|body| body.len()), Ok(32 << 20));
@@ -175,7 +175,7 @@ async fn no_more_calls_are_under_way_than_allowed_and_the_next_waits_for_its_tur
     );
     assert!(x.is_ok() && y.is_ok() && z.is_ok());
     assert!(
-        matches!(&never, Err(CallError::NotSent { why, .. }) if why.contains("in progress")),
+        matches!(&never, Err(CallError::NotSent { why, .. }) if why.contains("concurrent requests")),
         "{never:?}"
     );
     assert!(Duration::from_millis(600) <= began.elapsed());
@@ -256,8 +256,8 @@ async fn closing_lets_what_is_under_way_finish_and_refuses_the_rest() {
         sleep(Duration::from_millis(200)).await;
         a.ask(&b, ECHO, "").await
     };
-    let (answered, (), refused) = tokio::join!(asked, closed, refused);
-    assert!(answered.is_ok(), "{answered:?}");
+    let (served, (), refused) = tokio::join!(asked, closed, refused);
+    assert!(served.is_ok(), "{served:?}");
     assert!(matches!(refused, Err(CallError::NotSent { .. })), "{refused:?}");
     assert!(matches!(b.ask(&a, ECHO, "").await, Err(CallError::NotSent { .. })));
     assert_eq!(b.connected(), []);
@@ -370,11 +370,11 @@ async fn two_peers_that_owe_each_other_more_than_either_holds_go_on_listening() 
         let (from, to) = if at % 2 == 0 { (&a, &b) } else { (&b, &a) };
         from.ask(to, LARGE, bytes.to_vec())
     });
-    let answers = futures_util::future::join_all(asks).await;
+    let responses = futures_util::future::join_all(asks).await;
     // Some requests are rejected, and some responses are too large. The errors report this, and the
     // connection stays open.
-    for error in answers.iter().filter_map(|answer| answer.as_ref().err()) {
+    for error in responses.iter().filter_map(|response| response.as_ref().err()) {
         assert!(!error.to_string().contains("connection was lost"), "{error}");
     }
-    assert!(4 < answers.iter().filter(|answer| answer.is_ok()).count());
+    assert!(4 < responses.iter().filter(|response| response.is_ok()).count());
 }

@@ -25,7 +25,7 @@ async fn ordered_messages_arrive_in_order_whatever_their_sizes() {
     assert!(b.notes.ordered() == messages);
     // The reply goes to the address that the peer advertises, over the same connection.
     b.transport.send_ordered(a.addr(), Bytes::from("back"));
-    until("the answer", || a.notes.ordered() == ["back"]).await;
+    until("the response", || a.notes.ordered() == ["back"]).await;
     assert_eq!(a.notes.unreachable(), []);
     assert_eq!((a.connected(), b.connected()), (vec![b.host], vec![a.host]));
 }

@@ -63,7 +63,7 @@ async fn certificates_of_another_ca_are_refused_by_either_end() {
     let (ours, theirs) = (make_ca().unwrap(), make_ca().unwrap());
     let (a, b) = (options(&network, 1), options(&network, 2));
     let why = refused(with(a, tls(&ours, &ours, 1)), with(b, tls(&theirs, &ours, 2))).await;
-    assert!(why.contains("its certificate cannot be trusted"), "{why}");
+    assert!(why.contains("certificate cannot be trusted"), "{why}");
     let (a, b) = (options(&network, 3), options(&network, 4));
     let why = refused(with(a, tls(&theirs, &ours, 3)), with(b, tls(&ours, &ours, 4))).await;
     assert!(why.contains("does not trust this peer's certificate"), "{why}");

@@ -182,7 +182,7 @@ impl Tables {
             }
             TxOutcome::Refused(_) => Ok(None),
             TxOutcome::Aborted => {
-                Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() })
+                Err(RequestError::Unreachable { detail: "not all cohorts responded in time".into() })
             }
         }
     }

@@ -46,7 +46,7 @@ impl ExternalStats {
 pub(crate) async fn put(Request { view, name, headers, body, .. }: Request<'_>) -> Answer {
     check_name(name)?;
     let ttl = plain_ttl(headers, "a category")?;
-    let limit = BodyLimit { what: "A category of statistics", bytes_max: BODY_BYTES_MAX };
+    let limit = BodyLimit { what: "A statistics category", bytes_max: BODY_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let fields = serde_json::from_slice::<Map<String, Value>>(&body).map(Value::Object);
     let fields = fields.ok().filter(|it| depth(it) <= DEPTH_MAX).ok_or_else(|| {
@@ -57,7 +57,8 @@ pub(crate) async fn put(Request { view, name, headers, body, .. }: Request<'_>) 
     let mut categories = view.shared::<ExternalStats>()?.live();
     if CATEGORIES_MAX <= categories.len() && !categories.contains_key(name) {
         let detail = format!(
-            "A peer has at most {CATEGORIES_MAX} external categories. Delete one first. Nothing changed."
+            "A peer can have at most {CATEGORIES_MAX} external categories. Delete one first. Nothing \
+             changed."
         );
         return Err(Problem::new(Kind::TooLarge, detail));
     }
@@ -83,12 +84,13 @@ fn check_name(name: &str) -> Answer<()> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_valid) {
         return Err(Problem::bad_request(format!(
-            "The name of a category has up to {NAME_BYTES_MAX} letters, digits, _ and -. Nothing changed."
+            "A category name must consist of up to {NAME_BYTES_MAX} letters, digits, _ and -. Nothing \
+             changed."
         )));
     }
     if super::stats::is_built_in(name) || ["host", "missing", "categories"].contains(&name) {
         return Err(Problem::bad_request(format!(
-            "The server uses the name {name}. Choose another one. Nothing changed."
+            "The name {name} is reserved by the server. Choose another name. Nothing changed."
         )));
     }
     Ok(())

@@ -19,7 +19,7 @@ pub(crate) async fn put(
 ) -> Answer {
     let name = decoded("the path", name, Place::Path)?;
     let name = String::from_utf8_lossy(&name);
-    let lasts = plain_ttl(headers, "a fact")?;
+    let lasts = plain_ttl(headers, "a node attribute")?;
     let limit = BodyLimit { what: "A fact", bytes_max: 4 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let value = parse(&body).ok_or_else(|| refused(&name, FactError::Value))?;
@@ -32,7 +32,8 @@ pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> Answer<Opti
     let ttl = headers.ttl(None, false)?;
     if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
         return Err(Problem::bad_request(format!(
-            "The TTL of {what} is a plain duration, without idle, until, keep or if-new. Nothing changed."
+            "The TTL of {what} must be a plain duration, without idle, until, keep or if-new. Nothing \
+             changed."
         )));
     }
     Ok(ttl.ttl.map(|ttl| Duration::from_secs(ttl.seconds.into())))
@@ -62,5 +63,8 @@ fn refused(name: &str, error: FactError) -> Box<Problem> {
         FactError::TooMany | FactError::TooLarge => Kind::TooLarge,
         FactError::Name | FactError::Reserved | FactError::Value => Kind::BadRequest,
     };
-    Problem::new(kind, format!("The fact {:?} is refused: {error}. Nothing changed.", clip(name)))
+    Problem::new(
+        kind,
+        format!("Cannot change the node attribute {:?}: {error}. Nothing changed.", clip(name)),
+    )
 }

@@ -37,7 +37,10 @@ struct PlanBody {
 }
 
 fn invalid(why: impl ToString) -> Box<Problem> {
-    Problem::new(Kind::InvalidAtlas, format!("There is no plan: {}.", why.to_string().trim_end_matches('.')))
+    Problem::new(
+        Kind::InvalidAtlas,
+        format!("Cannot create a plan: {}.", why.to_string().trim_end_matches('.')),
+    )
 }
 
 pub(crate) async fn plan(
@@ -50,7 +53,7 @@ pub(crate) async fn plan(
     let body = serde_json::from_slice(&body)
         .map_err(|why| invalid(format!(r#"{why}; send, for example, {{"spread":["all"]}}"#)))?;
     let Ok(Ok(turn)) = tokio::time::timeout_at(view.deadline(), PLANNING.acquire()).await else {
-        let detail = "This peer is still making another plan. Try again, or use skein atlas plan.";
+        let detail = "This peer is still computing another plan. Try again, or use skein atlas plan.";
         return Err(Problem::overloaded(detail, Duration::from_secs(1)));
     };
     let status = view.cell()?.monitor().status(view.deadline()).await;
@@ -70,7 +73,8 @@ fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: P
         }
         None if PEERS_MAX < spread.len() || Some(REPLICAS_MAX) < replicas => {
             return Err(invalid(format!(
-                "a server plans for at most {PEERS_MAX} named peers and {REPLICAS_MAX} replicas; use skein atlas plan"
+                "server-side planning supports at most {PEERS_MAX} listed peers and {REPLICAS_MAX} \
+                 replicas; use skein atlas plan"
             )));
         }
         None if !spread.is_empty() => {
@@ -78,7 +82,11 @@ fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: P
                 spread.iter().map(|peer| peer.parse()).collect::<Result<_, String>>().map_err(invalid)?;
             operating::propose(status, &SpreadRequest { spread, replicas, cohorts }).map_err(invalid)?
         }
-        _ => return Err(invalid("send either atlas, or spread with optional replicas and cohorts")),
+        _ => {
+            return Err(invalid(
+                "specify either `atlas`, or `spread` with optional `replicas` and `cohorts`",
+            ));
+        }
     };
     Ok(json!({
         "atlasVersion": status.atlas_version,
@@ -112,7 +120,7 @@ pub(crate) async fn balance(
     let schedule = match verb {
         Verb::Put => {
             let wrong =
-                |why: String| Problem::bad_request(format!("This is no schedule: {why}. Nothing changed."));
+                |why: String| Problem::bad_request(format!("Invalid schedule: {why}. Nothing changed."));
             let limit = BodyLimit { what: "A schedule", bytes_max: 32 << 10 };
             let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
             let schedule: BalanceSchedule = serde_json::from_slice(&body).map_err(|why| {
@@ -121,7 +129,7 @@ pub(crate) async fn balance(
                 ))
             })?;
             if PEERS_MAX < schedule.spread.len() {
-                return Err(wrong(format!("a server plans for at most {PEERS_MAX} named peers")));
+                return Err(wrong(format!("server-side planning supports at most {PEERS_MAX} listed peers")));
             }
             schedule
                 .check(&view.cell()?.monitor().status(view.deadline()).await)

@@ -22,22 +22,22 @@ pub(crate) async fn post(
     let text = std::str::from_utf8(&body).map_err(|_| Problem::bad_request("The query is not UTF-8."))?;
     let (aggregate, filter) = Aggregate::parse_question(text).map_err(|error| {
         let detail = format!(
-            "An example of a query is \"top 3 disk.free where zone = north\". This one has an error {error}"
+            "Expected a query such as \"top 3 disk.free where zone = north\", but found an error {error}"
         );
         Problem::bad_request(detail).member("at", error.at as u64)
     })?;
-    let answer =
+    let response =
         view.cell()?.monitor().query(Question { filter, aggregate, within: WITHIN }).await.ok_or_else(
             || Problem::overloaded("This peer has too many open queries. Try again.", Duration::ZERO),
         )?;
-    let (columns, rows) = table(&answer);
-    let coverage = &answer.coverage;
+    let (columns, rows) = table(&response);
+    let coverage = &response.coverage;
     Ok(json!({
         "columns": columns,
         "rows": rows,
-        "matched": answer.tally.matched,
-        "valued": answer.question.aggregate.key().map(|_| answer.tally.valued),
-        "seconds": answer.took.as_secs_f64(),
+        "matched": response.tally.matched,
+        "valued": response.question.aggregate.key().map(|_| response.tally.valued),
+        "seconds": response.took.as_secs_f64(),
         "coverage": {
             "complete": coverage.is_complete(),
             "counted": coverage.counted,
@@ -56,18 +56,18 @@ fn number(number: &Number) -> Value {
 }
 
 /// Returns the column names and the rows.
-fn table(answer: &query::Answer) -> (Vec<&str>, Vec<Value>) {
-    let aggregate = &answer.question.aggregate;
+fn table(response: &query::Answer) -> (Vec<&str>, Vec<Value>) {
+    let aggregate = &response.question.aggregate;
     let key = aggregate.key().unwrap_or_default();
-    match &answer.tally.found {
-        Found::Count => (vec!["count"], vec![json!([answer.tally.matched])]),
+    match &response.tally.found {
+        Found::Count => (vec!["count"], vec![json!([response.tally.matched])]),
         Found::List(hosts) => (vec!["host"], hosts.iter().map(|host| json!([host])).collect()),
         Found::Sum { ints, floats } => {
             // A sum of integers stays exact.
             let exact = i64::try_from(*ints).ok().filter(|_| floats.to_f64() == 0.0);
             (
                 vec!["sum", "mean"],
-                vec![json!([exact.map_or(json!(answer.sum()), Value::from), answer.mean()])],
+                vec![json!([exact.map_or(json!(response.sum()), Value::from), response.mean()])],
             )
         }
         Found::Range(ends) => {

@@ -24,7 +24,10 @@ pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
         None | Some("1h") => false,
         Some("24h") => true,
         Some(other) => {
-            return Err(Problem::bad_request(format!("Bad span: {}. It is 1h or 24h.", clip(other))));
+            return Err(Problem::bad_request(format!(
+                "Invalid span: {}. It must be 1h or 24h.",
+                clip(other)
+            )));
         }
     };
     let known: Vec<&str> = history::names().chain([COHORT]).collect();
@@ -33,7 +36,7 @@ pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
         None => known.iter().map(|name| (*name).to_owned()).collect(),
     };
     let request = PeerRequest::Series { of_day, names: names.clone() };
-    let (charts, mut answer) = ask_some(view, host, request).await?;
+    let (charts, mut response) = ask_some(view, host, request).await?;
     let chart = Chart::merged(charts);
     let gaps = vec![None; (chart.end - chart.start) as usize];
     let item = |name: &str| {
@@ -47,8 +50,8 @@ pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
     cohorts.sort_by_key(|name| name.len());
     let fixed = history::names().filter(|name| names.iter().any(|it| it == name));
     let step = history::step_seconds(of_day);
-    answer["start"] = chart.start.saturating_mul(step * 1_000_000).into();
-    answer["step"] = step.into();
-    answer["series"] = fixed.map(&item).chain(cohorts.into_iter().map(&item)).collect();
-    Ok(answer)
+    response["start"] = chart.start.saturating_mul(step * 1_000_000).into();
+    response["step"] = step.into();
+    response["series"] = fixed.map(&item).chain(cohorts.into_iter().map(&item)).collect();
+    Ok(response)
 }

@@ -22,18 +22,18 @@ use skein_server::monitor::slow::{SLOW_REQUESTS_MAX, SlowRequest};
 #[rustfmt::skip]
 const CATEGORIES: [(&str, &str, &[&str]); 13] = [
     ("load", "Requests, connections, transactions and scans.", &["http_", "forwards", "follower_", "entr", "batches_", "transactions_", "scan_", "chunks_"]),
-    ("memory", "The budget, caches and write buffers.", &["memory_", "cache_", "process_", "request_memory", "store_memtable", "rows_evicted"]),
+    ("memory", "The memory budget, caches and write buffers.", &["memory_", "cache_", "process_", "request_memory", "store_memtable", "rows_evicted"]),
     ("disk", "Drives, the log and the stores.", &["disk_", "drive", "log_", "store_", "checkpoint_", "versions_", "rows_expired"]),
     ("replicas", "The replicas on this peer, and the cohorts that it leads.", &["replica", "cohorts", "rows_led", "handovers", "raft_"]),
-    ("copies", "Copies of rows for new replicas.", &["cop"]),
+    ("copies", "Data transfers to new replicas.", &["cop"]),
     ("peers", "Connections to other peers, gossip and clocks.", &["peer", "flock_", "clock_"]),
-    ("backups", "Backups that this peer makes.", &["backup_"]),
-    ("watches", "Open watches, and what they are sent.", &["watch"]),
+    ("backups", "Backups taken by this peer.", &["backup_"]),
+    ("watches", "Open watches and the data sent to them.", &["watch"]),
     ("server", "Alerts, the release and certificates.", &[""]),
-    ("facts", "Facts that other programs have published on this peer.", &[]),
+    ("facts", "Node attributes that other programs have published on this peer.", &[]),
     ("cohorts", "Rows read and written per second in each cohort, by clients of this peer.", &[]),
-    ("hot", "The rows that clients of this peer use most.", &[]),
-    ("slow", "The latest slow requests for rows, with their phases.", &[]),
+    ("hot", "The rows most frequently accessed by clients of this peer.", &[]),
+    ("slow", "Recent slow row requests, with the time spent in each phase.", &[]),
 ];
 /// The categories that can be aggregated across peers.
 const OF_ALL: [&str; 3] = ["cohorts", "hot", "slow"];
@@ -103,12 +103,15 @@ pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
     };
     let categories = chosen(of, &known.iter().map(|(name, _)| *name).collect::<Vec<_>>())?;
     if host == Some("all") && !categories.iter().all(|name| OF_ALL.contains(&name.as_str())) {
-        let detail =
-            format!("With host=all, the categories are {}. Ask each peer for the others.", OF_ALL.join(", "));
+        let detail = format!(
+            "host=all supports only the categories {}. Request other categories from each peer \
+                 separately.",
+            OF_ALL.join(", ")
+        );
         return Err(Problem::bad_request(detail));
     }
     let request = PeerRequest::Stats { categories: categories.clone() };
-    let (peers, mut answer) = ask_some::<PeerStats>(view, host, request).await?;
+    let (peers, mut response) = ask_some::<PeerStats>(view, host, request).await?;
     let mut all = PeerStats::default();
     for peer in peers {
         all.plain.extend(peer.plain);
@@ -118,14 +121,14 @@ pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
     all.slow.sort_by_key(|request| std::cmp::Reverse(request.time));
     all.slow.truncate(SLOW_REQUESTS_MAX);
     for name in categories {
-        answer[name.as_str()] = match name.as_str() {
+        response[name.as_str()] = match name.as_str() {
             "cohorts" => cohorts(view, &all.load),
             "hot" => hot(view, &all.load),
             "slow" => all.slow.iter().map(|request| slow(view, request)).collect(),
             _ => all.plain.remove(&name).unwrap_or_default(),
         };
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn cohorts(view: &View<'_>, load: &Load) -> Value {

@@ -79,7 +79,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
             Some(code) => Ok(whole("application/octet-stream", code)),
             None => Err(Problem::new(
                 Kind::NotFound,
-                format!("App {name} has external workers, and no code here."),
+                format!("App {name} uses external workers, so its code is not stored in the cell."),
             )),
         },
         (Operation::Log, _) => {
@@ -90,7 +90,8 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
         }
         (Operation::Rollback, _) => {
             let number = |to: &str| {
-                to.parse().map_err(|_| Problem::bad_request(format!("{:?} is no version.", clip(to))))
+                to.parse()
+                    .map_err(|_| Problem::bad_request(format!("{:?} is not a valid version.", clip(to))))
             };
             let [to] = parameters(query, ["to"]);
             deployed(apps, &*permissions::roll_app_back(view, name, to.map(number).transpose()?).await?).await
@@ -108,7 +109,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
             );
             let since = since.map(|it| time("since", it)).transpose()?.unwrap_or_default();
             let from = from
-                .map(|it| key_bytes("the parameter from", it, Place::Query))
+                .map(|it| key_bytes("the `from` parameter", it, Place::Query))
                 .transpose()?
                 .unwrap_or_default();
             let page = apps.replay(&app, (&handler, table.as_deref()), since, from).await?;

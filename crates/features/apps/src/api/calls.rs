@@ -85,7 +85,10 @@ pub(super) async fn call(
         _ if is_queued => return Ok(accepted(app, run)),
         _ => Problem::new(
             Kind::OutcomeUnknown,
-            format!("The run goes on. GET /{app}@?run={run}&wait=30 waits for its replies."),
+            format!(
+                "The run is still in progress. Use GET /{app}@?run={run}&wait=30 to wait for its \
+                 replies."
+            ),
         ),
     };
     Err(problem.header(LOCATION, location(app, run)))
@@ -95,7 +98,7 @@ fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode
     let [delay, at] = parameters(query, ["in", "at"]);
     let delay = delay.map(|it| parse_delay(&text("in", it)?).map_err(Problem::bad_request)).transpose()?;
     let due = Due::requested(delay, at.map(|it| time("at", it)).transpose()?)
-        .map_err(|why| Problem::bad_request(format!("Bad due time: {why}. Nothing changed.")))?;
+        .map_err(|why| Problem::bad_request(format!("Invalid due time: {why}. Nothing changed.")))?;
     Ok(match due.is_some() || headers.prefers("respond-async") {
         true => CallMode::Queued { due, has_record: !headers.prefers("return=minimal") },
         false => CallMode::Now,
@@ -111,7 +114,10 @@ fn preferred_wait(headers: &RequestHeaders<'_>) -> Answer<Option<Duration>> {
 fn wait_of(seconds: &str) -> Answer<Duration> {
     let wait = seconds.parse().ok().filter(|seconds| *seconds <= WAIT_SECONDS_MAX).map(Duration::from_secs);
     wait.ok_or_else(|| {
-        Problem::bad_request(format!("wait is 0 to {WAIT_SECONDS_MAX} seconds, not {:?}.", clip(seconds)))
+        Problem::bad_request(format!(
+            "`wait` must be 0 to {WAIT_SECONDS_MAX} seconds, but got {:?}.",
+            clip(seconds)
+        ))
     })
 }
 
@@ -208,7 +214,7 @@ pub(super) async fn run(
     }
     let run = run.and_then(RunId::parse);
     let run = run.ok_or_else(|| {
-        Problem::bad_request("The parameter run needs the 32 digits from the header Location.")
+        Problem::bad_request("The `run` parameter must be the 32-digit ID from the Location header.")
     })?;
     if verb == Verb::Delete {
         return match permissions::apps(view, &Action::Call(app))?
@@ -216,7 +222,7 @@ pub(super) async fn run(
             .await?
         {
             true => Ok(empty(StatusCode::NO_CONTENT)),
-            false => Err(Problem::new(Kind::TooLate, "The run is over. Nothing changed.")),
+            false => Err(Problem::new(Kind::TooLate, "The run has already finished. Nothing changed.")),
         };
     }
     match permissions::replies(

@@ -23,15 +23,17 @@ impl From<AppError> for Box<Problem> {
             }
             AppError::Failed(_) => nothing(Kind::AppFailed),
             AppError::TooLarge(_) => nothing(Kind::TooLarge),
-            AppError::RunFailed(_) => {
-                Problem::new(Kind::RunFailed, format!("{said}. What its other events wrote stays."))
-            }
+            AppError::RunFailed(_) => Problem::new(
+                Kind::RunFailed,
+                format!("{said}. Writes made by the run's other events remain committed."),
+            ),
             AppError::QueueFull(_) => nothing(Kind::QueueFull).retry_after(Duration::from_secs(1)),
             AppError::TimedOut(_) => nothing(Kind::TimedOut),
             AppError::Unknown(_) => Problem::new(
                 Kind::OutcomeUnknown,
                 format!(
-                    "{said}. It may yet take effect. A call can be sent again safely if it has a Transaction-ID."
+                    "{said}. The request may still take effect. A call can be retried safely if it has a \
+                     Transaction-ID."
                 ),
             ),
             AppError::Paused(_) => nothing(Kind::AppPaused),

@@ -23,7 +23,7 @@ pub(super) async fn work(
     body: &mut RequestBody,
 ) -> Answer {
     let apps = permissions::apps_for_worker(view, app)?;
-    let limit = BodyLimit { what: "The report of a worker", bytes_max: REPORT_BYTES_MAX };
+    let limit = BodyLimit { what: "A worker's report", bytes_max: REPORT_BYTES_MAX };
     let report = read_body(view.config(), body, limit, headers.expects_continue).await?;
     // The user's access may have been revoked while the report was being received.
     permissions::apps_for_worker(view, app)?;
@@ -37,7 +37,7 @@ pub(super) async fn work(
             }
             Reported::Unknown => {
                 let detail =
-                    "This peer does not wait for this report. It counts for nothing; take the next call.";
+                    "This peer was not expecting this report and has ignored it. Request the next call.";
                 return Err(Problem::new(Kind::CallGone, detail));
             }
         },

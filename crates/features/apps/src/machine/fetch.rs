@@ -31,7 +31,7 @@ impl Fetcher {
     pub(super) async fn fetch(&self, request: Fetch) -> Result<Fetched, String> {
         let url: String = request.url.split('?').next().unwrap_or_default().chars().take(200).collect();
         let fetched = tokio::time::timeout(WITHIN, self.send(request)).await;
-        let fetched = fetched.unwrap_or_else(|_| Err(format!("no answer within {WITHIN:?}").into()));
+        let fetched = fetched.unwrap_or_else(|_| Err(format!("no response within {WITHIN:?}").into()));
         fetched.map_err(|why| format!("cannot fetch {url}: {why}"))
     }
 
@@ -39,7 +39,7 @@ impl Fetcher {
         let url: Uri = url.parse()?;
         let authority =
             url.authority().filter(|it| url.scheme_str() == Some("https") && !it.as_str().contains('@'));
-        let authority = authority.ok_or("the URL has to begin with https:// and a host")?;
+        let authority = authority.ok_or("the URL must begin with https:// and a host")?;
         let (host, port) = (authority.host().trim_matches(['[', ']']), authority.port_u16().unwrap_or(443));
         if !is_named(&allowed, host, port) {
             return Err(format!("add {authority} to the app's allow.fetch").into());
@@ -50,7 +50,8 @@ impl Fetcher {
         let reachable: Vec<SocketAddr> = addrs.iter().filter(is_allowed).copied().collect();
         if let (Some(addr), []) = (addrs.first(), &reachable[..]) {
             return Err(format!(
-                "{host} leads to {addr}, which is not public; add that to the app's allow.fetch, too"
+                "{host} resolves to {addr}, which is not public; add that address to the app's \
+                 allow.fetch as well"
             )
             .into());
         }

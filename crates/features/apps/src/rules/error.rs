@@ -51,10 +51,10 @@ pub enum AppError {
     #[error(transparent)]
     Rows(RequestError),
     /// The app with this name is paused.
-    #[error("app {0} is paused; skein app resume {0} resumes it")]
+    #[error("app {0} is paused; resume it with skein app resume {0}")]
     Paused(String),
     /// The named user's access was revoked after the call was sent.
-    #[error("the sender of the call, {0}, has been revoked or may no longer call the app")]
+    #[error("the caller, {0}, has been revoked or no longer has permission to call the app")]
     Revoked(String),
 }
 
@@ -64,7 +64,7 @@ impl AppError {
     }
 
     pub(crate) fn no_app(name: &str) -> AppError {
-        AppError::NotFound(format!("there is no app {name:?}; skein app list shows the apps"))
+        AppError::NotFound(format!("there is no app {name:?}; run skein app list to see the deployed apps"))
     }
 
     /// Whether the error may be transient, in which case the event's attempt is not counted.

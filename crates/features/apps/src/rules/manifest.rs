@@ -26,7 +26,7 @@ pub struct AppDocument {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged, expecting = "each member of \"on\" is a text or a list of texts")]
+#[serde(untagged, expecting = "each field of \"on\" must be a string or a list of strings")]
 enum Sources {
     One(String),
     Many(Vec<String>),
@@ -44,21 +44,22 @@ impl AppDocument {
     /// Parses and validates a document. The error message is meant for the app's author.
     pub fn parse(json: &[u8]) -> Result<Manifest, String> {
         if DOCUMENT_BYTES_MAX < json.len() {
-            return Err(format!(
-                "the manifest has {} bytes, and the limit is {DOCUMENT_BYTES_MAX}",
-                json.len()
-            ));
+            return Err(format!("the manifest is {} bytes; the limit is {DOCUMENT_BYTES_MAX}", json.len()));
         }
         let AppDocument { table, on, workflows, allow, limits } =
-            serde_json::from_slice(json).map_err(|why| format!("the manifest is wrong: {why}"))?;
+            serde_json::from_slice(json).map_err(|why| format!("invalid manifest: {why}"))?;
         if on.is_empty() {
-            return Err("the app has no handler; export a function, or name one in \"on\"".to_owned());
+            return Err(
+                "the app has no handlers; export a function, or declare a handler in \"on\"".to_owned()
+            );
         }
         if let Some(name) = workflows.iter().find(|name| !on.contains_key(*name)) {
             return Err(format!("the workflow {name:?} is not among the handlers in \"on\""));
         }
         if let Some(host) = allow.fetch.iter().find(|it| it.is_empty() || it.contains(['/', '*', '@', ' '])) {
-            return Err(format!("allow.fetch lists hosts, perhaps with a port, and {host:?} is none"));
+            return Err(format!(
+                "each allow.fetch entry must be a host with an optional port, but got {host:?}"
+            ));
         }
         check_limits(&limits)?;
         let mut handlers = BTreeMap::new();
@@ -71,7 +72,7 @@ impl AppDocument {
             check_name(&name)?;
             for source in sources {
                 add_source(&mut handler, &source)
-                    .map_err(|why| format!("{name} is on {source:?}, but {why}"))?;
+                    .map_err(|why| format!("{name} subscribes to {source:?}, but {why}"))?;
             }
             handlers.insert(name, handler);
         }
@@ -100,7 +101,9 @@ fn check_limits(limits: &AppLimits) -> Result<(), String> {
         ("waitingEvents", limits.waiting_events.into(), 1..=1_000_000_000),
     ];
     match ranges.iter().find(|(_, value, range)| !range.contains(value)) {
-        Some((name, _, range)) => Err(format!("limits.{name} is from {} to {}", range.start(), range.end())),
+        Some((name, _, range)) => {
+            Err(format!("limits.{name} must be from {} to {}", range.start(), range.end()))
+        }
         None => Ok(()),
     }
 }
@@ -108,7 +111,9 @@ fn check_limits(limits: &AppLimits) -> Result<(), String> {
 fn check_name(name: &str) -> Result<(), String> {
     let is_fit = |byte: u8| byte.is_ascii_alphanumeric() || b"_$-".contains(&byte);
     if name.is_empty() || NAME_BYTES_MAX < name.len() || !name.bytes().all(is_fit) {
-        return Err(format!("{name:?} is no name: use up to {NAME_BYTES_MAX} letters, digits, _ and -"));
+        return Err(format!(
+            "{name:?} is not a valid name: use up to {NAME_BYTES_MAX} letters, digits, _ and -"
+        ));
     }
     Ok(())
 }
@@ -117,11 +122,12 @@ fn add_source(handler: &mut Handler, source: &str) -> Result<(), String> {
     match source.split_ascii_whitespace().collect::<Vec<_>>()[..] {
         ["table", table] => _ = handler.tables.insert(table.to_owned()),
         ["table", _, "batch", _] if handler.is_workflow => {
-            return Err("a workflow takes one change at a time".into());
+            return Err("a workflow can process only one change at a time".into());
         }
         ["table", table, "batch", size] => {
             let size = size.parse().ok().filter(|size| (1..=BATCH_MAX).contains(size));
-            handler.batch = Some(size.ok_or_else(|| format!("a batch has 1 to {BATCH_MAX} changes"))?);
+            handler.batch =
+                Some(size.ok_or_else(|| format!("the batch size must be 1 to {BATCH_MAX} changes"))?);
             handler.tables.insert(table.to_owned());
         }
         [event] if let Some((app, name)) = event.split_once('@') => {
@@ -131,12 +137,12 @@ fn add_source(handler: &mut Handler, source: &str) -> Result<(), String> {
         ["every" | "daily", _] | [_, _, _, _, _] => {
             Schedule::parse(source)?;
             if handler.schedule.replace(source.to_owned()).is_some() {
-                return Err("a handler has one schedule at most".to_owned());
+                return Err("a handler can have at most one schedule".to_owned());
             }
         }
         _ => {
             let forms = r#""table T", "table T batch 500", "APP@EVENT", "every 1h", "daily 03:00""#;
-            return Err(format!("a handler can be on {forms} or five fields of cron"));
+            return Err(format!("a handler can subscribe only to {forms} or a five-field cron expression"));
         }
     }
     Ok(())
@@ -170,7 +176,8 @@ pub(crate) fn check_callable(app: &App, name: &str) -> Result<(), AppError> {
     let handler = app.version.manifest.handlers.get(name);
     if handler.is_some_and(|it| !it.tables.is_empty() || it.schedule.is_some()) {
         let detail = format!(
-            "{}@{name} is on a table or a schedule, so only a user with the right access may call it",
+            "{}@{name} is triggered by a table or a schedule, so calling it directly requires the \
+             `access` permission",
             app.name
         );
         return Err(AppError::refused(403, detail));
@@ -216,12 +223,12 @@ mod tests {
         );
         for (json, says) in [
             (r#"{}"#, "no handler"),
-            (r#"{"on":{"a":"tables t"}}"#, "a handler can be on"),
-            (r#"{"on":{"a":5}}"#, "list of texts"),
-            (r#"{"on":{"a/b":[]}}"#, "is no name"),
+            (r#"{"on":{"a":"tables t"}}"#, "a handler can subscribe only to"),
+            (r#"{"on":{"a":5}}"#, "list of strings"),
+            (r#"{"on":{"a/b":[]}}"#, "is not a valid name"),
             (r#"{"on":{"a":["every 1h","every 2h"]}}"#, "one schedule"),
             (r#"{"on":{"a":"table t batch 5"},"workflows":["a"]}"#, "one change at a time"),
-            (r#"{"on":{"a":[]},"allow":{"fetch":["https://x"]}}"#, "lists hosts"),
+            (r#"{"on":{"a":[]},"allow":{"fetch":["https://x"]}}"#, "must be a host"),
             (r#"{"on":{"a":[]},"limits":{"cpuMillis":0}}"#, "cpuMillis"),
             (r#"{"on":{"a":[]},"tabel":"t"}"#, "unknown field"),
         ] {

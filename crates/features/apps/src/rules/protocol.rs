@@ -224,7 +224,7 @@ fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Ve
         fn visit_seq<A: de::SeqAccess<'de>>(mut self, mut items: A) -> Result<Vec<T>, A::Error> {
             while let Some(item) = items.next_element()? {
                 if self.0.len() == ITEMS_MAX {
-                    return Err(de::Error::custom(format!("a list has at most {ITEMS_MAX} items")));
+                    return Err(de::Error::custom(format!("a list can have at most {ITEMS_MAX} items")));
                 }
                 self.0.push(item);
             }
@@ -239,12 +239,12 @@ impl Report {
     pub(crate) fn parse(json: &[u8]) -> Result<Report, String> {
         let is_object = json.trim_ascii_start().starts_with(b"{");
         let report = is_object.then(|| serde_json::from_slice::<Report>(json).map_err(|why| why.to_string()));
-        let report = report.unwrap_or_else(|| Err("it is no JSON object".to_owned())).and_then(|report| {
+        let report = report.unwrap_or_else(|| Err("it is not a JSON object".to_owned())).and_then(|report| {
             let ends = [report.reply.is_some(), report.refuse.is_some(), report.error.is_some()];
             match report.questions() + ends.iter().filter(|it| **it).count() {
-                2.. => Err("it has more than one question or result".to_owned()),
+                2.. => Err("it contains more than one request or result".to_owned()),
                 _ if report.refuse.is_some_and(|it| !(400..500).contains(&it)) => {
-                    Err("a refusal has a status from 400 to 499".to_owned())
+                    Err("the status of a rejection must be from 400 to 499".to_owned())
                 }
                 _ => Ok(report),
             }
@@ -294,7 +294,7 @@ pub(crate) fn clipped(mut text: String) -> String {
 }
 
 fn decoded(text: &str) -> Result<Bytes, AppError> {
-    BASE64.decode(text).map(Bytes::from).map_err(|why| AppError::Failed(format!("bad base64: {why}")))
+    BASE64.decode(text).map(Bytes::from).map_err(|why| AppError::Failed(format!("invalid base64: {why}")))
 }
 
 impl Item {
@@ -304,7 +304,7 @@ impl Item {
         match key.transpose()? {
             Some(key) if key.is_empty() => Err(AppError::Failed("a key cannot be empty".to_owned())),
             Some(key) if KEY_BYTES_MAX < key.len() => {
-                Err(AppError::TooLarge(format!("a key has at most {KEY_BYTES_MAX} bytes")))
+                Err(AppError::TooLarge(format!("a key must be at most {KEY_BYTES_MAX} bytes")))
             }
             key => Ok(key),
         }
@@ -316,7 +316,10 @@ impl Item {
         let headers =
             json.filter(|it| it.len() <= HEADERS_BYTES_MAX).and_then(|it| serde_json::from_str(it).ok());
         headers.ok_or_else(|| {
-            AppError::Failed(format!("headers are an object of texts, of at most {HEADERS_BYTES_MAX} bytes"))
+            AppError::Failed(format!(
+                "headers must be an object with string values, totalling at most \
+                 {HEADERS_BYTES_MAX} bytes"
+            ))
         })
     }
 
@@ -334,10 +337,10 @@ impl Item {
             (None, None) => return Ok(None),
         };
         if VALUE_BYTES_MAX < value.bytes.len() {
-            return Err(AppError::TooLarge(format!("a value has at most {VALUE_BYTES_MAX} bytes")));
+            return Err(AppError::TooLarge(format!("a value must be at most {VALUE_BYTES_MAX} bytes")));
         }
         if value.content_type == ContentType::Json && too_deep_at(&value.bytes).is_some() {
-            return Err(AppError::TooLarge("a value nests too deeply".to_owned()));
+            return Err(AppError::TooLarge("a value is nested too deeply".to_owned()));
         }
         Ok(Some(value))
     }
@@ -346,7 +349,7 @@ impl Item {
 /// Rejects data that does not fit in an event's row.
 pub(crate) fn check_data(data: &Value) -> Result<(), AppError> {
     if DATA_BYTES_MAX < data.bytes.len() {
-        return Err(AppError::TooLarge(format!("the data of an event has at most {DATA_BYTES_MAX} bytes")));
+        return Err(AppError::TooLarge(format!("event data must be at most {DATA_BYTES_MAX} bytes")));
     }
     Ok(())
 }
@@ -359,11 +362,13 @@ fn typed(name: Option<&str>, bytes: Bytes) -> Result<Value, AppError> {
     let Some(name) = name else { return Ok(Value { content_type: ContentType::binary(), bytes }) };
     let is_fit = name.contains('/') && name.bytes().all(|it| it == b' ' || it.is_ascii_graphic());
     if !is_fit || CONTENT_TYPE_BYTES_MAX < name.len() {
-        return Err(AppError::Failed("a content type has the form type/subtype".to_owned()));
+        return Err(AppError::Failed("a content type must have the form type/subtype".to_owned()));
     }
     match name.split(';').next().is_some_and(|it| it.trim().eq_ignore_ascii_case("application/json")) {
         true if is_json(&bytes) => Ok(json(bytes)),
-        true => Err(AppError::Failed("bytes of the type application/json have to be JSON".to_owned())),
+        true => {
+            Err(AppError::Failed("a value with content type application/json must be valid JSON".to_owned()))
+        }
         false => Ok(Value { content_type: ContentType::Other(name.into()), bytes }),
     }
 }
@@ -373,7 +378,10 @@ pub fn parse_delay(text: &str) -> Result<Duration, String> {
     const TEN_YEARS: Duration = Duration::from_secs(3653 * 86_400);
     let delay = skein_model::duration::parse(text).ok().filter(|delay| *delay <= TEN_YEARS);
     delay.ok_or_else(|| {
-        format!("{:?} is no delay; write 500ms, 10m or 3d, up to ten years", clipped(text.into()))
+        format!(
+            "{:?} is not a valid delay; use a duration such as 500ms, 10m or 3d, up to ten years",
+            clipped(text.into())
+        )
     })
 }
 

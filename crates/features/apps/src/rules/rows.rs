@@ -29,7 +29,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, AppError> {
 }
 
 fn unreadable() -> AppError {
-    AppError::Rows(RequestError::Damaged { detail: "a record of an app has an unknown format".to_owned() })
+    AppError::Rows(RequestError::Damaged { detail: "a stored app record has an unknown format".to_owned() })
 }
 
 pub(crate) fn later(time: TxClock, by: Duration) -> TxClock {
@@ -56,9 +56,9 @@ impl Due {
     /// the event would run immediately.
     pub(crate) fn requested(delay: Option<Duration>, at: Option<TxClock>) -> Result<Option<Due>, String> {
         match (delay, at) {
-            (Some(_), Some(_)) => Err("give only one of in and at".to_owned()),
+            (Some(_), Some(_)) => Err("specify either `in` or `at`, not both".to_owned()),
             (_, Some(at)) if at.0 < 1_000_000_000_000_000 => {
-                Err(format!("at must be in microseconds since 1970, but {at} is before September 2001"))
+                Err(format!("`at` must be in microseconds since 1970, but {at} is before September 2001"))
             }
             _ => Ok(at.map(Due::At).or(delay.map(Due::After))),
         }

@@ -26,10 +26,11 @@ impl Schedule {
             ["every", period] => {
                 let period = skein_model::duration::parse(period).ok();
                 let period = period.filter(|it| (1..=366 * 86_400).contains(&it.as_secs()));
-                Ok(Schedule::Every(period.ok_or("a period is a time from 1s to 366d")?.as_micros() as u64))
+                Ok(Schedule::Every(period.ok_or("the interval must be from 1s to 366d")?.as_micros() as u64))
             }
             ["daily", time] => {
-                let (hour, minute) = time.split_once(':').ok_or("a time of day looks like 03:00")?;
+                let (hour, minute) =
+                    time.split_once(':').ok_or("the time of day must have the form 03:00")?;
                 Schedule::parse(&format!("{minute} {hour} * * *"))
             }
             [minute, hour, day, month, weekday] => {
@@ -49,7 +50,7 @@ impl Schedule {
                 };
                 cron.next(TxClock::ZERO).map(|_| cron).ok_or_else(|| "no such day exists".to_owned())
             }
-            _ => Err("that is no schedule".to_owned()),
+            _ => Err("the schedule is not valid".to_owned()),
         }
     }
 
@@ -89,9 +90,7 @@ fn field(text: &str, allowed: RangeInclusive<u64>) -> Result<u64, String> {
         is_fit.then(|| (first..=last).step_by(step).fold(0u64, |bits, number| bits | 1 << number))
     };
     let bits = text.split(',').try_fold(0, |bits, it| Some(bits | part(it)?));
-    bits.ok_or_else(|| {
-        format!("{text:?} does not name numbers from {} to {}", allowed.start(), allowed.end())
-    })
+    bits.ok_or_else(|| format!("{text:?} must specify numbers from {} to {}", allowed.start(), allowed.end()))
 }
 
 /// Converts days since the Unix epoch to a month and a day of the month, both 1-based.

@@ -69,7 +69,8 @@ impl Apps {
         Box::pin(async move {
             if !is_table_name(name) || 64 < name.len() {
                 let why = format!(
-                    "{name:?} is no name for an app: use up to 64 letters, digits and _, and no word of the server"
+                    "invalid app name {name:?}: use up to 64 letters, digits and underscores, and avoid \
+                     names reserved by the server"
                 );
                 return Err(AppError::Invalid(why).into());
             }
@@ -133,7 +134,10 @@ impl Apps {
             let Some(old) = app.earlier.iter().rfind(|it| to.is_none_or(|to| it.number == to)).cloned()
             else {
                 let kept: Vec<String> = app.versions().map(|it| it.number.to_string()).collect();
-                let why = format!("app {name} has no such earlier version; it keeps {}", kept.join(", "));
+                let why = format!(
+                    "app {name} has no such earlier version; available versions: {}",
+                    kept.join(", ")
+                );
                 return Err(AppError::NotFound(why).into());
             };
             let number = app.version.number + 1;
@@ -166,8 +170,9 @@ impl Apps {
                 Err(error) => format!("may have waiting events ({error})"),
             };
             warnings.push(format!(
-                "the removed handler {name} {events}; workflows that have begun will finish, ticks are dropped, and \
-                 other events become dead letters unless the handler returns"
+                "the removed handler {name} {events}; workflows in progress will finish, scheduled \
+                 events are dropped, and other events become dead letters unless the handler is deployed \
+                 again"
             ));
         }
         warnings
@@ -233,7 +238,7 @@ impl Apps {
             if !ops.is_empty()
                 && let Err(error) = self.commit(ops, None, step_deadline()).await
             {
-                tracing::warn!(%error, "code that no app needs any more stays on disk");
+                tracing::warn!(%error, "cannot delete unused app code from disk");
             }
         })
     }
@@ -244,11 +249,12 @@ impl Apps {
         loop {
             let why = match self.settle(cell).await {
                 _ if wanted <= self.state().apps.settled => return Ok(()),
-                Ok(()) => "other changes came in between".to_owned(),
+                Ok(()) => "the request conflicted with concurrent changes".to_owned(),
                 Err(error) => error.to_string(),
             };
             if until <= Instant::now() {
-                let why = format!("the app has changed, but not all cohorts know its triggers yet: {why}");
+                let why =
+                    format!("the app has changed, but not all cohorts have received its triggers yet: {why}");
                 return Err(AppError::Unknown(why).into());
             }
             self.back_off(4).await;
@@ -293,7 +299,7 @@ impl Apps {
 
 /// Without the latest catalog, this peer cannot confirm that a change has taken effect everywhere.
 fn unconfirmed(error: impl std::fmt::Display) -> AppError {
-    AppError::Unknown(format!("the app has changed, but its triggers may not be in force yet: {error}"))
+    AppError::Unknown(format!("the app has changed, but its triggers may not be active yet: {error}"))
 }
 
 /// The `settle-deployments` job, which completes changes that the originating peer left unfinished.

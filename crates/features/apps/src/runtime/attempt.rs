@@ -55,13 +55,13 @@ pub(super) fn failed(why: impl Into<String>) -> Stop {
 }
 
 fn too_large(what: &str, limit: usize) -> Stop {
-    Stop::Error(AppError::TooLarge(format!("one transaction of a handler has at most {limit} {what}")))
+    Stop::Error(AppError::TooLarge(format!("a handler's transaction can have at most {limit} {what}")))
 }
 
 fn refuse_large(value: Option<&Value>) -> Result<(), Stop> {
     match value.and_then(Value::large_size) {
         Some(size) => {
-            let why = format!("a value has {size} bytes, and handlers read at most {VALUE_BYTES_MAX}");
+            let why = format!("a value is {size} bytes, but handlers can read at most {VALUE_BYTES_MAX}");
             Err(AppError::TooLarge(why).into())
         }
         None => Ok(()),
@@ -92,7 +92,8 @@ impl Scope {
         }
         let user = state.access.of_app(name).ok_or_else(|| {
             AppError::Failed(format!(
-                "app {name} runs as the user {name}, and there is none; add it with skein user add"
+                "app {name} runs as the user {name}, which does not exist; create the user with skein \
+                 user add"
             ))
         })?;
         let version = app.version.clone();
@@ -138,7 +139,7 @@ impl Scope {
     }
 
     fn row(&self, item: &mut Item) -> Result<Row, Stop> {
-        Ok((self.table(&item.table)?, item.key()?.ok_or_else(|| failed("a row needs a key"))?))
+        Ok((self.table(&item.table)?, item.key()?.ok_or_else(|| failed("a row key is required"))?))
     }
 
     /// Checks that rows may be read now, and logs the read if the schema requires it.
@@ -150,7 +151,7 @@ impl Scope {
         self.audit_read(table, &keys);
         match self.state.geo.filling(table, &keys) {
             Some((_, range)) => {
-                let detail = format!("this cell is getting its first copy of {}", range.share);
+                let detail = format!("this cell is still receiving its initial copy of {}", range.share);
                 Err(RequestError::Filling { detail }.into())
             }
             None => Ok(()),
@@ -171,7 +172,10 @@ impl Scope {
     /// Returns the handlers that receive an event sent by this app.
     pub(super) fn recipients(&self, name: &str) -> Result<Vec<Listener>, Stop> {
         if DEPTH_MAX <= self.depth + 1 {
-            return Err(AppError::TooLarge(format!("a chain of events has at most {DEPTH_MAX} links")).into());
+            return Err(AppError::TooLarge(format!(
+                "a chain of events can be at most {DEPTH_MAX} events long"
+            ))
+            .into());
         }
         let apps = &self.state.apps;
         let found = match name.split_once('@') {
@@ -186,7 +190,11 @@ impl Scope {
                 apps.apps.get(app).map(|app| addressed(apps, app, name)).unwrap_or_default()
             }
         };
-        if found.is_empty() { Err(failed(format!("no handler is on the event {name:?}"))) } else { Ok(found) }
+        if found.is_empty() {
+            Err(failed(format!("no handler subscribes to the event {name:?}")))
+        } else {
+            Ok(found)
+        }
     }
 }
 
@@ -231,7 +239,7 @@ impl<'a> Attempt<'a> {
         }
         if ran?.is_some() {
             self.dismiss().await;
-            return Err(failed("only a workflow has steps; declare the handler as one"));
+            return Err(failed("only a workflow can have steps; declare the handler as a workflow"));
         }
         Ok(())
     }
@@ -335,17 +343,17 @@ impl<'a> Attempt<'a> {
             None => Duration::from_secs(limits.worker_seconds.into()),
         };
         let (lease, deadline) = (self.lease.as_mut().ok_or(Stop::Again)?, self.scope.deadline);
-        let late = || AppError::TimedOut("the handler did not end in time".to_owned()).into();
+        let late = || AppError::TimedOut("the handler timed out".to_owned()).into();
         if deadline <= now {
             return Err(late());
         }
         match timeout_at(deadline.min(now + patience), lease.exchange(message)).await {
             Ok(Ok(json)) => Report::parse(&json).map_err(failed),
             Ok(Err(WorkerError::Gone)) => Err(Stop::Again),
-            Ok(Err(WorkerError::Died(why))) => Err(Stop::Died(format!("the worker has ended: {why}"))),
+            Ok(Err(WorkerError::Died(why))) => Err(Stop::Died(format!("the worker exited: {why}"))),
             Err(_) if deadline < now + patience => Err(late()),
             Err(_) => {
-                Err(failed(format!("the worker was silent for {patience:?}, which is the app's limit")))
+                Err(failed(format!("the worker did not respond within the app's limit of {patience:?}")))
             }
         }
     }
@@ -360,8 +368,9 @@ impl<'a> Attempt<'a> {
     pub(super) fn check_scans(&self) -> Result<(), Stop> {
         if self.draft.has_strict_scan && self.draft.has_effects() {
             return Err(failed(
-                "a transaction that writes does not notice rows that are added to a scanned range; scan with \
-                 {phantoms: \"allowed\"}, and if additions matter, also read a row that each of them changes",
+                "a read-write transaction cannot detect rows inserted into a scanned range; scan with \
+                 {phantoms: \"allowed\"}, and if inserts matter, also read a row that every insert \
+                 updates",
             ));
         }
         Ok(())
@@ -385,7 +394,7 @@ impl<'a> Attempt<'a> {
         let has_effects = !report.write.is_empty() || !report.emit.is_empty();
         if has_effects && !self.scope.may_write {
             return Err(AppError::BadRequest(
-                "the handler writes, which GET does not allow; use POST".into(),
+                "the handler attempted a write, which GET does not allow; use POST".into(),
             )
             .into());
         }
@@ -421,18 +430,22 @@ impl<'a> Attempt<'a> {
         let (row, name) = (self.scope.row(&mut item)?, &item.table.clone());
         self.scope.check(Action::Write(TableRef::Table(row.0), &row.1))?;
         if self.scope.state.schema.is_read_only(row.0) {
-            return Err(failed(format!("table {name} takes no writes")));
+            return Err(failed(format!("table {name} does not accept writes")));
         }
         if item.op == "create" && self.read(&row).await?.is_some() {
-            let detail = format!("the row \"{}\" of table {name} exists already", row.1.escape_ascii());
+            let detail = format!("row \"{}\" already exists in table {name}", row.1.escape_ascii());
             return Err(AppError::refused(409, detail).into());
         }
         let ttl = TtlRule::choose(item.expires_in.as_deref(), self.scope.state.schema.expire(row.0), false)
-            .ok_or_else(|| failed(format!("expiresIn is {}", TtlRule::FORMS)))?;
+            .ok_or_else(|| failed(format!("expiresIn must be {}", TtlRule::FORMS)))?;
         let op = match (item.value()?, &item.op[..]) {
             (Some(value), "put" | "create") => WriteOp::Update(value),
             (None, "delete") => WriteOp::Delete,
-            _ => return Err(failed("a write is a put or a create with a value, or a delete without one")),
+            _ => {
+                return Err(failed(
+                    "a write must be a put or a create with a value, or a delete without a value",
+                ));
+            }
         };
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
         // A write replaces an earlier write in the same commit, so it must inherit the TTL here.
@@ -516,7 +529,7 @@ impl<'a> Attempt<'a> {
         self.draft.read_bytes += value_bytes(&stored);
         if VALUE_BYTES_MAX < value_bytes(&stored) {
             return Err(failed(format!(
-                "a scan returns at most {VALUE_BYTES_MAX} bytes; give it a lower limit"
+                "a scan can return at most {VALUE_BYTES_MAX} bytes; specify a lower limit"
             )));
         }
         let mut rows: BTreeMap<_, _> =
@@ -524,7 +537,9 @@ impl<'a> Attempt<'a> {
         rows.extend(own.iter().map(|row| (row.1.clone(), (None, self.draft.written(row).flatten()))));
         let rows: Vec<_> = rows.into_iter().filter(|(_, (_, value))| value.is_some()).take(wanted).collect();
         if limit.is_none() && SCAN_ROWS < rows.len() {
-            return Err(failed(format!("the range has more than {SCAN_ROWS} rows; give the scan a limit")));
+            return Err(failed(format!(
+                "the range has more than {SCAN_ROWS} rows; specify a limit for the scan"
+            )));
         }
         rows.iter().try_for_each(|(_, (_, value))| refuse_large(value.as_ref()))?;
         let known = self.draft.reads.len();

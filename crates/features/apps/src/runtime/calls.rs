@@ -239,7 +239,8 @@ impl Apps {
             // The handler's own checks would see rows that have been deleted since.
             if matches!(mode, CallMode::Read(Some(_))) && !app.version.manifest.history {
                 let detail = format!(
-                    "app {} does not allow reads of the past; omit Read-TxClock, or set allow.history in the app",
+                    "app {} does not allow time-travel reads; omit Read-TxClock, or set allow.history in \
+                     the app",
                     app.name
                 );
                 return Err(AppError::refused(403, detail));
@@ -248,7 +249,9 @@ impl Apps {
         match (app.version.manifest.handlers.get(name).map(|it| it.is_workflow), *mode) {
             (Some(false), CallMode::Now | CallMode::Read(_)) => {}
             (Some(true), CallMode::Read(_)) => {
-                return Err(AppError::BadRequest(format!("{name} is a workflow, which writes; use POST")));
+                return Err(AppError::BadRequest(format!(
+                    "{name} is a workflow, so it cannot run read-only; use POST"
+                )));
             }
             (None, CallMode::Read(_)) => return Err(no_handler(&app, name)),
             (_, CallMode::Now) => return self.enqueue(&app, &call, None, true, deadline).await,
@@ -300,7 +303,7 @@ impl Apps {
     ) -> Result<Called, AppError> {
         let (CallRequest { name, key, data, caller, .. }, run) = (&call.request, call.run);
         if call.is_ambiguous && !has_record {
-            return Err(AppError::Unknown("the leader did not answer".to_owned()));
+            return Err(AppError::Unknown("the leader did not respond".to_owned()));
         }
         check_data(data)?;
         let listeners = addressed(&self.state().apps, app, name);
@@ -335,11 +338,11 @@ impl Apps {
         match (self.read(APP_RUNS, run.key(&[]), None, deadline).await?.value, full) {
             (Some(head), _) => call.repeats(&head),
             (None, Some(limit)) => Err(AppError::QueueFull(format!(
-                "{limit} events of {}@{name} wait in this cohort, which is the app's limit",
+                "the app's limit of {limit} queued events for {}@{name} has been reached in this cohort",
                 app.name
             ))),
             (None, None) => {
-                Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() }.into())
+                Err(RequestError::Unreachable { detail: "not all cohorts responded in time".into() }.into())
             }
         }
     }
@@ -464,9 +467,10 @@ impl Apps {
         let (call, deadline) = (&pending.call, pending.deadline);
         let CallRequest { app, name, key, mode, .. } = &call.request;
         if deadline <= Instant::now() {
-            return Err(
-                AppError::TimedOut("the call waited too long for its turn, or met conflicts".into()).into()
-            );
+            return Err(AppError::TimedOut(
+                "the call timed out in the queue, or because of conflicts".into(),
+            )
+            .into());
         }
         self.check_caller(call.request.caller.as_ref()).await?;
         let mut scope = Scope::new(self.state(), self.known_app(app)?, deadline)?;
@@ -519,8 +523,11 @@ impl Apps {
     ) -> Result<(), Stop> {
         let CallRequest { app, name, key, data, mode, .. } = &call.request;
         let pool = self.pool(app, Some(&attempt.scope.version));
-        let no_worker =
-            || AppError::TimedOut(format!("no worker of {app} was free in time; see skein app top {app}"));
+        let no_worker = || {
+            AppError::TimedOut(format!(
+                "no worker for {app} became available in time; see skein app top {app}"
+            ))
+        };
         let lease = timeout_at(deadline, pool.take(Waiter::Call)).await.map_err(|_| no_worker())?;
         let time = if let CallMode::Read(Some(time)) = mode { *time } else { call.time };
         let message = Call {
@@ -567,10 +574,14 @@ impl Apps {
 
 /// The error for a call that another peer may have committed.
 fn unknown_after(error: &AppError) -> AppError {
-    AppError::Unknown(format!("the leader did not answer, and then {error}"))
+    AppError::Unknown(format!("the leader did not respond, and the retry failed: {error}"))
 }
 
 fn no_handler(app: &App, name: &str) -> AppError {
     let handlers: Vec<&str> = app.version.manifest.handlers.keys().map(String::as_str).collect();
-    AppError::NotFound(format!("app {} has no handler {name:?}; it has {}", app.name, handlers.join(", ")))
+    AppError::NotFound(format!(
+        "app {} has no handler {name:?}; available handlers: {}",
+        app.name,
+        handlers.join(", ")
+    ))
 }

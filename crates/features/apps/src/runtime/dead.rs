@@ -102,7 +102,7 @@ impl Apps {
                     }
                     if !ops.is_empty() && self.commit(ops, None, step_deadline()).await?.is_err() {
                         return Err(AppError::Unknown(format!(
-                            "the list changed after {cleared} events; repeat the request"
+                            "the list changed after {cleared} events were processed; retry the request"
                         )));
                     }
                     cleared += rows.len();
@@ -110,7 +110,7 @@ impl Apps {
             }
             match id {
                 Some(_) if cleared == 0 => {
-                    Err(AppError::NotFound(format!("app {} has no dead event with this ID", app.name)))
+                    Err(AppError::NotFound(format!("app {} has no dead letter with this ID", app.name)))
                 }
                 _ => Ok(cleared),
             }
@@ -137,7 +137,8 @@ impl Apps {
             };
             let Some((table, queue)) = found.map(|(table, queue)| (table.id, *queue)) else {
                 let why = format!(
-                    "{handler:?} has to be a handler of {} that is on one table; if it is on several, name one",
+                    "{handler:?} must be a handler of {} that subscribes to a table; if it subscribes to \
+                     several, specify the table",
                     app.name
                 );
                 return Err(AppError::BadRequest(why));
@@ -158,7 +159,7 @@ impl Apps {
             let ops: Vec<RowOp> = rows.into_iter().map(event).collect();
             let rows = ops.len();
             if 0 < rows && self.commit(ops, None, step_deadline()).await?.is_err() {
-                return Err(AppError::TimedOut("not all cohorts took part in time".to_owned()));
+                return Err(AppError::TimedOut("not all cohorts responded in time".to_owned()));
             }
             Ok(Replayed { rows, next })
         })

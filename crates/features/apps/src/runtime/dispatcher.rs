@@ -259,7 +259,8 @@ impl Dispatcher {
             match done {
                 Ok(Some(done)) => return done,
                 Ok(None) => {}
-                Err(error) => tracing::debug!(%error, "cannot release events of a wrong clock; retrying"),
+                Err(error) => tracing::debug!(%error, "cannot release events that were delayed by an \
+                     incorrect clock; retrying"),
             }
             sleep(LOOK).await;
             Done::StepFailed

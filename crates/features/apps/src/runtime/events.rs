@@ -386,7 +386,7 @@ impl Apps {
         let event_outcome = match (&error, is_first) {
             (AppError::Refused { .. }, Some(true)) => EventOutcome::Complete(Err(error)),
             (AppError::Refused { status, detail, .. }, Some(false)) => EventOutcome::Complete(Err(
-                AppError::RunFailed(format!("{name} has refused with {status}: {detail}")),
+                AppError::RunFailed(format!("{name} rejected the event with status {status}: {detail}")),
             )),
             // Retrying does not help with these errors.
             (
@@ -409,7 +409,7 @@ impl Apps {
                 self,
                 &owner.app.name,
                 &owner.name,
-                vec![format!("an event is dead: {}", stored.event.error)],
+                vec![format!("an event became a dead letter: {}", stored.event.error)],
             );
         }
         Ok(if stays { Handled::Later(not_before) } else { Handled::Gone })
@@ -553,7 +553,7 @@ impl Apps {
                 ops.push(RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event))));
                 let (app, name) = (&owner.app.name, &owner.name);
                 Some(Err(AppError::RunFailed(format!(
-                    "{app}@{name} has failed: {error}; see skein app dead {app}"
+                    "{app}@{name} has failed: {error}; see skein app dead-letters {app}"
                 ))))
             }
         };
@@ -578,11 +578,8 @@ impl Apps {
                 Ok(())
             }
             (Err(Some(Refusal::Change { .. })), Some(place)) => {
-                self.stop_run(
-                    place.run,
-                    &format!("the run has more than {} events, which is its limit", place.limit),
-                )
-                .await?;
+                self.stop_run(place.run, &format!("the run exceeded its limit of {} events", place.limit))
+                    .await?;
                 self.0.stats.log(
                     self,
                     &owner.app.name,

@@ -85,7 +85,7 @@ pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
             let Some((mut lease, _)) = locked(borrowed_workers).remove(&id) else { return Bytes::new() };
             let report = timeout(within, lease.exchange(message)).await;
             lend(id, lease);
-            encode(&report.unwrap_or_else(|_| Err(WorkerError::Died("it did not answer".to_owned()))))
+            encode(&report.unwrap_or_else(|_| Err(WorkerError::Died("it did not respond".to_owned()))))
         }
         PeerRequest::Return(id) => {
             let lease = locked(borrowed_workers).remove(&id);
@@ -201,7 +201,9 @@ impl Worker for BorrowedWorker {
             match self.apps.ask(self.host, &request, Instant::now() + self.within + LEND_WITHIN).await {
                 Ok(report) => report,
                 Err(false) if !had_begun => Err(WorkerError::Gone),
-                Err(_) => Err(WorkerError::Died(format!("its peer {} does not answer", self.host))),
+                Err(_) => {
+                    Err(WorkerError::Died(format!("the worker's peer {} is not responding", self.host)))
+                }
             }
         })
     }

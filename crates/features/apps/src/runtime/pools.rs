@@ -123,7 +123,7 @@ impl Apps {
             sleep(LAUNCH_PAUSE).await;
             return Ok(());
         };
-        let code = read.value.ok_or("its code was deleted")?;
+        let code = read.value.ok_or("the app's code was deleted")?;
         pool.add(self.0.platform.launch(app, code.bytes, limits).await?.0, WorkerKind::BuiltIn);
         Ok(())
     }

@@ -125,8 +125,7 @@ impl Apps {
         }
         let (rows, _) = self.scan(request, (usize::MAX, BATCH_BYTES_MAX), super::step_deadline()).await?;
         if BATCH_BYTES_MAX < value_bytes(&rows) {
-            let why =
-                format!("the replies have more than {BATCH_BYTES_MAX} bytes; write large results to rows");
+            let why = format!("the replies exceed {BATCH_BYTES_MAX} bytes; write large results to rows");
             return Ok(Some(Err(AppError::RunFailed(why))));
         }
         let mut values = rows.iter().filter_map(|row| row.value.as_ref());
@@ -140,9 +139,9 @@ impl Apps {
         let has_others = 1 < endings.len();
         Ok(Some(match endings.into_iter().collect::<Result<Vec<_>, _>>() {
             // A plain rejection would imply that nothing was written.
-            Err(AppError::Refused { status, detail, .. }) if has_others => {
-                Err(AppError::RunFailed(format!("one of its handlers has refused with {status}: {detail}")))
-            }
+            Err(AppError::Refused { status, detail, .. }) if has_others => Err(AppError::RunFailed(format!(
+                "a handler in the run rejected its event with status {status}: {detail}"
+            ))),
             ending => ending.map(|replies| replies.concat()),
         }))
     }
@@ -157,6 +156,7 @@ pub(super) fn rows_of(run: RunId) -> ScanRequest {
 
 fn unknown(run: RunId) -> AppError {
     AppError::NotFound(format!(
-        "there is no run {run} here; runs are kept for nine days, for the user that began them"
+        "run {run} was not found; runs are kept for nine days, and are visible to the user who started \
+         them"
     ))
 }

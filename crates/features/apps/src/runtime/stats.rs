@@ -315,24 +315,24 @@ impl Apps {
             let Some(EventKey { queue, .. }) = EventKey::of_row(DEAD_LETTERS, &row.key) else { break };
             if let Some((app, name)) = state.apps.owner(queue) {
                 let detail = format!(
-                    "events have failed for good; retry or drop them with skein app dead {}",
+                    "events have failed permanently; retry or drop them with skein app dead-letters {}",
                     app.name
                 );
-                alerts.insert(format!("{}@{name}, dead events", app.name), detail);
+                alerts.insert(format!("{}@{name}, dead letters", app.name), detail);
             }
             from = QueueId(queue.0 + 1);
         }
         for app in state.apps.apps.values() {
             let tables = app.version.manifest.handlers.values().flat_map(|handler| &handler.tables);
             for table in tables.filter(|table| state.schema.table(table).is_none()) {
-                let detail =
-                    "the table of a trigger does not exist; create it, or upload the app without the trigger";
+                let detail = "a trigger's table does not exist; create the table, or deploy the app without the \
+                     trigger";
                 alerts.insert(format!("{}, table {table}", app.name), detail.to_owned());
             }
             // An earlier version of Skein may have accepted a schedule that this one rejects.
             for (name, handler) in &app.version.manifest.handlers {
                 if let Some(Err(error)) = handler.schedule.as_deref().map(Schedule::parse) {
-                    let detail = format!("the schedule does not run: {error}; deploy the app again");
+                    let detail = format!("the schedule is not running: {error}; deploy the app again");
                     alerts.insert(format!("{}@{name}, schedule", app.name), detail);
                 }
             }
@@ -391,12 +391,12 @@ impl Job for WatchQueues {
                     .get(queue)
                     .filter(|it| it.1.elapsed() < STALLED_AFTER)
                     .cloned();
-                let why = obstacle
-                    .map_or_else(|| "its workers are missing, too slow, or fail".to_owned(), |it| it.0);
-                let detail = format!(
-                    "events have been due for more than a minute: {why}; see skein app top {}",
-                    app.name
+                let why = obstacle.map_or_else(
+                    || "the app's workers are missing, too slow or failing".to_owned(),
+                    |it| it.0,
                 );
+                let detail =
+                    format!("events are more than a minute overdue: {why}; see skein app top {}", app.name);
                 alerts.insert(format!("{}@{name}", app.name), detail);
             }
         }

@@ -80,7 +80,7 @@ impl Apps {
             }
         }
         if position.open.is_some() || attempt.draft.has_effects() {
-            return Err(failed("the workflow has ended in the middle of a step"));
+            return Err(failed("the workflow ended in the middle of a step"));
         }
         match stored.event.flow.steps.get(position.passed) {
             Some((done, _)) => Err(diverged("its end", done).into()),
@@ -100,28 +100,31 @@ impl Apps {
         let name = match (&question, &position.open) {
             (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), Some((name, _))) => name.clone(),
             (FlowQuestion::Done(_) | FlowQuestion::Fetch(_), None) => {
-                return Err(failed("fetch works only within a step"));
+                return Err(failed("fetch can be used only within a step"));
             }
             (_, Some((name, _))) => {
-                return Err(failed(format!("{name} has not ended, and steps do not nest")));
+                return Err(failed(format!("{name} has not finished, and steps cannot be nested")));
             }
-            _ if attempt.draft.has_effects() => return Err(failed("a workflow writes only within a step")),
+            _ if attempt.draft.has_effects() => {
+                return Err(failed("a workflow can write only within a step"));
+            }
             (FlowQuestion::Step(name), None) => format!("step {name:?}"),
             (FlowQuestion::Sleep(_), None) => "a sleep".to_owned(),
             (FlowQuestion::Call(item), None) => format!("a call of {:?}", item.name),
             (FlowQuestion::Finish, None) => "its finish".to_owned(),
         };
-        if let Some((done, answer)) = stored.event.flow.steps.get(position.passed) {
+        if let Some((done, reply)) = stored.event.flow.steps.get(position.passed) {
             if *done != name {
                 return Err(diverged(&name, done).into());
             }
             position.passed += 1;
             attempt.replies.clear();
-            return Ok(Next::Answer(answer.clone()));
+            return Ok(Next::Answer(reply.clone()));
         }
         if STEPS_MAX <= position.passed {
             return Err(AppError::TooLarge(format!(
-                "a workflow has at most {STEPS_MAX} steps; let it emit an event"
+                "a workflow can have at most {STEPS_MAX} steps; emit an event to continue in a new \
+                 workflow"
             ))
             .into());
         }
@@ -229,17 +232,18 @@ impl Apps {
         let method = method.unwrap_or_else(|| if body.is_some() { "POST" } else { "GET" }.to_owned());
         let request =
             number_of(&[method.as_bytes(), url.as_bytes(), body.as_ref().map_or(b"", |it| &it.bytes)]);
-        if let Some((sent, answer)) = fetches.answers.get(*number - 1) {
+        if let Some((sent, reply)) = fetches.answers.get(*number - 1) {
             if *sent != request {
-                let why = "a step runs again after each response, and has made a different request this \
-                           time; draw random numbers and times in an earlier step";
+                let why = "the step made a different request when it was replayed after a response; \
+                     generate random numbers and timestamps in an earlier step";
                 return Err(AppError::Invalid(why.to_owned()).into());
             }
-            return Ok(Next::Answer(answer.clone()));
+            return Ok(Next::Answer(reply.clone()));
         }
         if FETCHES_MAX < *number || VALUE_BYTES_MAX < fetches.answers.iter().map(|it| it.1.len()).sum() {
             let why = format!(
-                "a step makes at most {FETCHES_MAX} requests, with {VALUE_BYTES_MAX} bytes of responses"
+                "a step can make at most {FETCHES_MAX} requests and receive at most {VALUE_BYTES_MAX} \
+                 bytes of responses"
             );
             return Err(AppError::TooLarge(why).into());
         }
@@ -250,8 +254,8 @@ impl Apps {
         }
         let allowed = attempt.scope.version.manifest.fetch.clone();
         let response = self.0.platform.fetch(Fetch { url, method, headers, body, allowed }).await;
-        let answer = response.map_or_else(|why| Object::new().with("error", &why).end(), |it| it.into_json());
-        fetches.answers.push((request, answer));
+        let reply = response.map_or_else(|why| Object::new().with("error", &why).end(), |it| it.into_json());
+        fetches.answers.push((request, reply));
         fetches.has_news = true;
         Err(Stop::Again)
     }
@@ -275,13 +279,13 @@ impl Apps {
         };
         let replies =
             ending.map(|replies| array(replies.iter().map(|it| Object::new().value(Some(it)).end())));
-        let answer = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
+        let reply = replies.map_or_else(failure, |replies| Object::new().raw("replies", &replies).end());
         stored.event.flow.awaits = None;
-        stored.event.flow.steps.push((name, answer));
-        if let (Err(error), Some((_, answer))) =
+        stored.event.flow.steps.push((name, reply));
+        if let (Err(error), Some((_, reply))) =
             (check_size(&stored.event), stored.event.flow.steps.last_mut())
         {
-            *answer = failure(error);
+            *reply = failure(error);
         }
         self.commit_event(owner, &mut stored, None, EventOutcome::Requeue).await?;
         Err(Stop::Again)
@@ -291,7 +295,8 @@ impl Apps {
 /// The error for a replay that does not match the recorded steps.
 pub(super) fn diverged(found: &str, recorded: &str) -> AppError {
     AppError::Failed(clipped(format!(
-        "the workflow has come to {found} where it had {recorded}; its code has changed, or is not deterministic"
+        "the workflow reached {found} where its history records {recorded}; its code has changed, or is \
+         not deterministic"
     )))
 }
 
@@ -299,8 +304,7 @@ pub(super) fn diverged(found: &str, recorded: &str) -> AppError {
 fn check_size(event: &Event) -> Result<(), AppError> {
     const BYTES_MAX: usize = VALUE_BYTES_MAX - (16 << 10);
     if BYTES_MAX < encode(event).bytes.len() {
-        let why =
-            format!("the data of a workflow and the results of its steps have at most {BYTES_MAX} bytes");
+        let why = format!("a workflow's input and step results must total at most {BYTES_MAX} bytes");
         return Err(AppError::TooLarge(why));
     }
     Ok(())

@@ -50,11 +50,12 @@ pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> 
         (None, true) => wall,
         _ => {
             return Err(Problem::bad_request(
-                "A rewind needs either the parameter to, with a timestamp in the past, or expired. Nothing changed.",
+                "A rewind requires either the `to` parameter, with a timestamp in the past, or the \
+                 `expired` parameter. Nothing changed.",
             ));
         }
     };
-    let key = key_bytes("the parameter key", key.unwrap_or_default(), Place::Query)?;
+    let key = key_bytes("the `key` parameter", key.unwrap_or_default(), Place::Query)?;
     view.await_timestamp(to).await?;
     view.check_name_held(table, table_names::name_in(name).and(Some(to)).filter(|_| !only_expired))?;
     let range = KeyRange { start: key.clone(), end: None };
@@ -324,8 +325,8 @@ impl<'a> Differences<'a> {
                     let row = RowName { table: self.table, key: refused.key.clone() };
                     let mut problem = unchanged(self.view, &row, why);
                     problem.detail.push_str(
-                        " Earlier rows may be written already. Remove the unique index, repeat the request, and add \
-                         the index again.",
+                        " Some rows may already have been written. Remove the unique index, retry the \
+                         request, and add the index again.",
                     );
                     return Err(problem);
                 }
@@ -339,7 +340,7 @@ impl<'a> Differences<'a> {
         };
         problem
             .detail
-            .push_str(" Earlier rows may be written already. Repeat the request to write the rest.");
+            .push_str(" Some rows may already have been written. Retry the request to write the rest.");
         Err(problem)
     }
 

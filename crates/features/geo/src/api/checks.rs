@@ -18,10 +18,10 @@ async fn request<T: DeserializeOwned>(
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
 ) -> Answer<T> {
-    let limit = BodyLimit { what: "A request about a group", bytes_max: BODY_BYTES_MAX };
+    let limit = BodyLimit { what: "A group request", bytes_max: BODY_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     serde_json::from_slice(&body).map_err(|why| {
-        Problem::bad_request(format!("The body does not fit this path: {why}. Nothing changed."))
+        Problem::bad_request(format!("The body is not valid for this endpoint: {why}. Nothing changed."))
     })
 }
 
@@ -52,10 +52,9 @@ pub(super) async fn step(
 /// Returns the checksums of this peer's replicas.
 pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
     let [at] = parameters(query, ["at"]);
-    let at = at
-        .map(str::parse)
-        .transpose()
-        .map_err(|_| Problem::bad_request("The parameter at needs a time in microseconds since 1970."))?;
+    let at = at.map(str::parse).transpose().map_err(|_| {
+        Problem::bad_request("The `at` parameter must be a timestamp in microseconds since 1970.")
+    })?;
     json_answer(&geo(view)?.sum_replicas(name, at.map(TxClock)).await?)
 }
 

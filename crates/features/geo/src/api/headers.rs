@@ -28,7 +28,7 @@ pub(crate) fn parse_copies(value: &HeaderValue) -> Answer<(CopiesWanted, Duratio
             names.collect::<Option<_>>().map(CopiesWanted::Cells)
         }
     };
-    with_limit("Copies", "quorum, all, a number, or names of cells", value, parse)
+    with_limit("Copies", "quorum, all, a number, or a list of cell names", value, parse)
 }
 
 /// Parses `After: TIME@SITE; within=2s`.
@@ -51,8 +51,8 @@ fn with_limit<T>(
     };
     parse(first.trim()).zip(within.filter(|it| *it <= WITHIN_MAX)).ok_or_else(|| {
         Problem::bad_request(format!(
-            "Bad {name}: {}. It is {form}, perhaps followed by a limit of up to 60s, as in \"; within=500ms\". \
-             Nothing changed.",
+            "Invalid {name}: {}. Expected {form}, optionally followed by a timeout of up to 60s, as in \
+             \"; within=500ms\". Nothing changed.",
             clip(&text)
         ))
     })

@@ -20,9 +20,10 @@ use tokio::time::Instant;
 const WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Request<'_>) -> Answer {
-    let key = parameter(query, "key").ok_or_else(|| Problem::bad_request("The parameter key is missing."))?;
+    let key =
+        parameter(query, "key").ok_or_else(|| Problem::bad_request("The `key` parameter is missing."))?;
     let (table, key) =
-        (table_names::in_path(view, name, true).await?, key_bytes("the parameter key", key, Place::Query)?);
+        (table_names::in_path(view, name, true).await?, key_bytes("the `key` parameter", key, Place::Query)?);
     let (row, action) = (RowName { table, key: key.clone() }, Action::Get(TableRef::Table(table), &key));
     row.check()?;
     view.check(&action)?;
@@ -30,7 +31,7 @@ pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Reques
     let Some((group, range)) = catalog.geo.range_of(table, &key) else {
         return Err(Problem::new(
             Kind::InGroup,
-            "The row is in no group, so an ordinary read returns its latest version.",
+            "The row is not in a replication group, so an ordinary read returns its latest version.",
         ));
     };
     view.audit_read(table, &key, None);

@@ -80,10 +80,11 @@ impl Geo {
         let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
         let rows =
             full_syncs.filter(|full_sync| full_sync.range == range).map(|full_sync| full_sync.rows).sum();
-        let what = if self.group(&group)?.rollback.is_some() { "its lost writes" } else { "its first copy" };
+        let what =
+            if self.group(&group)?.rollback.is_some() { "its lost writes" } else { "its initial copy" };
         let detail = format!(
-            "This cell is getting {what} of {range}, and has seen {rows} rows so far. Read in another cell, or \
-             try again later; see skein group status {group}."
+            "This cell is still fetching {what} of {range}, and has processed {rows} rows so far. Read \
+             from another cell, or try again later; see skein group status {group}."
         );
         let problem = Problem::new(Kind::Filling, detail).text("group", &group).member("rows", rows);
         Err(problem.retry_after(Duration::from_secs(1)))
@@ -99,7 +100,8 @@ impl Geo {
         let cell = self;
         if keys.is_empty() && write.site != cell.home().site {
             let detail = format!(
-                "The write {write} will not arrive, because these rows are in no group of this cell. Read without After."
+                "The write {write} will not arrive, because these rows are not in any of this cell's \
+                 replication groups. Read without the After header."
             );
             return Err(Problem::new(Kind::InGroup, detail));
         }
@@ -113,10 +115,12 @@ impl Geo {
         let why = match arrival {
             Arrival::Here => return Ok(()),
             Arrival::Behind => {
-                "has not arrived in time. Try again, or read without After to see an older state"
+                "has not arrived in time. Try again, or read without the After header to see an older \
+                 state"
             }
             Arrival::Divergent => {
-                "will not arrive, because a take-over has left it out. See skein group strays, and read without After"
+                "will not arrive, because it was not replicated before a failover. See skein group \
+                 divergent, and read without the After header"
             }
         };
         Err(Problem::new(Kind::Behind, format!("The write {write} {why}.")))

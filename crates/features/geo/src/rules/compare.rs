@@ -63,7 +63,7 @@ pub(crate) type Fingerprints = BTreeMap<usize, BTreeSet<[u8; 4]>>;
 fn of_one_span<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fingerprints, D::Error> {
     let buckets: Vec<(usize, Vec<[u8; 4]>)> = at_most(BUCKETS_MAX, from)?;
     if SPAN_ROWS < buckets.iter().map(|(_, prints)| prints.len()).sum() {
-        return Err(serde::de::Error::custom("more fingerprints than a span has rows"));
+        return Err(serde::de::Error::custom("the number of fingerprints exceeds the row limit of a span"));
     }
     Ok(buckets.into_iter().map(|(bucket, prints)| (bucket, prints.into_iter().collect())).collect())
 }

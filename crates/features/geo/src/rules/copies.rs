@@ -72,7 +72,11 @@ impl CopiesWanted {
             _ => return Ok(()),
         };
         let names: Vec<&str> = cells.keys().map(String::as_str).collect();
-        Err(format!("Copies asks for {wrong}, but group {} has these: {}", group.name, names.join(", ")))
+        Err(format!(
+            "The Copies header requires {wrong}, but group {} has these cells: {}",
+            group.name,
+            names.join(", ")
+        ))
     }
 
     /// Evaluates the states of all cells. A write that any cell reports as divergent never

@@ -268,7 +268,9 @@ impl Copied {
         };
         let is_dated = TxClock::ZERO < origin.time && origin.time <= latest;
         if withheld || !is_dated || KEY_BYTES_MAX < key.len() || !value.as_ref().is_none_or(fits) {
-            return Err(format!("it sent an invalid version of table {table} from {origin}"));
+            return Err(format!(
+                "the remote cell sent an invalid version of a row in table {table} from {origin}"
+            ));
         }
         let op = RowOp::new(table, key, value.map_or(WriteOp::Delete, WriteOp::Update));
         Ok(RowOp { origin: Some(origin), ttl, fence, or_skip: true, ..op })
@@ -297,18 +299,20 @@ pub(crate) fn pack(message: &impl Serialize) -> Bytes {
 
 /// Decodes a message of at most `bytes_max` bytes. Safe to call on arbitrary input.
 pub(crate) fn unpack<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, String> {
-    let decode = |plain: &[u8]| codec::decode("message of a link", plain).map_err(|error| error.to_string());
+    let decode =
+        |plain: &[u8]| codec::decode("replication message", plain).map_err(|error| error.to_string());
     match bytes {
         [VERSION, 0, plain @ ..] => decode(plain),
         [VERSION, 1, compressed @ ..] => {
             let mut plain = Vec::new();
             let decoder = zstd::Decoder::with_buffer(compressed);
             let read = decoder.and_then(|decoder| decoder.take(bytes_max as u64).read_to_end(&mut plain));
-            read.map_err(|error| format!("a message of a link is damaged: {error}"))?;
+            read.map_err(|error| format!("a replication message is damaged: {error}"))?;
             decode(&plain)
         }
         _ => Err(format!(
-            "a message of a link is not of version {VERSION}; run the same release of Skein in all cells"
+            "a replication message does not use protocol version {VERSION}; run the same release of \
+             Skein in all cells"
         )),
     }
 }

@@ -119,10 +119,10 @@ fn a_faulty_document_is_refused_with_the_fault() {
     let [mut ams, ..] = TestCell::three();
     for (tables, fault) in [
         (&[("stock", "ams")][..], "no table stock"),
-        (&[("orders", "rom")], "name one of the cells"),
-        (&[("logins", "all")], "expire when idle"),
-        (&[("orders", "ams"), ("orders", "osl")], "rows in common"),
-        (&[("orders", "osl")], "use skein group hand-over"),
+        (&[("orders", "rom")], "specify one of the cells"),
+        (&[("logins", "all")], "has a sliding TTL"),
+        (&[("orders", "ams"), ("orders", "osl")], "overlap"),
+        (&[("orders", "osl")], "use skein group switchover"),
         (&[], "1 to 256"),
     ] {
         let error = ams.put(document(tables)).unwrap_err();
@@ -134,7 +134,13 @@ fn a_faulty_document_is_refused_with_the_fault() {
     let put = GeoChange::Put { document: document_of_mail, cell: CellId(1), if_number: None };
     let (home, schema) =
         (Home { site: SiteId(1), former: None }, Schema::parse("table orders { id: 7; };").unwrap());
-    assert!(before.clone().change("mail", &put, home, &schema).unwrap_err().contains("osl is another cell"));
+    assert!(
+        before
+            .clone()
+            .change("mail", &put, home, &schema)
+            .unwrap_err()
+            .contains("osl refers to a different cell")
+    );
     ams.put(document(&[("orders", "ams")])).unwrap();
     assert_eq!(ams.1, before, "the same document changes nothing");
 }
@@ -175,7 +181,7 @@ fn writes_after_the_mark_of_a_take_over_are_divergent_writes_until_the_old_write
     osl.settle(200, &[(1, 190)]);
     ams.hear(&osl, 201, &[]);
     ams.open(205);
-    assert!(matches!(ams.admits(), Admission::Soon(_)), "it still has stray writes");
+    assert!(matches!(ams.admits(), Admission::Soon(_)), "it still has divergent writes");
     let range = &ams.group().ranges[0];
     ams.change(GeoChange::Synced { range: range.id, cleaned: range.cleaning }).unwrap();
     ams.open(210);

@@ -99,7 +99,7 @@ impl Geo {
         let Some(other) = group.document.cells.get(with).filter(|_| *with != group.me) else {
             let others = group.others().cloned().collect::<Vec<_>>().join(", ");
             return Err(GeoError::Refused(format!(
-                "{with:?} is not another cell of {name}; name one of {others}"
+                "{with:?} is not another cell in group {name}; specify one of {others}"
             )));
         };
         let mut step =
@@ -153,7 +153,10 @@ impl Geo {
             |at: usize| group.ranges.get(at).map(|it| row_name(group, it.share.table, &it.share.keys.start));
         let first = step.progress.next.clone().or_else(|| start_of(0)).unwrap_or_default();
         let (position, from) = named_row(group, &first).ok_or_else(|| {
-            GeoError::Refused(format!("{first} is not in group {}; begin again", group.name))
+            GeoError::Refused(format!(
+                "{first} is not in group {}; start again from the beginning",
+                group.name
+            ))
         })?;
         let mut attempt = 0;
         loop {
@@ -241,7 +244,10 @@ impl Geo {
     ) -> Result<Comparison<'a>, GeoError> {
         let now = self.group_cut(&group.name).await?;
         if (now.group.id, now.group.number) != (group.id, group.number) {
-            return Err(GeoError::Refused(format!("group {} has a new document; begin again", group.name)));
+            return Err(GeoError::Refused(format!(
+                "the document of group {} has changed; start again from the beginning",
+                group.name
+            )));
         }
         let question = Question::Check(CheckQuestion::Obstacle(position));
         let reply = self.ask_cell(&now.group, with, question, 0, Instant::now() + ANSWER_WITHIN).await?;
@@ -255,7 +261,7 @@ impl Geo {
         let marks =
             BothMarks { own: now.state.marks[position].clone(), theirs: reply.state.marks[position].clone() };
         if marks.own.of(reply.state.site).min(marks.theirs.of(now.state.site)) == TxClock::ZERO {
-            return Err(GeoError::Unfinished("the first copy is not complete".to_owned()));
+            return Err(GeoError::Unfinished("the initial copy is not complete".to_owned()));
         }
         if now.state.has_writes_skipped_by(&reply.state.coverage(position), position)
             || reply.state.has_writes_skipped_by(&now.state.coverage(position), position)
@@ -294,12 +300,13 @@ impl Geo {
         let range = now.group.ranges.get(position).ok_or_else(malformed)?;
         let full_sync = self.full_syncs(&now.group, Some(now.state.cut)).await?.swap_remove(position);
         let what = match full_sync {
-            _ if range.cleaning.is_some() => "is replacing stray writes",
-            _ if !range.filled => "is making its first copy",
+            _ if range.cleaning.is_some() => "is replacing divergent writes",
+            _ if !range.filled => "is fetching its initial copy",
             Some(full_sync) if full_sync.needs_consent() && !range.may_delete => {
-                "has to delete many rows, and waits for skein group repair --yes-delete"
+                "needs to delete many rows, and is waiting for confirmation with skein group repair \
+                 --yes-delete"
             }
-            Some(_) => "is merging all rows",
+            Some(_) => "is running a full sync",
             None => return Ok(None),
         };
         Ok(Some(format!("{} {what}", now.group.me)))
@@ -614,7 +621,7 @@ impl Comparison<'_> {
             let copy = fetched.remove(key).flatten();
             let theirs = copy.as_ref().map(|row| self.see(row)).or(*theirs);
             if own.iter().chain(&theirs).any(|it| self.group.is_divergent(&divergent_writes, it.origin)) {
-                return Err(GeoError::Unfinished("stray writes are still to be replaced".to_owned()));
+                return Err(GeoError::Unfinished("divergent writes have not been replaced yet".to_owned()));
             }
             let is_live = |it: Option<SeenVersion>| it.is_some_and(|it| it.hash.is_some());
             only_there += u64::from(is_live(theirs) && !is_live(*own));
@@ -652,9 +659,8 @@ impl Comparison<'_> {
     /// received it. That case is resolved by a full sync.
     async fn rule_out_deletions(&mut self, differences: &[RowDifference]) -> Result<(), GeoError> {
         let has = |kind| differences.iter().any(|it| it.kind == kind);
-        let behind = |cell: &str| {
-            GeoError::Unfinished(format!("{cell} is so far behind that it has to merge all rows"))
-        };
+        let behind =
+            |cell: &str| GeoError::Unfinished(format!("{cell} is so far behind that it needs a full sync"));
         let BothMarks { own, theirs } = self.marks.clone();
         if let Some(since) = unsent_after(&own, &theirs).filter(|_| has(DifferenceKind::MissingHere))
             && !self.cell.remembers(&self.group, self.position, since.min(self.own_cut)).await?

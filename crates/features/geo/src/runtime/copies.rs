@@ -53,20 +53,23 @@ impl Geo {
                 let table =
                     state.schema.name_of(op.table).map_or_else(|| op.table.to_string(), str::to_owned);
                 return Err(GeoError::Refused(format!(
-                    "The row \"{}\" of table {table} is in no group, so no other cell gets it. Write it \
-                     without Copies",
+                    "The row \"{}\" of table {table} is not in a replication group, so it is not copied \
+                     to other cells. Write it without the Copies header",
                     op.key.escape_ascii(),
                 )));
             };
             if let Some(other) = found.replace(group).filter(|other| other.id != group.id) {
                 return Err(GeoError::Refused(format!(
-                    "Copies is about one group, but the rows are in {} and {}; write a batch for each",
+                    "The Copies header applies to one group, but the rows are in {} and {}; write a \
+                     separate batch for each group",
                     other.name, group.name
                 )));
             }
             rows.push((op.table, op.key.clone()));
         }
-        let group = found.ok_or_else(|| GeoError::Refused("Copies needs a row that is written".into()))?;
+        let group = found.ok_or_else(|| {
+            GeoError::Refused("The Copies header requires at least one row to be written".into())
+        })?;
         wanted.check(group).map_err(GeoError::Refused)?;
         Ok(CopiesPlan { group: group.clone(), rows, wanted })
     }
@@ -179,7 +182,7 @@ impl Geo {
                 cell.ask_cell(&group, &name, Question::Receipts(write), 0, Instant::now() + ANSWER_WITHIN);
             let reply = tokio::select! {
                 biased;
-                () = cell.stopped() => Err(GeoError::link(&name, "this peer stops")),
+                () = cell.stopped() => Err(GeoError::link(&name, "this peer is shutting down")),
                 reply = asked => reply,
             };
             let answer = match reply.map(|reply| reply.answer) {

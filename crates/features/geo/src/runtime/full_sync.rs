@@ -127,8 +127,9 @@ impl GeoLink<'_> {
             return Err(GeoError::link(
                 self.source,
                 format!(
-                    "it has deleted {rows} rows of {} that this cell still has; look at them with skein group status \
-                 {name} --json, then run skein group repair {name} --yes-delete",
+                    "the remote cell has deleted {rows} rows of {} that this cell still has; review them \
+                     with skein group status {name} --json, then run skein group repair {name} \
+                     --yes-delete",
                     range.share
                 ),
             ));
@@ -303,7 +304,15 @@ impl GeoLink<'_> {
         }
         self.cell.commit(ops).await?;
         let RangeSync { their_rows: rows, deletions, .. } = full_sync;
-        tracing::info!(group = group.name, from = self.source, rows, deletions, "merged {}", range.share);
+        tracing::info!(
+            group = group.name,
+            from = self.source,
+            rows,
+            deletions,
+            "completed a full sync \
+             of {}",
+            range.share
+        );
         if full_sync.cleans.is_some() || range.may_delete {
             let change = GeoChange::Synced { range: range.id, cleaned: full_sync.cleans };
             self.cell.change_group(&group.name, change, step_deadline()).await?;
@@ -335,7 +344,10 @@ impl FullSync<'_> {
             progress_row.value =
                 progress_row.value.map(|full_sync| RangeSync { site: Default::default(), ..full_sync });
             cell.commit(vec![progress_row.op()]).await?;
-            return Err(GeoError::link(self.link.source, format!("it still has stray writes of {share}")));
+            return Err(GeoError::link(
+                self.link.source,
+                format!("the remote cell still has divergent writes in {share}"),
+            ));
         }
         let keys = KeyRange {
             start: full_sync.next.clone().unwrap_or_default(),
@@ -423,7 +435,8 @@ impl FullSync<'_> {
         if let Some(value) = &value {
             self.link.cell.values.keep_chunks(table, &key, value, DIVERGENT_WRITES_KEPT.seconds).await?;
         }
-        tracing::warn!(group = self.group.name, %table, %origin, "a stray write is replaced; see skein group strays");
+        tracing::warn!(group = self.group.name, %table, %origin, "replacing a divergent write; see skein \
+             group divergent");
         metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);
         let record = DivergentWriteRecord {
             table,

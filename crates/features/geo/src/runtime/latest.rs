@@ -117,7 +117,7 @@ impl Geo {
         };
         let coverage = state.coverage(group.position(row.0, &row.1).ok_or(GeoError::Changed)?);
         if state.is_rolled_back || !has_first_copy(state.site, &coverage.marks) {
-            return Err(GeoError::link(cell, "it has no complete copy yet"));
+            return Err(GeoError::link(cell, "the cell has no complete copy yet"));
         }
         Ok((version, if state.is_cleaning { Coverage::default() } else { coverage }))
     }

@@ -86,7 +86,10 @@ impl GeoLink<'_> {
         memory.is_busy = false;
         let (state, mut full_syncs) = self.pull(&group, site, TxClock::MAX, waits, memory).await?;
         if state.is_rolled_back && !group.awaited_for_recovery().any(|cell| cell == self.source) {
-            return Err(GeoError::link(self.source, "it was rolled back, and is fetching its lost writes"));
+            return Err(GeoError::link(
+                self.source,
+                "the remote cell was rolled back, and is fetching its lost writes",
+            ));
         }
         let own = self.run.home.site;
         let is_silent =
@@ -150,7 +153,8 @@ impl GeoLink<'_> {
         }
         let ahead = time.saturating_sub(self.cell.wall().0) / 1_000_000;
         let why = format!(
-            "its clock is {ahead} s ahead of ours, so its writes wait; correct the clock that is wrong"
+            "the remote cell's clock is {ahead} s ahead of ours, so its writes are delayed; correct \
+             whichever clock is wrong"
         );
         Err(GeoError::link(self.source, why))
     }

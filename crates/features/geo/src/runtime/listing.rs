@@ -91,7 +91,7 @@ impl Geo {
             let only = decision.row.as_ref().map(|row| {
                 let (position, key) = named_row(&group, row).ok_or_else(|| {
                     GeoError::Refused(format!(
-                        "group {name} has no row {row}; name it as TABLE/KEY, as the list does"
+                        "group {name} has no row {row}; specify the row as TABLE/KEY, as shown in the list"
                     ))
                 })?;
                 Ok::<_, GeoError>((group.ranges[position].share.table, key))
@@ -105,8 +105,8 @@ impl Geo {
                 self.all_divergent_writes(&group, keys, decision.take).await?;
             if let Some((cell, why)) = missing.first_key_value().filter(|_| decision.take) {
                 return Err(GeoError::Refused(format!(
-                    "{cell} does not answer ({why}), and may have later strays or have taken these; wait for it, or \
-                 remove it from the group"
+                    "{cell} is not responding ({why}), and may have newer divergent writes or may \
+                     already have applied these writes; wait for that cell, or remove it from the group"
                 )));
             }
             let (mut decided, mut pending, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -186,9 +186,11 @@ impl Geo {
             return Some("it is not in the group".to_owned());
         };
         match range.writer() {
-            Some(writer) if writer != group.me => Some(format!("{writer} writes it; run this there")),
+            Some(writer) if writer != group.me => {
+                Some(format!("{writer} is the row's writer; run this command in that cell"))
+            }
             _ if range.is_opening(&group.me) => Some("the writer is changing; try again".to_owned()),
-            _ if self.schema().is_read_only(record.table) => Some("its table is read-only".to_owned()),
+            _ if self.schema().is_read_only(record.table) => Some("the row's table is read-only".to_owned()),
             _ => None,
         }
     }
@@ -356,7 +358,7 @@ impl Geo {
                     entry.into_iter().for_each(|(_, entry)| entry.value = Some(value.clone()));
                     continue;
                 }
-                let record: DivergentWriteRecord = codec::decode("stray write", &value.bytes)
+                let record: DivergentWriteRecord = codec::decode("divergent write", &value.bytes)
                     .map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
                 if group.position(record.table, &record.key).is_some() {
                     let is_note = suffix == [DivergentWriteRecord::NOTE];

@@ -201,7 +201,8 @@ impl Geo {
     ) -> Result<ProgressRow<T>, RequestError> {
         let key = key.of(group);
         let read = self.read_boxed(GEO_PROGRESS, key.clone(), at, step_deadline()).await?;
-        let value = read.value.map(|value| codec::decode("progress of a link", &value.bytes)).transpose();
+        let value =
+            read.value.map(|value| codec::decode("replication progress record", &value.bytes)).transpose();
         let value = value.map_err(|error| RequestError::Damaged { detail: error.to_string() })?;
         Ok(ProgressRow { key, time: value.is_some().then_some(read.time), value })
     }

@@ -83,7 +83,8 @@ impl Geo {
             } else {
                 return Ok(());
             };
-            tracing::error!(group = group.name, %time, "this cell was rolled back: it lacks a write that it has replicated");
+            tracing::error!(group = group.name, %time, "this cell was rolled back: it is missing a write \
+                 that it previously replicated");
             // Different cohorts may have been snapshotted at different times.
             let is_partial = 1 < self.slices(step_deadline()).await?.len();
             self.change_group(&group.name, GeoChange::RolledBack { lost: time, is_partial }, step_deadline())
@@ -351,7 +352,7 @@ mod tests {
         state.gaps.clear();
         forger.set("b", state, LinkAnswer::State);
         let error = cell.ask_cell(&group, "b", Question::State, 0, soon).await.unwrap_err();
-        assert!(error.to_string().contains("does not fit"), "{error}");
+        assert!(error.to_string().contains("does not match"), "{error}");
         assert!(!cell.group_cut("g").await.unwrap().state.is_rolled_back);
         cell.shutdown(Duration::from_secs(5)).await;
     }

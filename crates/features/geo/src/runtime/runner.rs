@@ -80,7 +80,7 @@ impl Job for Replicate {
         let led = || groups.iter().filter(|group| slices.iter().any(|led| led.slice.has(group.hash())));
         while let Some(ended) = self.tasks.try_join_next() {
             if let Some(error) = ended.err().filter(|error| error.is_panic()) {
-                tracing::error!(%error, "the links of a group start again after an internal error");
+                tracing::error!(%error, "restarting a group's replication links after an internal error");
             }
         }
         let has_ended = |key: &_, task: &mut AbortHandle| {
@@ -95,7 +95,11 @@ impl Job for Replicate {
             };
             self.running.entry((group.id, group.number)).or_insert_with(start);
         }
-        report.progress(format_args!("runs the links of {} of {} groups", led().count(), groups.len()));
+        report.progress(format_args!(
+            "running replication links for {} of {} groups",
+            led().count(),
+            groups.len()
+        ));
         Ok(Next::Idle(if groups.is_empty() { Duration::MAX } else { LOOK }))
     }
 
@@ -198,7 +202,7 @@ impl GeoRun {
     }
 
     async fn run(self) {
-        tracing::info!(group = self.name, "this peer runs the links of a group");
+        tracing::info!(group = self.name, "this peer is now running a group's replication links");
         let sources: Vec<String> = locked(&self.links).keys().cloned().collect();
         let links = sources.iter().map(|source| GeoLink { cell: &self.cell, run: &self, source }.run());
         join3(join_all(links), self.complete_changes(), self.report_often()).await;
@@ -209,7 +213,7 @@ impl GeoRun {
         loop {
             states.mark_unchanged();
             if let Err(error) = self.complete_change().await {
-                self.job.error(format!("cannot complete a change of group {}: {error}", self.name));
+                self.job.error(format!("cannot complete a change to group {}: {error}", self.name));
                 sleep(LOOK).await;
                 continue;
             }
@@ -317,7 +321,8 @@ impl GeoRun {
             self.raise_alerts();
             let since = std::mem::replace(&mut reported, Instant::now());
             if let Err(error) = self.report(since, &mut pinned, &mut stalls).await {
-                tracing::debug!(group = self.name, %error, "cannot report the state of the links");
+                tracing::debug!(group = self.name, %error, "cannot report the status of the replication \
+                     links");
             }
         }
     }
@@ -345,16 +350,19 @@ impl GeoRun {
         let recovery = self.cell.group(&self.name).ok().filter(|it| it.rollback.is_some()).map(|group| {
             match Vec::from_iter(group.awaited_for_recovery().cloned()).join(", ") {
                 cells if cells.is_empty() => {
-                    "this cell waits until its clock has passed its lost writes".to_owned()
+                    "this cell is waiting for its clock to pass the timestamps of its lost writes".to_owned()
                 }
-                cells => format!("this cell has lost writes, and waits for the rows of {cells}"),
+                cells => format!("this cell has lost writes, and is waiting for rows from {cells}"),
             }
         });
         self.group_alert(AlertKind::CellRolledBack, recovery);
         for (source, it) in locked(&self.links).iter() {
             let stalled = it.waits.as_ref().filter(|(_, since)| STALLED_AFTER <= since.elapsed());
             self.alert(AlertKind::LinkStalled, source, stalled.map(|(why, _)| why.clone()));
-            let ahead = format!("its clock is {:.1?} ahead of ours, so its writes win conflicts", it.ahead);
+            let ahead = format!(
+                "the remote cell's clock is {:.1?} ahead of ours, so its writes win conflicts",
+                it.ahead
+            );
             self.alert(AlertKind::CellClockAhead, source, (AHEAD_ALARM < it.ahead).then_some(ahead));
             gauge!("skein_group_waiting", "group" => self.name.clone(), "from" => source.clone())
                 .set(f64::from(it.waits.is_some()));
@@ -384,8 +392,8 @@ impl GeoRun {
         for link in &links {
             gauge!("skein_group_lag_seconds", "group" => self.name.clone(), "from" => link.from.clone())
                 .set(link.lag_seconds.unwrap_or(self.began.elapsed().as_secs_f64()));
-            let beyond_retention =
-                "the cell has been away for longer than \"keep\"; it merges all rows when it returns";
+            let beyond_retention = "the cell has been disconnected for longer than the retention period (\"keep\"); it will \
+                 run a full sync when it reconnects";
             self.alert(
                 AlertKind::CellBeyondRetention,
                 &link.from,
@@ -519,7 +527,7 @@ impl Geo {
                     lag_seconds: link.lag_seconds.map(|lag| lag + age.as_secs_f64()),
                     rows_per_second: 0.0,
                     waits: Some(
-                        "this cell cannot write, or no peer runs the link; see skein status".to_owned(),
+                        "this cell cannot write, or no peer is running the link; see skein status".to_owned(),
                     ),
                     waits_since: Some(reported),
                     ..link.clone()

@@ -60,7 +60,8 @@ impl ScheduledCheck {
             if let Err(error) = outcome {
                 backoff.pause();
                 let pause = backoff.peek();
-                tracing::warn!(group = self.group.name, with, %error, "the scheduled check is repeated in {pause:?}");
+                tracing::warn!(group = self.group.name, with, %error, "retrying the scheduled check in \
+                     {pause:?}");
             }
         }
     }
@@ -88,7 +89,8 @@ impl ScheduledCheck {
             sleep(pause).await;
             let began = Instant::now();
             if let Err(error) = self.report().await {
-                tracing::debug!(group = self.group.name, %error, "cannot count conflicts and strays");
+                tracing::debug!(group = self.group.name, %error, "cannot count conflicts and divergent \
+                     writes");
             }
             pause = (began.elapsed() * REST).clamp(LOOK, COUNT_PAUSE_MAX);
         }
@@ -121,7 +123,7 @@ impl ScheduledCheck {
         match rows {
             0 => alerts.clear(AlertKind::CellsDiffer, subject),
             _ => {
-                let detail = format!("{rows} rows differ; skein group check {name}{deep} names them");
+                let detail = format!("{rows} rows differ; run skein group check {name}{deep} to list them");
                 alerts.raise(AlertKind::CellsDiffer, subject, detail);
             }
         }
@@ -135,7 +137,7 @@ impl ScheduledCheck {
             0 => alerts.clear(AlertKind::DivergentWrites, format!("group {name}")),
             writes => {
                 let detail = format!(
-                    "a failover has left out {}; see skein group strays {name}",
+                    "a failover left {} unreplicated; see skein group divergent {name}",
                     count(writes as usize, "write")
                 );
                 alerts.raise(AlertKind::DivergentWrites, format!("group {name}"), detail);

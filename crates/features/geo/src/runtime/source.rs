@@ -119,7 +119,7 @@ impl Geo {
             now.group
                 .document
                 .name_of(request.from)
-                .map_err(|why| GeoError::Refused(format!("there, {why}")))?;
+                .map_err(|why| GeoError::Refused(format!("in the remote cell, {why}")))?;
             let lineage = (!request.known.contains(&now.state.lineage)).then(|| now.group.lineage());
             let answer = match now.group.layout() {
                 layout if digest(&layout) != request.layout => LinkAnswer::OtherLayout(layout),
@@ -191,7 +191,7 @@ impl Geo {
                 let is_restored_writer = !range.filled && range.adopts_divergent_writes(&now.group.me);
                 if range.cleaning.is_some() && !recovers && !is_restored_writer {
                     return Err(GeoError::Refused(format!(
-                        "it is replacing stray writes of {}",
+                        "the remote cell is replacing divergent writes in {}",
                         range.share
                     )));
                 }
@@ -221,7 +221,9 @@ impl Geo {
         // The sender has read-only access, so its claim does not trigger fencing. That is left to
         // this cell's own link.
         if site == now.state.site && self.has_lost(group, wanted.last_write).await? {
-            return Err(GeoError::Refused("it was rolled back, and has yet to reach this cell".to_owned()));
+            return Err(GeoError::Refused(
+                "the remote cell was rolled back, and has not contacted this cell yet".to_owned(),
+            ));
         }
         let mut limits: Vec<TxClock> =
             now.state.marks.iter().map(|it| it.of(site).min(wanted.until)).collect();
@@ -377,5 +379,5 @@ impl Geo {
 }
 
 pub(super) fn malformed() -> GeoError {
-    GeoError::Refused("the request names rows outside of the group".to_owned())
+    GeoError::Refused("the request refers to rows outside the group".to_owned())
 }

@@ -45,8 +45,8 @@ impl StallDetector {
 fn transient_state(range: &GeoRange, is_syncing: bool) -> Option<&'static str> {
     let is_changing = range.pending.is_some() || range.epochs.as_ref().is_some_and(|it| !it.is_open());
     let states = [
-        (!range.filled, "the first copy"),
-        (is_changing, "the change of the writer"),
+        (!range.filled, "the initial copy"),
+        (is_changing, "the writer change"),
         (range.cleaning.is_some(), "the replacement of the divergent writes"),
         (is_syncing, "the full sync"),
     ];

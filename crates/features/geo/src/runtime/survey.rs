@@ -31,7 +31,7 @@ impl Geo {
     pub(super) fn check_addresses(&self, document: &GeoDocument) -> Result<(), GeoError> {
         for (name, member) in &document.cells {
             let checked = member.at.iter().try_for_each(|url| self.links.check(url));
-            checked.map_err(|why| invalid(format!("\"at\" of {name}: {why}")))?;
+            checked.map_err(|why| invalid(format!("the \"at\" field of {name}: {why}")))?;
         }
         Ok(())
     }
@@ -107,9 +107,10 @@ impl Geo {
             known: [0; 2],
             question,
         };
-        let answer = timeout(ANSWER_WITHIN, self.links.ask(&group.name, cell, member, pack(&request))).await;
-        let answer = answer.map_err(|_| format!("no answer within {ANSWER_WITHIN:?}"))??;
-        match unpack::<Result<LinkReply, String>>(&answer, ANSWER_BYTES_MAX)? {
+        let response =
+            timeout(ANSWER_WITHIN, self.links.ask(&group.name, cell, member, pack(&request))).await;
+        let response = response.map_err(|_| format!("no response within {ANSWER_WITHIN:?}"))??;
+        match unpack::<Result<LinkReply, String>>(&response, ANSWER_BYTES_MAX)? {
             Ok(LinkReply { answer: LinkAnswer::OtherLayout(theirs), .. }) => {
                 layout.other_id(&theirs, cell).map_or(Ok(false), Err)
             }

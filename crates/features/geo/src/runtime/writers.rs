@@ -38,13 +38,16 @@ impl Geo {
             // No cell accepts writes until the new writer has caught up, so its lag must be small.
             let (group, state) = self.state_of(name, to, deadline).await?;
             let change = WriterChange::HandOver { to: to.to_owned() };
-            let ranges = concerned(&group, table, &change, "run this in the cell that writes")?;
+            let ranges = concerned(&group, table, &change, "run this command in the writer cell")?;
             let now = self.now();
             for (range, marks) in
                 group.ranges.iter().zip(&state.marks).filter(|(range, _)| ranges.contains(&range.id))
             {
                 if LAG_MAX < Duration::from_micros(now.0.saturating_sub(group.reached(marks, &group.me).0)) {
-                    let why = format!("{to} is far behind with {}; wait until it has caught up", range.share);
+                    let why = format!(
+                        "{to} is far behind in replicating {}; wait until it has caught up",
+                        range.share
+                    );
                     return Err(GeoError::Refused(why));
                 }
             }
@@ -71,7 +74,8 @@ impl Geo {
             for cell in &survivors {
                 let (newer, state) = self.state_of(name, cell, deadline).await.map_err(|error| match error {
                 GeoError::Link { .. } => GeoError::Refused(format!(
-                    "{error}. That cell may have writes that this one lacks; if it is lost, too, name it with --lost"
+                    "{error}. That cell may have writes that this cell lacks; if that cell is also lost, \
+                     add it to --lost"
                 )),
                 error => error,
             })?;
@@ -83,7 +87,7 @@ impl Geo {
                     .extend(group.ranges.iter().enumerate().map(|(at, range)| (range.id, at, state.clone())));
             }
             let change = WriterChange::TakeOver { lost: lost.clone() };
-            let ranges = concerned(&group, table, &change, "name the cell that writes as lost")?;
+            let ranges = concerned(&group, table, &change, "specify the writer cell with --lost")?;
             loop {
                 let (full_syncs, progress) =
                     (self.full_syncs(&group, None).await?, self.progress(&group, None).await?);
@@ -96,7 +100,7 @@ impl Geo {
                     is_syncing |= full_sync.is_some_and(|it| !unable.contains(&it.source) && !is_blocked);
                     if !progress.marks(range.id).has_any() {
                         let why = format!(
-                            "this cell has no complete copy of {}; take over in another cell",
+                            "this cell has no complete copy of {}; fail over to another cell",
                             range.share
                         );
                         return Err(GeoError::Refused(why));
@@ -112,8 +116,9 @@ impl Geo {
                             && all().all(|it| group.reached(it, cell) < end)
                         {
                             return Err(GeoError::Refused(format!(
-                                "no reachable cell has all the writes of {} by its earlier writer {cell}; wait for \
-                                 the lost cells, or give these writes up by adding {cell} to --lost",
+                                "no reachable cell has all the writes to {} made by the previous writer \
+                                 {cell}; wait for the lost cells, or abandon these writes by adding \
+                                 {cell} to --lost",
                                 range.share
                             )));
                         }
@@ -131,7 +136,8 @@ impl Geo {
                 }
                 if deadline <= Instant::now() + ANSWER_WITHIN {
                     let why = format!(
-                        "this cell is still catching up; see skein group status {name}, and try again or take over in another cell"
+                        "this cell is still catching up; see skein group status {name}, and try again or \
+                         fail over to another cell"
                     );
                     return Err(GeoError::Refused(why));
                 }
@@ -153,7 +159,7 @@ impl Geo {
             let group = self.group(name)?;
             if cell == group.me {
                 return Err(GeoError::Refused(format!(
-                    "this cell is {cell}; run this in the cell that writes"
+                    "this cell is {cell}; run this command in the writer cell"
                 )));
             }
             match self
@@ -183,7 +189,8 @@ impl Geo {
             self.group_when(name, |it| it.ranges.iter().filter(is_concerned).all(is_over), deadline).await?;
         let group = group.ok_or_else(|| {
             GeoError::Unfinished(format!(
-                "the change has begun, but {writer} is not known to accept writes yet; see skein group status {name}"
+                "the change has started, but {writer} has not yet confirmed that it accepts writes; see \
+                 skein group status {name}"
             ))
         })?;
         let result = |range: &GeoRange| match &range.epochs {
@@ -193,7 +200,7 @@ impl Geo {
                 Ok(NewWriter { range: range.share.to_string(), writer: writer.to_owned(), has_until })
             }
             _ => Err(GeoError::Refused(format!(
-                "another change came first, and {} writes {}",
+                "a concurrent change took effect first, and {} now accepts writes to {}",
                 range.writer().unwrap_or("every cell"),
                 range.share
             ))),
@@ -240,7 +247,7 @@ impl Geo {
             tracing::warn!(
                 group = group.name,
                 adopted,
-                "the writer of {share} has kept stray writes that it had"
+                "the writer of {share} kept the divergent writes that it had already received"
             );
         }
         self.change_group(
@@ -284,8 +291,9 @@ fn concerned(
     if !ids.is_empty() {
         return Ok(ids);
     }
-    let writers: Vec<String> =
-        named().map(|it| format!("{} writes {}", it.writer().unwrap_or("every cell"), it.share)).collect();
+    let writers: Vec<String> = named()
+        .map(|it| format!("{} accepts writes to {}", it.writer().unwrap_or("every cell"), it.share))
+        .collect();
     Err(GeoError::Refused(match writers.is_empty() {
         true => format!("that table is not in group {}", group.name),
         false => format!("{}; {advice}", writers.join(", ")),

@@ -310,14 +310,14 @@ async fn divergent_writes_are_listed_in_all_cells_and_taken_once() {
             DivergentWriteDecision { take, row: row.map(|key| format!("orders/{key}")), from: None };
         cell.decide_divergent_writes("shop", decision).await.map(|page| page.entries)
     };
-    assert!(decide(nyc, true, None).await.unwrap_err().to_string().contains("ams does not answer"));
+    assert!(decide(nyc, true, None).await.unwrap_err().to_string().contains("ams is not responding"));
     world.cut(0, 1, false);
     let open = async |cell: &Geo| -> BTreeMap<String, Option<String>> {
         let page = cell.group_divergent_writes("shop", None).await.unwrap();
         assert!(page.entries.iter().all(|it| it.written.cell == "ams"));
         page.entries.into_iter().map(|it| (it.row, it.value)).collect()
     };
-    eventually("the strays are counted", async || {
+    eventually("the divergent writes are counted", async || {
         nyc.group_status("shop", soon()).await.unwrap().findings.open_divergent_writes == 4
     })
     .await;
@@ -325,7 +325,7 @@ async fn divergent_writes_are_listed_in_all_cells_and_taken_once() {
     assert_eq!((listed["orders/a%20b"].as_deref(), &listed["orders/deleted"]), (Some("2"), &None));
 
     let refused = decide(ams, true, Some("last")).await.unwrap();
-    assert_eq!(refused[0].refused.as_deref(), Some("nyc writes it; run this there"));
+    assert_eq!(refused[0].refused.as_deref(), Some("nyc is the row's writer; run this command in that cell"));
     assert_eq!(decide(ams, false, Some("dropped")).await.unwrap().len(), 1);
     assert_eq!(decide(nyc, true, Some("a%20b")).await.unwrap().len(), 1);
     assert_eq!(rows(nyc, ORDERS).await[0], ("a b".into(), "2".into()));

@@ -31,7 +31,7 @@ async fn a_quorum_is_reached_without_one_of_three_cells_and_all_is_not() {
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
     world.join("7d").await;
     let refusal = |op, wanted| ams.plan_copies(&[update(CARTS, "k"), op], wanted).unwrap_err().to_string();
-    assert!(refusal(update(TableId(9), "k"), CopiesWanted::All).contains("is in no group"));
+    assert!(refusal(update(TableId(9), "k"), CopiesWanted::All).contains("is not in a replication group"));
     assert!(refusal(update(ORDERS, "k"), CopiesWanted::Count(4)).contains("ams, nyc, osl"));
     assert!(refusal(update(ORDERS, "k"), CopiesWanted::Cells(["rio".into()].into())).contains("rio"));
 
@@ -71,7 +71,7 @@ async fn a_divergent_write_write_is_neither_confirmed_nor_said_to_have_arrived()
     assert!(report.reached);
     world.cut(0, 1, true);
     nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
-    let ops = vec![update(ORDERS, "stray")];
+    let ops = vec![update(ORDERS, "unsent")];
     let plan = ams.plan_copies(&ops, CopiesWanted::All).unwrap();
     let (divergent_write, report) = write(ams, ops, CopiesWanted::All, shortly()).await;
     assert!(!report.reached);

@@ -74,7 +74,7 @@ async fn a_writer_that_was_taken_over_replaces_its_divergent_writes_and_gets_its
     world.cut(0, 1, true);
     nyc.take_over("shop", ["ams".into()].into(), None, soon()).await.unwrap();
     world::put(nyc, ORDERS, "both", Some("2")).await.unwrap();
-    for key in ["kept", "both", "stray"] {
+    for key in ["kept", "both", "unsent"] {
         world::put(ams, ORDERS, key, Some("3")).await.unwrap();
     }
     world.cut(0, 1, false);
@@ -85,7 +85,7 @@ async fn a_writer_that_was_taken_over_replaces_its_divergent_writes_and_gets_its
     world::put(nyc, ORDERS, "last", Some("5")).await.unwrap();
     nyc.hand_over("shop", "ams", None, soon()).await.unwrap();
     assert_eq!(rows(ams, ORDERS).await.len(), 3);
-    world::put(ams, ORDERS, "stray", Some("6")).await.unwrap();
+    world::put(ams, ORDERS, "unsent", Some("6")).await.unwrap();
     assert!(world::put(nyc, ORDERS, "late", Some("7")).await.is_err());
     world.become_equal().await;
     world.close().await;

@@ -130,7 +130,7 @@ impl http_body::Body for DownloadBody {
                 }
                 (_, Ok(None)) => return Poll::Ready(None),
                 (_, Err(error)) => {
-                    tracing::warn!(%error, "a download broke off");
+                    tracing::warn!(%error, "a download was interrupted");
                     return Poll::Ready(Some(Err(BrokenOff(error.to_string()))));
                 }
             }

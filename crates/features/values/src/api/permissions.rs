@@ -33,7 +33,7 @@ pub(crate) async fn check_upload(view: &View<'_>, table: TableId, key: &Bytes) -
     if view.schema().memory(table).is_some() {
         return Err(Problem::new(
             Kind::TooLarge,
-            "A table in memory has neither large values nor uploads. Nothing changed.",
+            "In-memory tables do not support large values or uploads. Nothing changed.",
         ));
     }
     view.check_written_here(
@@ -112,7 +112,9 @@ impl From<UploadError> for Box<Problem> {
             // doubt.
             UploadError::Rows(RequestError::Unknown { why, .. }) => Problem::new(
                 Kind::TimedOut,
-                format!("A part may not have been stored: {why}. The row is unchanged. Try again."),
+                format!(
+                    "Part of the value may not have been stored: {why}. The row is unchanged. Try again."
+                ),
             ),
             UploadError::Rows(error) => error.into(),
         }

@@ -34,14 +34,14 @@ pub(crate) async fn query(
         to.map(|raw| index_key("to", raw)).transpose()?,
     );
     if !also.is_empty() && (from.is_some() || to.is_some()) {
-        return Err(Problem::bad_request("A query has either is, or from and to."));
+        return Err(Problem::bad_request("The parameter `is` cannot be combined with `from` or `to`."));
     }
     if let Some((from, to)) = from.as_ref().map(IndexKey::type_name).zip(to.as_ref().map(IndexKey::type_name))
         && from != to
     {
         return Err(Problem::bad_request(format!(
-            "The bound from is a {from}, and to is a {to}. They must have one type. Put quotes around a string \
-             that looks like JSON, as in from=\"2025\"."
+            "The bound `from` is a {from}, but `to` is a {to}. They must have the same type. Put quotes \
+             around a string that looks like JSON, as in from=\"2025\"."
         )));
     }
     let mut range = if also.is_empty() {
@@ -91,7 +91,8 @@ async fn index_named(view: &View<'_>, table: TableId, name: &str) -> Answer<Inde
         let names: Vec<_> = schema.indexes(table).map(|(name, _)| name).collect();
         let known = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let detail = format!(
-            "The table has no index {:?}; it has {known}. `skein table set TABLE --index NAME` adds one.",
+            "The table has no index {:?}; it has {known}. Add an index with `skein table set TABLE --index \
+             NAME`.",
             clip(name)
         );
         Problem::new(Kind::IndexNotFound, detail)
@@ -107,12 +108,14 @@ fn index_key(name: &str, raw: &str) -> Answer<IndexKey> {
         .map_or(text.len(), |string| string.len());
     if name != "is" && ORDERED_BYTES_MAX < size {
         return Err(Problem::bad_request(format!(
-            "An index orders by the first {ORDERED_BYTES_MAX} bytes, so {name} may have no more."
+            "An index orders values by their first {ORDERED_BYTES_MAX} bytes, so `{name}` cannot be longer \
+             than that."
         )));
     }
     json.map_or_else(|| Some(IndexKey::of_text(&*text)), IndexKey::of).ok_or_else(|| {
         Problem::bad_request(format!(
-            "Bad value for {name}: {}. An index has strings, numbers and booleans. Put quotes around a string that looks like JSON.",
+            "Bad value for {name}: {}. Only strings, numbers and booleans are indexed. Put quotes around a \
+             string that looks like JSON.",
             clip(&text)
         ))
     })

@@ -44,7 +44,7 @@ fn parse(header: &str, size: u64) -> Option<Range<u64>> {
 pub(super) fn beyond(size: u64) -> Box<Problem> {
     let problem = Problem::new(
         Kind::BadRange,
-        format!("The range lies beyond the value, which has {size} bytes. Nothing changed."),
+        format!("The range is beyond the end of the value, which has {size} bytes. Nothing changed."),
     );
     match HeaderValue::try_from(format!("bytes */{size}")) {
         Ok(value) => problem.header(CONTENT_RANGE, value),
@@ -78,7 +78,7 @@ pub(super) fn written(header: &HeaderValue) -> Answer<WrittenRange> {
     });
     range.filter(|range| !range.bytes.is_empty()).ok_or_else(|| {
         Problem::bad_request(format!(
-            "Bad Content-Range: {}. It has the form bytes 100-199/*. Nothing changed.",
+            "Bad Content-Range: {}. Use the form bytes 100-199/*. Nothing changed.",
             clip(&text)
         ))
     })

@@ -94,7 +94,8 @@ impl Session {
     fn wrong_length(&self, length: u64) -> Box<Problem> {
         let announced = self.length.unwrap_or_default();
         Problem::bad_request(format!(
-            "The upload was announced with {announced} bytes, and now has {length}. The row is unchanged."
+            "The upload's declared length was {announced} bytes, but its length is now {length}. The row \
+             is unchanged."
         ))
     }
 }
@@ -115,7 +116,7 @@ async fn measure(pieces: &mut Pieces<'_>) -> Answer<StoredBytes> {
 }
 
 fn is_complete() -> Box<Problem> {
-    Problem::new(Kind::TooLate, "The upload is complete, and the row has got its value.")
+    Problem::new(Kind::TooLate, "The upload is already complete, and its value has been written to the row.")
 }
 
 fn is_last(headers: &RequestHeaders<'_>) -> Answer<bool> {
@@ -123,14 +124,15 @@ fn is_last(headers: &RequestHeaders<'_>) -> Answer<bool> {
         Some(b"?1") => Ok(true),
         Some(b"?0") => Ok(false),
         _ => Err(Problem::bad_request(
-            "Upload-Complete is ?1 if the body ends the upload, and ?0 if more follows. Nothing changed.",
+            "Upload-Complete must be ?1 if the body ends the upload, or ?0 if more data follows. Nothing \
+             changed.",
         )),
     }
 }
 
 fn number(name: &str, header: Option<&HeaderValue>) -> Answer<Option<u64>> {
     let parse = |header: &HeaderValue| header.to_str().ok()?.parse().ok();
-    let bad = || Problem::bad_request(format!("{name} is a number of bytes. Nothing changed."));
+    let bad = || Problem::bad_request(format!("{name} must be a number of bytes. Nothing changed."));
     header.map(|header| parse(header).ok_or_else(bad)).transpose()
 }
 
@@ -294,12 +296,15 @@ pub(crate) async fn answer(
 ) -> Answer {
     row.check()?;
     if matches!(verb, Verb::Put | Verb::Post) {
-        return Err(Problem::bad_request("An upload is continued with PATCH. Nothing changed."));
+        return Err(Problem::bad_request("Use PATCH to continue an upload. Nothing changed."));
     }
-    let id = id.parse().map_err(|why| Problem::bad_request(format!("Bad upload: {} ({why}).", clip(id))))?;
+    let id =
+        id.parse().map_err(|why| Problem::bad_request(format!("Bad upload ID: {} ({why}).", clip(id))))?;
     let resumed = Resumed::new(view, row, &id).await?;
     let (mut session, upload) = resumed.find().await?.ok_or_else(|| {
-        let detail = "This row has no such upload. One that gets no part for a day expires. Send the value from its beginning.";
+        let detail =
+            "This row has no such upload. An upload expires if it receives no data for a day. Send the \
+             value again from the beginning.";
         Problem::new(Kind::UploadNotFound, detail)
     })?;
     let copies = session.copies.as_deref().and_then(|copies| HeaderValue::from_bytes(copies).ok());
@@ -315,7 +320,7 @@ pub(crate) async fn answer(
             let offset = number("Upload-Offset", headers.upload_offset)?;
             if offset != Some(session.stored.size) {
                 let detail = format!(
-                    "The upload has {0} bytes. Continue with Upload-Offset: {0}.",
+                    "The upload has received {0} bytes. Continue with Upload-Offset: {0}.",
                     session.stored.size
                 );
                 return Err(Problem::new(Kind::UploadOffset, detail)

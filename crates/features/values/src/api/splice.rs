@@ -61,7 +61,7 @@ pub(crate) async fn splice(
     if let Some(range) = range.as_ref().filter(|range| range.end - range.start != size) {
         let named = range.end - range.start;
         return Err(Problem::bad_request(format!(
-            "Content-Range names {named} bytes, and the body has {size}. Nothing changed."
+            "Content-Range specifies {named} bytes, but the body has {size}. Nothing changed."
         )));
     }
     let options = if options.id.is_some() {

@@ -290,7 +290,7 @@ impl Values {
             .collect();
         let rows = ops.len();
         if rows != 0 && self.write_ops(ops, step_deadline()).await.map(TxOutcome::committed)?.is_none() {
-            return Err(RequestError::Unreachable { detail: "not all cohorts took part in time".into() });
+            return Err(RequestError::Unreachable { detail: "not all cohorts responded in time".into() });
         }
         self.throttle(bytes, rows).await;
         Ok(())

@@ -64,13 +64,14 @@ impl IndexState {
         match self {
             IndexState::Building(IndexBuild { blocker: Blocker::TooManyElements(key), .. }) => {
                 format!(
-                    "waits until a row with too many elements is changed{}",
+                    "is blocked until a row with too many elements is changed{}",
                     which(shown(std::slice::from_ref(key)))
                 )
             }
             IndexState::Building(IndexBuild { blocker: Blocker::WrongMediaType(key), .. }) => {
                 format!(
-                    "waits until a row that has JSON under another media type is rewritten as application/json{}",
+                    "is blocked until a row that stores JSON with another media type is rewritten as \
+                     application/json{}",
                     which(shown(std::slice::from_ref(key)))
                 )
             }
@@ -82,7 +83,7 @@ impl IndexState {
             }
             IndexState::Checking(duplicates) => {
                 let list: Vec<_> = duplicates.iter().map(|keys| shown(keys)).collect();
-                format!("waits until rows with duplicate values are changed{}", which(list.join(", ")))
+                format!("is blocked until rows with duplicate values are changed{}", which(list.join(", ")))
             }
             IndexState::Ready => "is ready".to_owned(),
         }

@@ -36,7 +36,8 @@ impl LargeRow {
     pub fn new(table: TableId, key: Bytes) -> Result<LargeRow, RequestError> {
         let chunks = table.chunks().ok_or_else(|| RequestError::TooLarge {
             detail: format!(
-                "only tables with an ID below 0x{TABLE_IDS_END:X} have large values, and this one has {table}"
+                "only tables with an ID below 0x{TABLE_IDS_END:X} can store large values, but this table's \
+                 ID is {table}"
             ),
         })?;
         Ok(LargeRow { hash: row_hash(table, &key), table, key, chunks })

@@ -27,7 +27,7 @@ const LISTS: [&str; 4] = ["write", "emit", "replies", "log"];
 const LOG: usize = 3;
 
 /// The error for a report that does not fit into a frame.
-pub const TOO_LARGE: &str = "the writes, events and replies of the call take more than 46 MiB";
+pub const TOO_LARGE: &str = "the call's writes, events and replies exceed 46 MiB";
 
 /// The worker settings, sent in the first frame.
 #[derive(Deserialize)]
@@ -44,12 +44,12 @@ pub struct Settings {
 impl Settings {
     /// The error for an app that exceeded its CPU time limit.
     pub fn too_slow(&self) -> String {
-        format!("the app used more than its {} ms of processor time", self.cpu_millis)
+        format!("the app exceeded its limit of {} ms of CPU time", self.cpu_millis)
     }
 
     /// The error for an app that exceeded its memory limit.
     pub fn too_big(&self) -> String {
-        format!("out of memory: the app may use {} MiB", self.memory_bytes >> 20)
+        format!("out of memory: the app is limited to {} MiB", self.memory_bytes >> 20)
     }
 }
 
@@ -178,9 +178,9 @@ impl Host {
             return Err(TOO_LARGE);
         }
         outbox.send(members);
-        let answer = receive();
-        outbox.stopped = is_stop(&answer);
-        Ok((!outbox.stopped).then_some(answer))
+        let response = receive();
+        outbox.stopped = is_stop(&response);
+        Ok((!outbox.stopped).then_some(response))
     }
 
     /// Sends the manifest. The manifest cannot carry log lines from top-level code.
@@ -251,15 +251,15 @@ impl Host {
     }
 }
 
-fn is_stop(answer: &[u8]) -> bool {
+fn is_stop(response: &[u8]) -> bool {
     #[derive(Deserialize)]
     struct Stop {
         stop: bool,
     }
     // Check the length first, to avoid parsing rows twice.
-    answer.len() < 64
-        && answer.windows(6).any(|it| it == b"\"stop\"")
-        && serde_json::from_slice(answer).is_ok_and(|it: Stop| it.stop)
+    response.len() < 64
+        && response.windows(6).any(|it| it == b"\"stop\"")
+        && serde_json::from_slice(response).is_ok_and(|it: Stop| it.stop)
 }
 
 fn shortened(text: &str) -> &str {
@@ -277,7 +277,7 @@ pub fn receive() -> Vec<u8> {
     frames::read().unwrap_or_else(|error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => exit(0),
         _ => {
-            eprintln!("The worker ends, because it cannot read from its host: {error}");
+            eprintln!("The worker is exiting, because it cannot read from the server: {error}");
             exit(1)
         }
     })

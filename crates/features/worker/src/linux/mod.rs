@@ -18,7 +18,7 @@ pub use sandbox::enter_sandbox;
 pub fn work() -> String {
     let host = Arc::new(Host::default());
     if let Err(error) = shut_in(&host) {
-        return format!("the worker cannot enter its sandbox, and runs no code without one: {error}");
+        return format!("the worker cannot enter its sandbox, and will not run code without it: {error}");
     }
     let (settings, code) = (receive(), receive());
     let settings = match serde_json::from_slice(&settings) {

@@ -1,5 +1,5 @@
-// What the handlers of an app see: `db`, `flow`, `refuse` and `console`. `script.rs` calls the
-// exported functions. The app cannot import this module.
+// The API for app handlers: `db`, `flow`, `refuse` and `console`. `script.rs` calls the exported
+// functions. The app cannot import this module.
 //
 // Reports are built as text, because that is faster than objects. "Members" are the text of a JSON
 // object without its braces.
@@ -9,13 +9,13 @@ const WRITE = 0, EMIT = 1, REPLIES = 2
 
 let native // the functions of `script.rs`
 const handlers = new Map()
-let openDb // the only `db` that works
-let run // the workflow that runs
-let ahead = {} // answers that came with the call and are still valid
+let openDb // the only valid `db`
+let run // the running workflow
+let ahead = {} // responses that came with the call and are still valid
 
 // ---- Values and keys
 
-/** The members for a value. */
+/** Encodes a value as JSON fields. */
 function pack(value, contentType) {
   let base64
   if (value instanceof Uint8Array) {
@@ -42,7 +42,7 @@ function checkOptions(options, ...known) {
   if (options == null) return
   const unknown = typeof options === "object" ? Object.keys(options).find(it => !known.includes(it)) : options
   if (unknown !== undefined) {
-    throw new TypeError(`there is no option ${show(unknown)}; the options are {${known.join(", ")}}`)
+    throw new TypeError(`unknown option ${show(unknown)}; the options are {${known.join(", ")}}`)
   }
 }
 
@@ -78,7 +78,7 @@ function row(table, key) {
   return `"table":${quoted("a table", table)},${packKey(key)}`
 }
 
-/** The members of an event or a call. */
+/** The fields of an event or a call. */
 function addressed(name, data, options) {
   const key = options?.key == null ? "" : `,${packKey(options.key)}`
   return `"name":${quoted("a name", name)}${key},${pack(data ?? null, options?.contentType)}`
@@ -97,40 +97,40 @@ function log(...values) {
   native.log(values.map(show).join(" "))
 }
 
-// ---- Questions
+// ---- Host requests
 
-/** Asks the host. After `stop`, the worker ignores whatever the script still does. */
+/** Sends a request to the host. After `stop`, the worker ignores anything the script does. */
 function ask(members) {
-  const answer = native.ask(members)
-  if (answer === undefined) {
+  const response = native.ask(members)
+  if (response === undefined) {
     if (run) run.stopped = true
-    throw new Error("this attempt is over and will be repeated")
+    throw new Error("this attempt was aborted and will be retried")
   }
-  if (answer.error === undefined) return answer
-  const error = new Error(answer.error)
-  if (answer.status !== undefined) error.status = answer.status
+  if (response.error === undefined) return response
+  const error = new Error(response.error)
+  if (response.status !== undefined) error.status = response.status
   throw error
 }
 
-/** Uses up an answer that came with the call. */
+/** Consumes a response that came with the call. */
 function take(name) {
-  const answer = ahead[name]
+  const response = ahead[name]
   ahead[name] = undefined
-  return answer
+  return response
 }
 
-/** Asks a question after which a workflow has its whole processor time again. */
+/** Sends a request to the host, then resets the workflow's CPU time budget. */
 function askBetweenSteps(members) {
-  const answer = ask(members)
+  const response = ask(members)
   native.startClock()
-  return answer
+  return response
 }
 
 // ---- Transactions
 
 function check(db) {
   if (db === undefined || db !== openDb) {
-    throw new Error("a db works only as db.method(), and only until its transaction returns")
+    throw new Error("db methods must be called as db.method(), before the transaction returns")
   }
 }
 
@@ -247,7 +247,7 @@ function transact(call, step, f) {
   }
 }
 
-/** The members of the last report. */
+/** Encodes a handler's result as the fields of the final report. */
 function conclude(result) {
   if (result === undefined) return ""
   if (!(result instanceof Uint8Array)) return `"reply":${json(result)}`
@@ -260,7 +260,7 @@ function conclude(result) {
 // Operations wait in a queue. `advance` starts the next one only when no other code can run. So
 // their order does not depend on whether a step is carried out or skipped.
 
-/** An object that gets `ended` and `value`, and perhaps `failed`, when `f` has its result. */
+/** Runs `f`, and returns an object whose `ended`, `value` and `failed` are set on completion. */
 function watch(f) {
   const state = {}
   const wait = async () => {
@@ -278,7 +278,7 @@ function watch(f) {
 
 function checkFlow(flow) {
   if (flow === undefined || flow !== run?.flow) {
-    throw new Error("a flow works only as flow.method(), and only until its workflow ends")
+    throw new Error("flow methods must be called as flow.method(), before the workflow ends")
   }
 }
 
@@ -289,9 +289,9 @@ function enqueue(flow, start) {
   return new Promise((resolve, reject) => run.queue.push(() => start(resolve, reject)))
 }
 
-/** Queues a question. The workflow may catch its error. */
+/** Queues a host request. The workflow may catch its error. */
 function enqueueQuestion(flow, question) {
-  // An error that arises later has no place in the script.
+  // Capture the stack now, because a later error would have no location in the script.
   const origin = new Error()
   return enqueue(flow, (resolve, reject) => {
     try {
@@ -305,11 +305,11 @@ function enqueueQuestion(flow, question) {
 
 function enqueueStep(flow, name, f, mayFetch) {
   const question = `"step":${quoted("the name of a step", name)}`
-  if (typeof f !== "function") throw new TypeError("a step needs a function")
+  if (typeof f !== "function") throw new TypeError("a step requires a function")
   return enqueue(flow, resolve => {
     run.steps++
-    const answer = askBetweenSteps(question)
-    if (answer.done) return resolve(unpack(answer))
+    const response = askBetweenSteps(question)
+    if (response.done) return resolve(unpack(response))
     run.step = { resolve, mayFetch }
     run.step.state = watch(f)
   })
@@ -317,7 +317,7 @@ function enqueueStep(flow, name, f, mayFetch) {
 
 const fingerprints = new Map()
 
-/** A hash of a function's source without white space. It stands in for a transaction's name. */
+/** A hash of a function's source without whitespace. It stands in for a transaction's name. */
 function fingerprint(f) {
   const source = String(f)
   if (!fingerprints.has(source)) {
@@ -340,7 +340,7 @@ class Flow {
 
   transaction(name, f) {
     if (f === undefined) [name, f] = [`transaction ${fingerprint(name)}`, name]
-    if (typeof f !== "function") throw new TypeError("a transaction needs a function")
+    if (typeof f !== "function") throw new TypeError("a transaction requires a function")
     return enqueueStep(this, name, () => transact(run.call, run.steps, f), false)
   }
 
@@ -348,7 +348,7 @@ class Flow {
     checkFlow(this)
     checkOptions(options, "method", "headers", "body")
     const { method, headers, body } = options ?? {}
-    if (!run.step?.mayFetch) throw new Error("flow.fetch works only within flow.step")
+    if (!run.step?.mayFetch) throw new Error("flow.fetch can be used only within flow.step")
     let members = `"url":${stringify(String(url))}` + optional("headers", headers)
     members += optional("method", method ?? (body === undefined ? "GET" : "POST"))
     if (body !== undefined) {
@@ -356,8 +356,8 @@ class Flow {
       const plain = typeof body === "string" ? "text/plain; charset=utf-8" : undefined
       members += `,${pack(body, named?.[1] ?? plain)}`
     }
-    const answer = ask(`"fetch":{${members}}`)
-    return { status: answer.status, headers: answer.headers, body: answer.text ?? unpack(answer) }
+    const response = ask(`"fetch":{${members}}`)
+    return { status: response.status, headers: response.headers, body: response.text ?? unpack(response) }
   }
 
   call(name, data, options) {
@@ -370,7 +370,7 @@ class Flow {
   }
 
   sleep(time) {
-    if (typeof time !== "string") throw new TypeError('flow.sleep needs a time such as "10m"')
+    if (typeof time !== "string") throw new TypeError('flow.sleep needs a duration such as "10m"')
     return enqueueQuestion(this, () => void askBetweenSteps(`"sleep":${stringify(time)}`))
   }
 
@@ -394,14 +394,14 @@ class Flow {
 export function connect(functions) {
   native = functions
   globalThis.console = { log, debug: log, info: log, warn: log, error: log }
-  // It throws by itself, so that a call never goes on because `throw` was forgotten.
+  // Throws instead of returning an error, so that a forgotten `throw` cannot let a call continue.
   globalThis.refuse = (status, detail = "") => {
     if (!Number.isInteger(status) || status < 400 || status > 499) {
-      throw new RangeError(`refuse needs a status from 400 to 499, not ${show(status)}`)
+      throw new RangeError(`refuse() requires a status from 400 to 499, not ${show(status)}`)
     }
     throw Object.assign(new Error(show(detail).toWellFormed()), { name: "Refusal", status })
   }
-  // Otherwise bytes within JSON would become an object with a member for each byte.
+  // Otherwise bytes within JSON would become an object with a field for each byte.
   Object.defineProperty(Uint8Array.prototype, "toJSON", {
     value() {
       return this.toBase64()
@@ -423,7 +423,7 @@ export function describe(module) {
     throw new TypeError('`on` must be an object such as { ship: "table orders" }')
   }
   for (const [name, sources] of Object.entries(module.on ?? {})) {
-    if (!handlers.has(name)) throw new TypeError(`\`on\` names ${name}, which is no exported function`)
+    if (!handlers.has(name)) throw new TypeError(`\`on\` lists ${name}, which is not an exported function`)
     on[name] = [sources].flat()
     if (on[name].some(it => typeof it !== "string")) {
       throw new TypeError(`on.${name} must be a string or a list of strings`)
@@ -432,7 +432,7 @@ export function describe(module) {
   return stringify({ table: module.table, on, workflows, allow: module.allow, limits: module.limits })
 }
 
-/** Starts a call. Returns the members of the last report, or undefined for a workflow. */
+/** Starts a call. Returns the fields of the last report, or undefined for a workflow. */
 export function begin(call) {
   const handler = handlers.get(call.handler)
   if (!handler) throw new Error(`the app has no handler ${call.handler}`)
@@ -443,7 +443,7 @@ export function begin(call) {
   run.state = watch(() => f(data, run.flow))
 }
 
-/** Takes a workflow one operation further when no other code can run. Returns as `begin` does. */
+/** Runs a workflow's next operation when no other code can run. The result is as for `begin`. */
 export function advance() {
   const { step, state } = run
   if (run.stopped) return ""

@@ -19,7 +19,7 @@ const STACK_BYTES: usize = 512 << 10;
 pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Infallible, String> {
     let file = format!("{}.js", settings.name);
     if str::from_utf8(&code).is_err() || code.contains(&0) {
-        return Err(format!("{file}: the code is neither WebAssembly nor text in UTF-8"));
+        return Err(format!("{file}: the code is neither WebAssembly nor UTF-8 text"));
     }
     let broken = |error: Error| format!("QuickJS cannot start: {error}");
     let runtime = Runtime::new().map_err(broken)?;
@@ -204,7 +204,7 @@ impl<'js> Script<'_, 'js> {
             Coerced::<rquickjs::String>::from_js(&self.ctx, thrown).map(|text| Some(text.0))
         };
         let text = self.quietly(text).flatten().and_then(|text| self.quietly(text.to_string_lossy()));
-        Failure::Thrown(format!("{place}: {}", text.as_deref().unwrap_or("an exception without a text")))
+        Failure::Thrown(format!("{place}: {}", text.as_deref().unwrap_or("an exception without a message")))
     }
 
     fn property<T: FromJs<'js>>(&self, value: &Value<'js>, name: &str) -> Option<T> {

@@ -84,7 +84,7 @@ pub fn serve(host: &Arc<Host>, settings: &Settings, code: Vec<u8>) -> Result<Inf
                 host.finish(&report.members);
                 kept = Some(guest);
             }
-            (Ok(()), None) => host.fail(&explain(Error::new("skein_call returned without `finish`"))),
+            (Ok(()), None) => host.fail(&explain(Error::new("skein_call returned without calling `finish`"))),
             // A panic handler's report is more informative than the trap that follows it.
             (Err(_), Some(report)) if report.is_error => host.finish(&report.members),
             (Err(error), _) if error.as_trap_code() == Some(TrapCode::GrowthOperationLimited) => {
@@ -125,7 +125,8 @@ impl Guest {
             describe.map_err(|_| Error::new("the module must export the function skein_manifest()"))?;
         describe.call(&mut self.store, ())?;
         let manifest = self.store.data_mut().last.take();
-        let manifest = manifest.ok_or_else(|| Error::new("skein_manifest returned without `finish`"))?;
+        let manifest =
+            manifest.ok_or_else(|| Error::new("skein_manifest returned without calling `finish`"))?;
         Ok(format!("{{{}}}", manifest.members))
     }
 }
@@ -150,20 +151,22 @@ fn ask(mut caller: Caller<'_, Exchange>, address: u32, length: u32) -> Result<u3
     let exchange = caller.data_mut();
     // The host would treat any other report as final, and respond with the next call.
     if !report.is_question || !exchange.in_call || exchange.last.is_some() {
-        return Err(Error::new("`ask` needs a question, within a call and before `finish`"));
+        return Err(Error::new(
+            "`ask` requires a request, and can be used only during a call, before `finish`",
+        ));
     }
-    let answer = exchange.host.ask(&report.members).map_err(Error::new)?;
-    if report.is_between_steps && answer.is_some() {
+    let response = exchange.host.ask(&report.members).map_err(Error::new)?;
+    if report.is_between_steps && response.is_some() {
         exchange.host.start_clock();
     }
-    exchange.incoming = answer.unwrap_or_else(|| br#"{"stop":true}"#.to_vec());
+    exchange.incoming = response.unwrap_or_else(|| br#"{"stop":true}"#.to_vec());
     Ok(exchange.incoming.len() as u32)
 }
 
 fn finish(mut caller: Caller<'_, Exchange>, address: u32, length: u32) -> Result<(), Error> {
     let report = report(&caller, address, length)?;
     if report.is_question {
-        return Err(Error::new("`finish` needs a report without a question"));
+        return Err(Error::new("the report passed to `finish` must not contain a request"));
     }
     caller.data_mut().last = Some(report);
     Ok(())
@@ -181,7 +184,7 @@ fn report(caller: &Caller<'_, Exchange>, address: u32, length: u32) -> Result<Re
     let bytes = memory(caller)?.data(caller).get(address as usize..);
     let bytes = bytes.and_then(|it| it.get(..length as usize)).ok_or(TrapCode::MemoryOutOfBounds)?;
     let malformed =
-        |error: &dyn std::fmt::Display| Error::new(format!("a report is no JSON object: {error}"));
+        |error: &dyn std::fmt::Display| Error::new(format!("the report is not a JSON object: {error}"));
     let text = str::from_utf8(bytes).map_err(|error| malformed(&error))?.trim_ascii();
     let object: BTreeMap<String, &RawValue> =
         serde_json::from_str(text).map_err(|error| malformed(&error))?;

@@ -10,13 +10,13 @@ use crate::{Worker, assert_error, program};
 fn endless_scripts_are_stopped() {
     for (function, error) in [
         ("function f() { console.log('hi'); while (true) {} }", "shop.js:1:"),
-        ("function f() { for (;;) try { for (;;); } catch {} finally { continue } }", "processor time"),
-        ("function f() { /(a+)+$/.test('a'.repeat(60) + 'b') }", "processor time"),
-        ("function f() { for (const a = new Uint8Array(8e6); ; ) a.sort() }", "processor time"),
-        ("function f() { const g = () => { Promise.resolve().then(g) }; g() }", "processor time"),
-        ("function f() { new Promise(() => { for (;;); }); return 1 }", "processor time"),
-        ("function f() { throw { get stack() { for (;;); } } }", "processor time"),
-        ("async function f() { for (;;) await 0 }", "processor time"),
+        ("function f() { for (;;) try { for (;;); } catch {} finally { continue } }", "CPU time"),
+        ("function f() { /(a+)+$/.test('a'.repeat(60) + 'b') }", "CPU time"),
+        ("function f() { for (const a = new Uint8Array(8e6); ; ) a.sort() }", "CPU time"),
+        ("function f() { const g = () => { Promise.resolve().then(g) }; g() }", "CPU time"),
+        ("function f() { new Promise(() => { for (;;); }); return 1 }", "CPU time"),
+        ("function f() { throw { get stack() { for (;;); } } }", "CPU time"),
+        ("async function f() { for (;;) await 0 }", "CPU time"),
     ] {
         let mut worker = Worker::start(format!("export {function}"));
         let report = worker.call("f", json!(0));
@@ -25,7 +25,7 @@ fn endless_scripts_are_stopped() {
         assert_eq!(report["log"][0] == "hi", function.contains("hi'"));
         assert_eq!(worker.0.wait().unwrap().code(), Some(1));
     }
-    assert_error(&Worker::load("for (;;);").1, "processor time");
+    assert_error(&Worker::load("for (;;);").1, "CPU time");
 }
 
 #[test]

@@ -63,13 +63,13 @@ impl Worker {
     }
 
     /// Sends a message, and returns the next report.
-    fn answer(&mut self, message: Value) -> Value {
+    fn round_trip(&mut self, message: Value) -> Value {
         self.send(message.to_string().as_bytes());
         self.receive()
     }
 
     fn call(&mut self, handler: &str, data: Value) -> Value {
-        self.answer(json!({"handler": handler, "key": "k", "time": 7, "seed": SEED, "value": data}))
+        self.round_trip(json!({"handler": handler, "key": "k", "time": 7, "seed": SEED, "value": data}))
     }
 }
 

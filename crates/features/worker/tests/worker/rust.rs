@@ -43,9 +43,9 @@ fn handlers_in_rust_run_in_a_worker() {
     let want = json!({"sku": "apples", "n": 2});
     assert_eq!(worker.call("order", want.clone()), json!({"get": {"table": "stock", "key": "apples"}}));
     let put = json!({"op": "put", "table": "stock", "key": "apples", "value": 3});
-    assert_eq!(worker.answer(json!({"value": 5})), json!({"write": [put], "id": "orders"}));
+    assert_eq!(worker.round_trip(json!({"value": 5})), json!({"write": [put], "id": "orders"}));
     let create = json!({"op": "create", "table": "orders", "key": "x", "value": want});
-    assert_eq!(worker.answer(json!({"key": "x"})), json!({"write": [create], "reply": {"left": 3}}));
+    assert_eq!(worker.round_trip(json!({"key": "x"})), json!({"write": [create], "reply": {"left": 3}}));
 
     for (answer, report) in [
         (json!({}), json!({"refuse": 409, "detail": "too few left"})),
@@ -53,23 +53,23 @@ fn handlers_in_rust_run_in_a_worker() {
         (json!({"error": "no table"}), json!({"error": "no table"})),
     ] {
         worker.call("order", want.clone());
-        assert_eq!(worker.answer(answer), report);
+        assert_eq!(worker.round_trip(answer), report);
     }
     assert_eq!(worker.call("order", json!("apples"))["refuse"], 400);
 
     let mut call =
         json!({"handler": "picture", "time": 7, "seed": SEED, "base64": "AAE=", "contentType": "a/b"});
-    assert_error(&worker.answer(call.clone()), "shop.rs:");
+    assert_error(&worker.round_trip(call.clone()), "shop.rs:");
     call["keyBase64"] = json!("/w==");
     let put = json!({
         "op": "put", "table": "pictures", "keyBase64": "/w==",
         "base64": "AAE=", "contentType": "a/b", "expiresIn": "1d",
     });
     let event = json!({"name": "pictured", "keyBase64": "/w==", "value": null});
-    assert_eq!(worker.answer(call), json!({"write": [put], "emit": [event]}));
+    assert_eq!(worker.round_trip(call), json!({"write": [put], "emit": [event]}));
 
     assert_eq!(worker.call("count", json!({})), json!({"scan": {"table": "stock", "phantoms": "allowed"}}));
-    let report = worker.answer(json!({"rows": [{"key": "a", "value": 1}, {"key": "b", "value": 2}]}));
+    let report = worker.round_trip(json!({"rows": [{"key": "a", "value": 1}, {"key": "b", "value": 2}]}));
     let put = json!({"op": "put", "table": "counts", "key": "7", "value": 3});
     assert_eq!(report, json!({"write": [put], "log": ["2 articles"]}));
 }

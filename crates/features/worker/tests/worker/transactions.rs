@@ -35,11 +35,11 @@ fn broken_code_is_refused_with_its_place() {
     for (code, error) in [
         ("\n\nlet a = = 1", "shop.js:3:9: SyntaxError"),
         ("\nnull.a", "shop.js:2:"),
-        ("export const on = { gone: 'every 1h' }", "gone, which is no exported function"),
+        ("export const on = { gone: 'every 1h' }", "gone, which is not an exported function"),
         ("export const on = { f: 5 }; export function f() {}", "a string or a list"),
         ("import fs from 'fs'", "fs"),
         ("await new Promise(() => {})", "never settles"),
-        ("\0", "neither WebAssembly nor text"),
+        ("\0", "neither WebAssembly nor UTF-8 text"),
     ] {
         assert_error(&Worker::load(code).1, error);
     }
@@ -52,9 +52,9 @@ fn writes_travel_with_the_next_report() {
     assert_eq!(worker.call("order", want.clone()), json!({"get": {"table": "stock", "key": "apples"}}));
     let put = json!({"op": "put", "table": "stock", "key": "apples", "value": 3});
     let expected = json!({"write": [put], "log": [r#"left {"left":5}"#], "id": "orders"});
-    assert_eq!(worker.answer(json!({"value": 5})), expected);
+    assert_eq!(worker.round_trip(json!({"value": 5})), expected);
     let create = json!({"op": "create", "table": "orders", "key": "x", "value": want});
-    assert_eq!(worker.answer(json!({"key": "x"})), json!({"write": [create], "reply": {"left": 3}}));
+    assert_eq!(worker.round_trip(json!({"key": "x"})), json!({"write": [create], "reply": {"left": 3}}));
 }
 
 #[test]
@@ -62,14 +62,14 @@ fn refusals_and_errors_carry_log_lines_but_no_writes() {
     let mut worker = Worker::start(SHOP);
     worker.call("order", json!({"sku": "apples", "n": 2}));
     let expected = json!({"refuse": 409, "detail": "only 0 left", "log": [r#"left {"left":0}"#]});
-    assert_eq!(worker.answer(json!({})), expected);
+    assert_eq!(worker.round_trip(json!({})), expected);
 
     let report = worker.call("count", json!(1));
     assert_error(&report, "shop.js:13:");
     assert_eq!(report, json!({"error": report["error"], "log": ["before"]}));
 
     worker.call("order", json!({"sku": "apples"}));
-    let report = worker.answer(json!({"error": "no such table"}));
+    let report = worker.round_trip(json!({"error": "no such table"}));
     assert_error(&report, "shop.js:5:");
     assert_error(&report, "no such table");
     assert_error(&worker.call("order", json!({})), "a key must be");
@@ -101,11 +101,11 @@ fn options_bytes_and_text_reach_the_other_side() {
         "replies": [{"value": ["a/b", 7, "AAE="]}],
         "scan": {"table": "t", "from": "a", "limit": 2, "phantoms": "allowed"},
     });
-    assert_eq!(worker.answer(call), expected);
+    assert_eq!(worker.round_trip(call), expected);
     let rows =
         json!([{"key": "a", "base64": "w6k=", "contentType": "text/csv"}, {"key": "b", "base64": "AA=="}]);
     let expected = json!({"replies": [{"value": {"key": "a", "value": "é"}}, {"base64": "AA=="}]});
-    assert_eq!(worker.answer(json!({"rows": rows})), expected);
+    assert_eq!(worker.round_trip(json!({"rows": rows})), expected);
 }
 
 #[test]
@@ -116,8 +116,8 @@ fn an_unknown_option_is_an_error() {
            export const scan = (options, db) => db.scan("t", "a", "b", 1, options)"#,
     );
     for handler in ["put", "emit", "scan"] {
-        assert_error(&worker.call(handler, json!({"expiresin": "1m"})), "no option expiresin");
-        assert_error(&worker.call(handler, json!("1m")), "no option 1m");
+        assert_error(&worker.call(handler, json!({"expiresin": "1m"})), "unknown option expiresin");
+        assert_error(&worker.call(handler, json!("1m")), "unknown option 1m");
     }
     assert_eq!(worker.call("put", json!({"expiresIn": 60}))["write"][0]["expiresIn"], "60");
 }
@@ -128,7 +128,10 @@ fn random_numbers_follow_from_the_seed() {
         Worker::start("export const f = (_, db) => Array.from({length: 400}, () => db.random())");
     let first = worker.call("f", json!(0));
     assert_eq!(worker.call("f", json!(1)), first);
-    assert_ne!(worker.answer(json!({"handler": "f", "time": 7, "seed": SEED.replace("0f", "0e")})), first);
+    assert_ne!(
+        worker.round_trip(json!({"handler": "f", "time": 7, "seed": SEED.replace("0f", "0e")})),
+        first
+    );
     let numbers: Vec<f64> = serde_json::from_value(first["reply"].clone()).unwrap();
     assert!(numbers.iter().all(|it| (0.0..1.0).contains(it)));
     assert!((180.0..220.0).contains(&numbers.iter().sum::<f64>()));
@@ -144,7 +147,7 @@ fn after_stop_the_worker_asks_nothing_more() {
     );
     for _ in 0..2 {
         assert_eq!(worker.call("f", json!(0)), json!({"get": {"table": "t", "key": "a"}}));
-        assert_eq!(worker.answer(json!({"stop": true})), json!({}));
+        assert_eq!(worker.round_trip(json!({"stop": true})), json!({}));
     }
 }
 
@@ -157,7 +160,7 @@ fn nothing_of_one_call_acts_in_the_next() {
         export function promise() { return Promise.resolve(1) }"#,
     );
     assert_eq!(worker.call("keep", json!(0)), json!({}));
-    assert_error(&worker.call("use", json!(0)), "until its transaction returns");
+    assert_error(&worker.call("use", json!(0)), "before the transaction returns");
     assert_error(&worker.call("promise", json!(0)), "export an async function");
 }
 

@@ -30,10 +30,10 @@ fn a_module_exchanges_the_same_messages() {
     let (mut worker, manifest) = Worker::load(module(&format!("{ask} {ask} {echo}"), ""));
     assert_eq!(manifest, json!({"on": {"f": []}}));
     assert_eq!(worker.call("f", json!(0)), json!({"id": "t"}));
-    assert_eq!(worker.answer(json!({"stop": true})), json!({}));
+    assert_eq!(worker.round_trip(json!({"stop": true})), json!({}));
     assert_eq!(worker.call("f", json!(0)), json!({"id": "t"}));
-    assert_eq!(worker.answer(json!({})), json!({"id": "t"}));
-    assert_eq!(worker.answer(json!({"reply": 5})), json!({"reply": 5}));
+    assert_eq!(worker.round_trip(json!({})), json!({"id": "t"}));
+    assert_eq!(worker.round_trip(json!({"reply": 5})), json!({"reply": 5}));
 }
 
 #[test]
@@ -49,17 +49,17 @@ fn a_trap_leads_to_a_fresh_instance() {
 #[test]
 fn hostile_calls_fail() {
     for (body, error, exit) in [
-        ("(loop (br 0))", "processor time", true),
+        ("(loop (br 0))", "CPU time", true),
         ("(loop (drop (memory.grow (i32.const 300))) (br 0))", "out of memory", true),
         ("(drop (table.grow (ref.null func) (i32.const 1000000)))", "out of memory", true),
         ("(call $call (i32.const 0))", "stack", false),
         ("(call $read (i32.const -1))", "out of bounds", false),
         ("(call $finish (i32.const 65535) (i32.const 2))", "out of bounds", false),
-        ("(call $finish (i32.const 0) (i32.const 3))", "no JSON object", false),
-        ("(call $finish (i32.const 20) (i32.const 10))", "without a question", false),
-        ("(drop (call $ask (i32.const 40) (i32.const 2)))", "needs a question", false),
+        ("(call $finish (i32.const 0) (i32.const 3))", "not a JSON object", false),
+        ("(call $finish (i32.const 20) (i32.const 10))", "must not contain a request", false),
+        ("(drop (call $ask (i32.const 40) (i32.const 2)))", "requires a request", false),
         ("(call $done) unreachable", "unreachable", false),
-        ("", "without `finish`", false),
+        ("", "without calling `finish`", false),
     ] {
         let report = Worker::start(module(body, "(table 1 funcref)")).call("f", json!(0));
         assert_error(&report, error);
@@ -75,14 +75,14 @@ fn a_finish_that_is_false_does_not_renew_the_cpu_time() {
     let question = r#"(data (i32.const 60) "{\"id\":\"t\",\"finish\":false}")"#;
     let mut worker = Worker::start(module(&body, question));
     assert_eq!(worker.call("f", json!(0))["id"], "t");
-    let last = (0..10_000).map(|_| worker.answer(json!({}))).find(|report| report["id"] != "t");
-    assert_error(&last.unwrap(), "processor time");
+    let last = (0..10_000).map(|_| worker.round_trip(json!({}))).find(|report| report["id"] != "t");
+    assert_error(&last.unwrap(), "CPU time");
 }
 
 #[test]
 fn hostile_modules_are_refused() {
     for (code, error) in [
-        (module("", "(func $spin (loop (br 0))) (start $spin)"), "processor time"),
+        (module("", "(func $spin (loop (br 0))) (start $spin)"), "CPU time"),
         (wat::parse_str("(module (memory 10000))").unwrap(), "memory"),
         (wat::parse_str(r#"(module (import "wasi" "open" (func)))"#).unwrap(), "wasi"),
         (wat::parse_str("(module)").unwrap(), "skein_call"),

@@ -16,20 +16,20 @@ fn steps_run_once_and_are_skipped_later() {
     );
     assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
     assert_eq!(
-        worker.answer(json!({})),
+        worker.round_trip(json!({})),
         json!({"fetch": {"url": "https://a/", "method": "POST", "value": 1}})
     );
     let label = json!({"status": 200, "headers": {}, "body": "L"});
-    let report = worker.answer(json!({"status": 200, "headers": {}, "text": "L"}));
+    let report = worker.round_trip(json!({"status": 200, "headers": {}, "text": "L"}));
     assert_eq!(report, json!({"done": {"value": label}}));
-    assert_eq!(worker.answer(json!({})), json!({"step": "store"}));
-    assert_eq!(worker.answer(json!({"stop": true})), json!({}));
+    assert_eq!(worker.round_trip(json!({})), json!({"step": "store"}));
+    assert_eq!(worker.round_trip(json!({"stop": true})), json!({}));
 
     assert_eq!(worker.call("f", json!(1)), json!({"step": "label"}));
-    assert_eq!(worker.answer(json!({"done": true, "value": label})), json!({"step": "store"}));
+    assert_eq!(worker.round_trip(json!({"done": true, "value": label})), json!({"step": "store"}));
     let put = json!({"op": "put", "table": "labels", "key": "k", "value": "L"});
-    assert_eq!(worker.answer(json!({})), json!({"write": [put], "done": {}}));
-    assert_eq!(worker.answer(json!({})), json!({}));
+    assert_eq!(worker.round_trip(json!({})), json!({"write": [put], "done": {}}));
+    assert_eq!(worker.round_trip(json!({})), json!({}));
 }
 
 #[test]
@@ -46,14 +46,14 @@ fn operations_run_in_the_order_in_which_they_were_invoked() {
         return all.slice(2)"#,
     );
     assert_eq!(worker.call("f", json!(0)), json!({"step": "a"}));
-    assert_eq!(worker.answer(json!({})), json!({"done": {"value": "1970-01-01T00:00:00.000Z"}}));
-    assert_eq!(worker.answer(json!({})), json!({"sleep": "3d"}));
-    assert_eq!(worker.answer(json!({})), json!({"call": {"name": "x@one", "key": "k", "value": 1}}));
-    worker.answer(json!({"replies": [{"value": 1}]}));
-    worker.answer(json!({"replies": [{"value": 2}, {"value": 3}]}));
-    let report = worker.answer(json!({"error": "no", "status": 409}));
+    assert_eq!(worker.round_trip(json!({})), json!({"done": {"value": "1970-01-01T00:00:00.000Z"}}));
+    assert_eq!(worker.round_trip(json!({})), json!({"sleep": "3d"}));
+    assert_eq!(worker.round_trip(json!({})), json!({"call": {"name": "x@one", "key": "k", "value": 1}}));
+    worker.round_trip(json!({"replies": [{"value": 1}]}));
+    worker.round_trip(json!({"replies": [{"value": 2}, {"value": 3}]}));
+    let report = worker.round_trip(json!({"error": "no", "status": 409}));
     assert_eq!(report, json!({"replies": [{"value": "string"}], "finish": true}));
-    assert_eq!(worker.answer(json!({})), json!({"reply": [1, [2, 3], 409]}));
+    assert_eq!(worker.round_trip(json!({})), json!({"reply": [1, [2, 3], 409]}));
 }
 
 #[test]
@@ -63,11 +63,11 @@ fn a_workflow_cannot_catch_the_failure_of_a_step_or_a_stop() {
         catch { flow.log("caught") } finally { await flow.sleep("1s") }"#,
     );
     worker.call("f", json!(true));
-    assert_eq!(worker.answer(json!({})), json!({"refuse": 404, "detail": "no"}));
+    assert_eq!(worker.round_trip(json!({})), json!({"refuse": 404, "detail": "no"}));
     worker.call("f", json!(false));
-    assert_error(&worker.answer(json!({})), "shop.js:2:");
+    assert_error(&worker.round_trip(json!({})), "shop.js:2:");
     worker.call("f", json!(false));
-    assert_eq!(worker.answer(json!({"stop": true})), json!({}));
+    assert_eq!(worker.round_trip(json!({"stop": true})), json!({}));
 }
 
 #[test]
@@ -78,18 +78,18 @@ fn mistakes_in_workflows_are_explained() {
         ("await flow.fetch('https://a/')", 0, "only within flow.step"),
         ("await flow.step('a', async () => { await 0; await flow.sleep('1s') })", 1, "within a step"),
         ("await flow.transaction(async db => {})", 1, "cannot wait"),
-        ("let db; await flow.transaction(it => { db = it }); db.get('t', 'k')", 2, "until its transaction"),
+        ("let db; await flow.transaction(it => { db = it }); db.get('t', 'k')", 2, "before the transaction"),
     ] {
         let mut worker = workflow(body);
         let mut report = worker.call("f", json!(0));
         for _ in 0..questions {
-            report = worker.answer(json!({}));
+            report = worker.round_trip(json!({}));
         }
         assert_error(&report, error);
     }
     let mut worker = workflow("await flow.call('x@y')");
     worker.call("f", json!(0));
-    assert_error(&worker.answer(json!({"error": "no", "status": 409})), "shop.js:2:");
+    assert_error(&worker.round_trip(json!({"error": "no", "status": 409})), "shop.js:2:");
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn each_stretch_has_its_own_processor_time_and_waiting_takes_none() {
     std::thread::sleep(std::time::Duration::from_millis(600));
     for _ in 0..8 {
         assert_eq!(report, json!({"sleep": "1s"}));
-        report = worker.answer(json!({}));
+        report = worker.round_trip(json!({}));
     }
     assert_eq!(report, json!({}));
 }

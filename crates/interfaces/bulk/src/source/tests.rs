@@ -45,12 +45,12 @@ fn bad_lines_are_numbered_and_say_why_and_the_others_go_on() {
         bad,
         [
             (2, "expected ident at column 2"),
-            (3, "it has no member \"id\"; it has x"),
+            (3, "missing field \"id\"; the object has x"),
             (4, "\"id\" is neither a string nor a number"),
-            (5, "it is not a JSON object"),
-            (6, "it has more than one member \"id\""),
+            (5, "the line is not a JSON object"),
+            (6, "duplicate field \"id\""),
             (7, "trailing characters at column 10"),
-            (8, "it is not a JSON object"),
+            (8, "the line is not a JSON object"),
         ]
     );
     assert_eq!(all.iter().filter(|r| r.is_ok()).count(), 2);
@@ -62,7 +62,7 @@ fn invalid_utf8_and_a_value_cut_short_are_bad_lines() {
     text.extend(std::iter::repeat_n(b'[', 100_000));
     text.push(b'\n');
     let all = read(Format::Jsonl, false, &text);
-    assert_eq!(all[0], Err((1, "it is not valid UTF-8 after byte 7".into())));
+    assert_eq!(all[0], Err((1, "the line is not valid UTF-8 after byte 7".into())));
     assert!(matches!(&all[1], Err((2, why)) if why.starts_with("EOF")), "{:?}", all[1]);
 }
 
@@ -92,7 +92,7 @@ fn a_csv_row_becomes_an_object_of_strings() {
         read(Format::Csv, false, text.as_bytes()),
         [
             ok("1", r#"{"id":"1","name":"a, \"b\""}"#),
-            Err((3, "it has 3 columns, but the header has 2".into())),
+            Err((3, "the line has 3 columns, but the header has 2".into())),
             ok("3", r#"{"id":"3","name":"two\nlines"}"#),
             ok("4", r#"{"id":"4","name":"z"}"#),
         ]
@@ -120,7 +120,7 @@ fn a_csv_without_the_key_column_is_refused_with_the_columns_it_has() {
     )
     .err()
     .unwrap();
-    assert!(refused.to_string().contains("no column \"id\"; it has a, b"), "{refused}");
+    assert!(refused.to_string().contains("no column \"id\"; its columns are a, b"), "{refused}");
 }
 
 #[test]

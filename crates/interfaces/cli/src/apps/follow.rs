@@ -51,6 +51,10 @@ fn print(lines: &[LogLine]) -> io::Result<()> {
     })
 }
 
+fn print_json(lines: &[LogLine]) -> io::Result<()> {
+    lines.iter().try_for_each(|line| writeln!(io::stdout(), "{}", serde_json::to_string(line)?))
+}
+
 /// The last error from a polling step, kept so that a persistent error is printed only once.
 #[derive(Default)]
 struct LastTrouble(Option<CliError>);
@@ -66,16 +70,17 @@ impl LastTrouble {
     }
 }
 
-pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool) -> Result<Exit, CliError> {
+pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool, json: bool) -> Result<Exit, CliError> {
     let (mut cursor, mut last) = (LogCursor::default(), LastTrouble::default());
     let mut lines = cursor.next(admin, app).await?;
     let status = admin.ask::<AppStatus>("cannot read the status", call(Method::GET, app, "/status")).await;
     for host in status.map(|status| status.missing).unwrap_or_default() {
-        output::err(format_args!("peer {host} does not answer, so its lines are missing"));
+        output::err(format_args!("peer {host} is not responding, so its log lines are missing"));
     }
     if lines.is_empty() {
-        output::err(format_args!("the log of {app} has no lines yet"));
+        output::err(format_args!("the log of {app} is empty"));
     }
+    let print = if json { print_json } else { print };
     while print(&lines).is_ok() {
         if !follow {
             return Ok(Exit::Done);
@@ -104,7 +109,7 @@ pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit
         // Skip the old lines, which came from earlier code.
         cursor.next(admin, &app).await?;
     }
-    output::err(format_args!("uploading {} at every save; Ctrl-C ends this", file.display()));
+    output::err(format_args!("deploying {} whenever it is saved; press Ctrl-C to stop", file.display()));
     let (mut seen, mut tried) = (stamp(file), None);
     loop {
         // A file that has changed since the last poll may be only partly written.

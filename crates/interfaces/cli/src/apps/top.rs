@@ -59,9 +59,11 @@ fn screen(apps: &[AppFigures]) -> String {
 fn render((status, is_built_in, is_paused): &AppFigures) -> String {
     let AppStatus { app, version, workers, handlers, missing } = status;
     let workers = match (workers, is_built_in) {
-        _ if *is_paused => format!("PAUSED until skein app resume {app}"),
+        _ if *is_paused => format!("PAUSED until you run skein app resume {app}"),
         (0, true) => "no worker; the next call or event starts one".to_owned(),
-        (0, false) => format!("NO WORKER; events wait until an external one asks /admin/work/{app}"),
+        (0, false) => {
+            format!("NO WORKER; events are queued until an external worker polls /admin/work/{app}")
+        }
         _ => output::count(*workers as usize, "worker"),
     };
     let head = ["HANDLER", "WAITING", "RUNNING", "DONE/S", "FAILED/S", "DEAD", "OLDEST", "P50", "P99", "ON"];
@@ -73,10 +75,11 @@ fn render((status, is_built_in, is_paused): &AppFigures) -> String {
         }
     }
     if handlers.values().any(|handler| handler.dead != 0) {
-        text += &format!("events have failed for good; skein app dead {app} lists them\n");
+        text +=
+            &format!("some events have failed permanently; list them with skein app dead-letters {app}\n");
     }
     if !missing.is_empty() {
-        text += &format!("these figures lack {}, which did not answer\n", missing.join(", "));
+        text += &format!("these figures exclude {}, which did not respond\n", missing.join(", "));
     }
     text
 }
@@ -129,7 +132,9 @@ mod tests {
         let status =
             AppStatus { app: "mail".into(), version: 2, workers: 0, handlers, missing: vec!["0x3".into()] };
         let text = render(&(status.clone(), false, false)).split_whitespace().collect::<Vec<_>>().join(" ");
-        for part in ["NO WORKER", "send 7 0 1235 0 1 3.0m 0.4ms -", "skein app dead mail", "lack 0x3"] {
+        for part in
+            ["NO WORKER", "send 7 0 1235 0 1 3.0m 0.4ms -", "skein app dead-letters mail", "exclude 0x3"]
+        {
             assert!(text.contains(part), "{text}");
         }
         assert!(render(&(status.clone(), true, true)).contains("PAUSED"));

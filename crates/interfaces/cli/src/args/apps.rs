@@ -5,48 +5,50 @@ use clap::{Args, Subcommand};
 use skein_model::TxClock;
 use std::path::PathBuf;
 
-/// The end of `skein app --help`.
+/// The examples and notes in `skein app --help`.
 pub const APP_HELP: &str = "\
 Examples:
   echo 'export function hello(name) { return `Hello, ${name}` }' > greet.js
-  skein app put greet.js
+  skein app deploy greet.js
   curl -d '\"Ann\"' localhost:7070/greet@hello
   skein app top greet
 
-An app is a file of functions, its handlers. The cell runs them beside the rows that they use: when
-a client calls one, when a row changes, when another handler emits an event, or on a schedule.";
+An app is a file of functions called handlers. The cell runs each handler close to the rows that
+it uses. A handler runs when a client calls it, when a row changes, when another handler emits an
+event, or on a schedule.";
 
-const PUT_HELP: &str = "\
+const DEPLOY_HELP: &str = "\
 Examples:
-  skein app put shop.js
-  skein app put target/wasm32-unknown-unknown/release/handlers.wasm --name shop
-  echo '{\"on\":{\"send\":[]}}' > mail.json && skein app put mail.json
+  skein app deploy shop.js
+  skein app deploy target/wasm32-unknown-unknown/release/handlers.wasm --name shop
+  echo '{\"on\":{\"send\":[]}}' > mail.json && skein app deploy mail.json
 
-A worker loads the code first. If that fails, the old version stays in force. An upload that equals
-the version in force changes nothing. An app that is only a manifest needs external workers.";
+A worker loads the code first. If loading fails, the previous version remains active. Deploying a
+file that is identical to the active version has no effect. An app that consists only of a
+manifest requires external workers.";
 
 const DEV_HELP: &str = "\
 Example:
   skein app dev shop.js
 
-Each save becomes the version in force for the whole cell. After a save with an error, the last good
-version stays. Ctrl-C ends the command, and the app goes on.";
+Each time you save the file, it is deployed to the whole cell. If the file has an error, the last
+working version remains active. Ctrl-C stops this command, but the app keeps running.";
 
 const LOG_HELP: &str = "\
 Example:
   skein app log shop --follow
 
-The log has the lines that handlers write, and their failures. Each peer keeps its last 1,000 lines
-in memory.";
+The log contains the output and the errors of the app's handlers. Each peer keeps the last 1,000
+lines in memory.";
 
 const TOP_HELP: &str = "\
 Examples:
   skein app top
   skein app top shop --json
 
-WAITING also counts events that run or are due later. OLDEST says for how long the oldest event has
-been due. Rates and durations are those of the last 5 to 10 seconds. On a terminal, the command
-refreshes every second until Ctrl-C.";
+WAITING includes events that are running or scheduled for later. OLDEST shows how long the oldest
+event has been due. Rates and durations cover the last 5 to 10 seconds. On a terminal, the display
+refreshes every second until you press Ctrl-C.";
 
 const ROLLBACK_HELP: &str = "\
 Examples:
@@ -58,36 +60,37 @@ The old code gets a new version number, so a second rollback undoes the first. R
 
 const DEAD_HELP: &str = "\
 Examples:
-  skein app dead shop
-  skein app dead shop --retry all
+  skein app dead-letters shop
+  skein app dead-letters shop --retry all
 
-An event is dead when its last attempt has failed. The list has up to 1,000 events of each handler,
-but `all` takes every one. A retried event runs with the version in force.";
+An event becomes a dead letter when its last attempt fails. The list shows up to 1,000 dead
+letters per handler, but `all` also applies to those not shown. Retries use the app's active
+version.";
 
 const REPLAY_HELP: &str = "\
 Examples:
   skein app replay shop ship
   skein app replay shop ship --since 2026-01-31T12:00:00Z
 
-A trigger hears only the writes that follow its upload. This command gives it an event for each
-existing row, also for rows that it has handled before.";
+A trigger fires only for writes that commit after it is deployed. This command sends the trigger
+an event for every existing row, including rows that it has already processed.";
 
 /// Arguments of `skein app`.
 #[derive(Debug, Args)]
 pub struct AppArgs {
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// The action.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: AppVerb,
 }
 
-/// Actions of `skein app`.
+/// The subcommands of `skein app`.
 #[derive(Debug, Subcommand)]
 pub enum AppVerb {
-    /// Upload a file as the new version of an app
-    #[command(after_help = PUT_HELP)]
+    /// Deploy a file as the new version of an app
+    #[command(name = "deploy", alias = "put", after_help = DEPLOY_HELP)]
     Put(AppFileArgs),
     /// List the apps with their versions and handlers
     List {
@@ -95,7 +98,7 @@ pub enum AppVerb {
         #[arg(long)]
         json: bool,
     },
-    /// Upload a file at every save, and follow the app's log
+    /// Deploy a file whenever it is saved, and follow the app's log
     #[command(after_help = DEV_HELP)]
     Dev(AppFileArgs),
     /// Print the log of an app, from all peers
@@ -103,29 +106,32 @@ pub enum AppVerb {
     Log {
         /// The app's name
         app: String,
-        /// Go on printing new lines until Ctrl-C
+        /// Keep printing new lines until interrupted
         #[arg(long, short)]
         follow: bool,
+        /// Print JSON, one line per log entry
+        #[arg(long)]
+        json: bool,
     },
-    /// Show the queue, the rates and the durations of each handler
+    /// Show each handler's queue length, throughput and latency
     #[command(after_help = TOP_HELP)]
     Top {
         /// The app's name [default: all apps]
         app: Option<String>,
-        /// Print JSON once: an object for one app, a list for all
+        /// Print JSON and exit: an object for one app, or an array for all apps
         #[arg(long)]
         json: bool,
     },
-    /// Put an earlier version of an app in force again
+    /// Roll back an app to an earlier version
     #[command(after_help = ROLLBACK_HELP)]
     Rollback {
         /// The app's name
         app: String,
-        /// The version's number [default: the previous one]
+        /// Version to roll back to [default: the previous version]
         #[arg(long, value_name = "N")]
         to: Option<u64>,
     },
-    /// Reject the calls of an app, and let its events, triggers and schedules wait
+    /// Pause an app: reject calls, and suspend its events, triggers and schedules
     #[command(after_help = "Example:\n  skein app pause shop")]
     Pause {
         /// The app's name
@@ -137,13 +143,13 @@ pub enum AppVerb {
         /// The app's name
         app: String,
     },
-    /// List, retry or drop the events that have failed for good
-    #[command(after_help = DEAD_HELP)]
+    /// List, retry or delete events that have failed permanently
+    #[command(name = "dead-letters", alias = "dead", after_help = DEAD_HELP)]
     Dead(DeadArgs),
-    /// Send the existing rows of a table to a handler that is on this table
+    /// Run a trigger for the existing rows of its table
     #[command(after_help = REPLAY_HELP)]
     Replay(ReplayArgs),
-    /// Remove an app with its versions and its waiting events; the rows of its tables stay
+    /// Remove an app, its versions and its pending events, but keep its tables
     #[command(after_help = "Example:\n  skein app remove shop --yes")]
     Remove {
         /// The app's name
@@ -154,7 +160,7 @@ pub enum AppVerb {
     },
 }
 
-/// Arguments of `skein app put` and `skein app dev`.
+/// Arguments of `skein app deploy` and `skein app dev`.
 #[derive(Debug, Args)]
 pub struct AppFileArgs {
     /// JavaScript, WebAssembly, or a manifest in JSON
@@ -164,15 +170,15 @@ pub struct AppFileArgs {
     pub name: Option<String>,
 }
 
-/// Arguments of `skein app dead`.
+/// Arguments of `skein app dead-letters`.
 #[derive(Debug, Args)]
 pub struct DeadArgs {
     /// The app's name
     pub app: String,
-    /// Run this event again, or all
+    /// Retry this event, or all dead letters
     #[arg(long, value_name = "ID|all", conflicts_with = "drop")]
     pub retry: Option<String>,
-    /// Delete this event, or all. This cannot be undone
+    /// Delete this event, or all dead letters. This cannot be undone
     #[arg(long, value_name = "ID|all")]
     pub drop: Option<String>,
     /// Print the list as JSON
@@ -187,10 +193,10 @@ pub struct ReplayArgs {
     pub app: String,
     /// The handler's name
     pub handler: String,
-    /// Only rows written after this time: microseconds since 1970, or 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Replay only rows written after this timestamp, such as '5m ago'
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub since: Option<TxClock>,
-    /// The table, if the handler is on several
+    /// Table to replay, if the handler is triggered by several tables
     #[arg(long)]
     pub table: Option<String>,
 }

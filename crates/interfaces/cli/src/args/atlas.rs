@@ -7,15 +7,15 @@ use skein_model::HostId;
 use skein_model::schedule::TimeOfDay;
 use std::path::PathBuf;
 
-/// The end of `skein atlas --help`.
+/// The examples and notes in `skein atlas --help`.
 pub const ATLAS_HELP: &str = "\
 Examples:
   skein atlas show
-  skein atlas plan --hosts 1,2,3            show what one cohort on three peers would move
+  skein atlas plan --hosts 1,2,3            preview an atlas with one cohort on three peers
   skein atlas plan --spread all             show a balanced atlas for all healthy peers
   skein atlas plan --spread 1=2TB@north,2=1TB@south,3=1TB@west --json >wanted.json
   skein atlas apply wanted.json             start the move and show its progress
-  skein atlas balance --at 03:00            let the cell even out its peers every night
+  skein atlas balance --daily-at 03:00      rebalance automatically every night
   skein atlas cancel                        cancel the current move
 
 An atlas is a list of cohorts, each with an odd number of hosts: [{\"hosts\":[\"0x1\"]}]. The number of
@@ -25,20 +25,24 @@ ones are complete.";
 /// Arguments of `skein atlas`.
 #[derive(Debug, Args)]
 pub struct AtlasArgs {
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// The action.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: AtlasVerb,
 }
 
-/// Actions of `skein atlas`.
+/// The subcommands of `skein atlas`.
 #[derive(Debug, Subcommand)]
 pub enum AtlasVerb {
     /// Show the cohorts and their current moves
-    Show,
-    /// Show what a new atlas would move, without changing anything
+    Show {
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show which data a new atlas would move, without changing anything
     Plan {
         /// The new atlas.
         #[command(flatten)]
@@ -47,7 +51,7 @@ pub enum AtlasVerb {
         #[arg(long)]
         json: bool,
     },
-    /// Show what a new atlas moves, ask for confirmation, apply it, and watch until it is settled
+    /// Show the plan for a new atlas, apply it after confirmation, and follow its progress
     Apply {
         /// The new atlas.
         #[command(flatten)]
@@ -55,37 +59,37 @@ pub enum AtlasVerb {
         /// Apply without asking for confirmation
         #[arg(long)]
         yes: bool,
-        /// Return at once instead of watching the moves
+        /// Return immediately instead of waiting for the moves to finish
         #[arg(long)]
         detach: bool,
     },
-    /// Even out the bytes on the peers with a limited move: now, or every day
+    /// Rebalance data across the peers, either now or on a daily schedule
     Balance(BalanceArgs),
-    /// Watch the current moves until everything is settled; interrupting this command stops no move
+    /// Follow the current moves until they finish. Ctrl-C does not cancel them
     Watch,
-    /// Cancel the current moves: every cohort stays where its rows are now
+    /// Cancel the current moves, leaving each cohort on its current peers
     Cancel,
 }
 
 /// The target atlas: from a file, or built from a list of hosts.
 #[derive(Debug, Clone, Args)]
 pub struct Wanted {
-    /// File with the atlas as JSON, or - for standard input
+    /// JSON file containing the atlas, or - for standard input
     #[arg(required_unless_present_any = ["hosts", "spread"], conflicts_with_all = ["hosts", "spread"])]
     pub file: Option<PathBuf>,
     /// Use a single cohort on these hosts
     #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "spread")]
     pub hosts: Vec<HostId>,
-    /// Propose an even atlas for these peers, each HOST[=CAPACITY][@ZONE[/RACK]], or for all
-    /// healthy peers
+    /// Generate a balanced atlas for these peers, each given as HOST[=CAPACITY][@ZONE[/RACK]], or
+    /// for all healthy peers
     #[arg(long, value_name = "PEER|all", value_delimiter = ',')]
     pub spread: Vec<Over>,
-    /// With --spread: replicas per cohort [default: as many as now, and at least 3 if there are
+    /// With --spread: replicas per cohort [default: the current number, and at least 3 if there are
     /// enough peers]
     #[arg(long, value_name = "N", requires = "spread")]
     pub replicas: Option<usize>,
-    /// With --spread: number of cohorts [default: as many as now; for a first atlas, about four per
-    /// peer]
+    /// With --spread: number of cohorts [default: the current number; for a first atlas, about four
+    /// per peer]
     #[arg(long, value_name = "N", requires = "spread")]
     pub cohorts: Option<usize>,
 }
@@ -93,26 +97,29 @@ pub struct Wanted {
 /// Arguments of `skein atlas balance`.
 #[derive(Debug, Args)]
 pub struct BalanceArgs {
-    /// Let the servers balance every day at this time (UTC), instead of once now
-    #[arg(long, value_name = "HH:MM", conflicts_with_all = ["yes", "detach"])]
+    /// Rebalance every day at this time (UTC) instead of now
+    #[arg(long = "daily-at", alias = "at", value_name = "HH:MM", conflicts_with_all = ["yes", "detach"])]
     pub at: Option<TimeOfDay>,
-    /// The most that one run copies, as a share of the bytes of all replicas
+    /// Maximum amount of data to copy per run, as a percentage of the total size of all replicas
     #[arg(long, value_name = "PERCENT", default_value = "5%")]
     pub move_max: MoveLimit,
-    /// The peers, each HOST[=CAPACITY][@ZONE[/RACK]]. Name them if they differ in capacity or zone:
-    /// the cell does not remember what an earlier --spread said
+    /// Peers to balance, each given as HOST[=CAPACITY][@ZONE[/RACK]]. List them if their capacities
+    /// or zones differ, because the cell does not store earlier --spread values
     #[arg(long, value_name = "PEER|all", value_delimiter = ',', default_value = "all")]
     pub spread: Vec<String>,
-    /// Show the schedule, and what its last run did
+    /// Show the schedule and the result of the last run
     #[arg(long, conflicts_with_all = ["at", "move_max", "spread", "off", "yes", "detach"])]
     pub show: bool,
-    /// Switch the schedule off
+    /// Disable the schedule
     #[arg(long, conflicts_with_all = ["at", "move_max", "spread", "detach"])]
     pub off: bool,
     /// Balance without asking for confirmation
     #[arg(long)]
     pub yes: bool,
-    /// Return at once instead of watching the moves
+    /// Return immediately instead of waiting for the moves to finish
     #[arg(long)]
     pub detach: bool,
+    /// With --show: print JSON
+    #[arg(long, requires = "show", conflicts_with_all = ["move_max", "spread", "yes", "detach"])]
+    pub json: bool,
 }

@@ -7,41 +7,41 @@ use skein_model::TxClock;
 use skein_model::schedule::Keep;
 use std::path::PathBuf;
 
-/// The end of `skein backup --help`.
+/// The examples and notes in `skein backup --help`.
 pub const BACKUP_HELP: &str = "\
 Examples:
-  skein backup create ./backups             full the first time, then an increment
-  skein backup list s3://acme/skein         which moments can be restored
+  skein backup create ./backups             take a full backup first, then incremental backups
+  skein backup list s3://acme/skein         show which points in time can be restored
   skein backup verify ./backups --read      read every byte
 
-A server that starts with --backup-to TARGET backs up by itself, every five seconds.
-For s3://, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and for other servers than
-Amazon's AWS_ENDPOINT_URL.";
+A server started with --backup-to TARGET backs up automatically every five seconds. For s3://
+targets, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION. For S3-compatible services,
+also set AWS_ENDPOINT_URL.";
 
-/// The end of `skein restore --help`.
+/// The examples and notes in `skein restore --help`.
 pub const RESTORE_HELP: &str = "\
 Examples:
-  skein restore ./backups ./new                              the whole cell; needs no server
-  skein restore ./backups ./new --at '2026-12-24 01:59:00'   as it was then, in UTC
+  skein restore ./backups ./new                              the whole cell, offline
+  skein restore ./backups ./new --at '2026-12-24 01:59:00'   to a point in time (UTC)
   skein restore ./backups --table orders --as orders_old     one table, into the running cell";
 
-/// Where backups are.
+/// The location of backups.
 #[derive(Debug, Clone, Args)]
 pub struct TargetArgs {
     /// A directory, or s3://BUCKET/PREFIX
     pub target: String,
-    /// The key with which the backups are encrypted, from `skein backup key`
+    /// Encryption key for the backups, created by `skein backup key`
     #[arg(long, value_name = "FILE", env = "SKEIN_BACKUP_KEY_FILE")]
     pub key_file: Option<PathBuf>,
 }
 
-/// Where the backups of one cell are.
+/// The location of one cell's backups.
 #[derive(Debug, Clone, Args)]
 pub struct RepositoryArgs {
     /// The target.
     #[command(flatten)]
     pub target: TargetArgs,
-    /// The cell, if the target has backups of several
+    /// Cell whose backups to use, if the target contains backups of several cells
     #[arg(long, value_name = "CELL")]
     pub from_cell: Option<String>,
 }
@@ -49,44 +49,45 @@ pub struct RepositoryArgs {
 /// Arguments of `skein backup`.
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
     /// Print JSON
     #[arg(long, global = true)]
     pub json: bool,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: BackupVerb,
 }
 
-/// The verbs of `skein backup`.
+/// The subcommands of `skein backup`.
 #[derive(Debug, Subcommand)]
 pub enum BackupVerb {
-    /// Back up a running cell now. This process writes to the target
+    /// Back up a running cell now, writing to the target from this machine
     Create {
         /// The target.
         #[command(flatten)]
         target: TargetArgs,
-        /// Make a full backup, even if an increment would do
+        /// Take a full backup, even if an incremental backup is possible
         #[arg(long)]
         full: bool,
-        /// How fast the cell reads rows: adaptive (slows down for writers), unlimited, or at most
-        /// so many bytes per second, such as 20MB
+        /// Rate limit for reading rows: adaptive (slows down under write load), unlimited, or bytes
+        /// per second, such as 20MB
         #[arg(long, value_name = "RATE", default_value = "adaptive")]
         rate: CopyRate,
-        /// Only tell which backups would be written, with which tables
+        /// Show which backups would be taken and which tables they would contain, without writing
+        /// them
         #[arg(long)]
         dry_run: bool,
     },
-    /// List the backups, and the moments that can be restored
+    /// List the backups and the points in time that can be restored
     List(RepositoryArgs),
     /// Show the tables of one backup
     Show {
         /// The backups.
         #[command(flatten)]
         repository: RepositoryArgs,
-        /// Its ID in the list [default: the newest]
+        /// Backup ID, as shown by `skein backup list` [default: the newest backup]
         id: Option<String>,
     },
     /// Check that the backups are complete; the exit code is 5 if one is damaged
@@ -97,51 +98,52 @@ pub enum BackupVerb {
         /// Also read every byte, and compare checksums and digests
         #[arg(long)]
         read: bool,
-        /// As --read. Then restore the latest moment into a temporary directory below TMPDIR, and
-        /// compare its rows with the backups
+        /// Like --read, but also restore the latest state into a temporary directory under TMPDIR,
+        /// and compare the restored rows with the backups
         #[arg(long)]
         restore: bool,
     },
-    /// Note old backups, and delete those that were noted a day ago
+    /// Mark old backups for deletion, and delete those marked at least a day ago
     Prune {
         /// The backups.
         #[command(flatten)]
         repository: RepositoryArgs,
-        /// Keep every moment of so many days, and the last backup of so many weeks and months
+        /// Retention policy: the point-in-time recovery window in days, and the number of weekly
+        /// and monthly backups to keep
         #[arg(long, default_value_t)]
         keep: Keep,
-        /// Delete old backups at once. No backup or restore may run meanwhile
+        /// Delete old backups immediately. Do not use this while a backup or restore is running
         #[arg(long)]
         now: bool,
         /// Also delete the backups that verify has found damaged, and those that depend on them
         #[arg(long)]
         damaged: bool,
     },
-    /// Show the state of the scheduled backups; the exit code is 1 if they are late or damaged
+    /// Show the state of scheduled backups; exit with code 1 if they are late or damaged
     Status,
-    /// Stop expecting scheduled backups in a target, which ends its alerts. Its files stay
+    /// Stop monitoring a backup target and clear its alerts, without deleting any files
     Forget {
-        /// The target, as `skein backup status` shows it
+        /// The target, as shown by `skein backup status`
         target: String,
     },
-    /// Show or change what the servers with --backup-to do
+    /// Show or change the backup schedule for servers started with --backup-to
     Schedule {
-        /// The time between two increments, such as 1h
-        #[arg(long, value_name = "TIME")]
+        /// Interval between incremental backups, such as 1h
+        #[arg(long, value_name = "DURATION")]
         every: Option<Span>,
-        /// Which backups stay, such as 7d,5w,12m; see prune
+        /// Retention policy, such as 7d,5w,12m; see `skein backup prune`
         #[arg(long)]
         keep: Option<Keep>,
-        /// Stop all backups, and the archive
+        /// Pause scheduled backups and continuous archiving
         #[arg(long, conflicts_with = "resume")]
         pause: bool,
-        /// Continue after a pause
+        /// Resume paused backups
         #[arg(long)]
         resume: bool,
     },
     /// Create a key for encrypted backups
     Key {
-        /// The new file
+        /// Key file to create
         file: PathBuf,
     },
 }
@@ -154,34 +156,35 @@ pub struct RestoreArgs {
     /// The backups.
     #[command(flatten)]
     pub repository: RepositoryArgs,
-    /// A new directory for the whole cell
+    /// New directory into which to restore the whole cell
     #[arg(conflicts_with_all = ["table", "key", "end"])]
     pub dir: Option<PathBuf>,
-    /// The moment: microseconds since 1970, or a time in UTC [default: the latest]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Timestamp to restore to, such as '5m ago' [default: the latest]
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub at: Option<TxClock>,
-    /// The number of cohorts of the new cell, a power of two [default: as before]
+    /// Number of cohorts in the new cell, a power of two [default: the same as in the backup]
     #[arg(long, value_name = "N", conflicts_with = "table", value_parser = parse_cohorts)]
     pub cohorts: Option<usize>,
-    /// Keep the versions since the last full backup readable, as long as each table's retain says
+    /// Also restore the row history since the last full backup, subject to each table's retention
     #[arg(long, conflicts_with = "table")]
     pub history: bool,
-    /// Leave these parts of the cell out
+    /// Exclude these parts of the cell from the restore
     #[arg(long, value_name = "PART,...", value_delimiter = ',', conflicts_with = "table")]
     pub without: Vec<CellPart>,
     /// Take the IDs of the new cell and of its first host from this new ticket
     #[arg(long, value_name = "FILE", conflicts_with = "table")]
     pub join: Option<PathBuf>,
-    /// Restore only this table, into a running cell: its name at that moment, or its ID
+    /// Restore only this table into a running cell. Specify its ID, or the name that it had at the
+    /// restored timestamp
     #[arg(long)]
     pub table: Option<String>,
-    /// The name of a new table for its rows
+    /// Restore the rows into a new table with this name
     #[arg(long = "as", value_name = "NAME", requires = "table")]
     pub name: Option<String>,
-    /// Write the differences into the table that has the same name now
+    /// Overwrite the existing table of the same name, writing only the rows that differ
     #[arg(long, requires = "table")]
     pub replace: bool,
-    /// How `--replace` is confirmed.
+    /// The confirmation flags for `--replace`.
     #[command(flatten)]
     pub overwrite: OverwriteArgs,
     /// The first key to restore
@@ -190,7 +193,7 @@ pub struct RestoreArgs {
     /// Stop before this key
     #[arg(long, value_name = "KEY")]
     pub end: Option<String>,
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
     /// Print JSON
@@ -216,7 +219,7 @@ pub struct OverwriteArgs {
     /// Do not fire the table's triggers for these writes
     #[arg(long)]
     pub skip_triggers: bool,
-    /// Do not ask for confirmation. Without a terminal, it is needed only if triggers would fire
+    /// Do not ask for confirmation. In scripts, this flag is required only if triggers would fire
     #[arg(long)]
     pub yes: bool,
 }
@@ -232,19 +235,19 @@ fn parse_cohorts(text: &str) -> Result<usize, &'static str> {
 #[derive(Debug, Args)]
 pub struct RewindArgs {
     /// The table: a name from the schema, or an ID such as 0x1
-    #[arg(long, required_unless_present = "expired")]
+    #[arg(required_unless_present = "expired")]
     pub table: Option<String>,
-    /// The moment, within the table's retention: microseconds since 1970, or a time in UTC
-    #[arg(long, value_name = "TIME", value_parser = parse_time, required_unless_present = "expired")]
+    /// Timestamp to rewind to, such as '5m ago'. It must be within the table's retention period
+    #[arg(long = "at", alias = "to", value_name = "TIMESTAMP", value_parser = parse_time, required_unless_present = "expired")]
     pub to: Option<TxClock>,
-    /// Instead, restore the rows that expired early because a clock was ahead; in all tables by
-    /// default
+    /// Restore rows that expired early because a clock was ahead. Applies to all tables unless a
+    /// table is specified
     #[arg(long, conflicts_with = "to")]
     pub expired: bool,
-    /// How it is confirmed.
+    /// The confirmation flags.
     #[command(flatten)]
     pub overwrite: OverwriteArgs,
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
     /// Print JSON

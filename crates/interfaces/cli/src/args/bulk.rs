@@ -7,12 +7,12 @@ use skein_bulk::source::Format;
 use skein_model::{TableId, TxClock};
 use std::path::PathBuf;
 
-/// The end of `skein import --help`.
+/// The examples and notes in `skein import --help`.
 pub const IMPORT_HELP: &str = "\
 Examples:
-  skein import --table fruit --key name fruit.jsonl
-  skein import --table 0x1 --key id --format csv --numbers people.csv
-  skein export --table fruit | skein import --create-table --table copy -
+  skein import fruit --key name fruit.jsonl
+  skein import 0x1 --key id --format csv --numbers people.csv
+  skein export fruit | skein import copy --create-table -
 
 Invalid lines, such as rows without a key, are skipped and reported; all others are imported. If
 several rows have the same key, the last one is kept and the others are reported. In both cases, the
@@ -21,11 +21,11 @@ exit code is 6.
 To resume an interrupted import, run the same command again. The import starts over if the file has
 changed, or if the table lacks the rows that were written, for example in another database.";
 
-/// The end of `skein export --help`.
+/// The examples and notes in `skein export --help`.
 pub const EXPORT_HELP: &str = "\
 Examples:
-  skein export --table fruit > fruit.jsonl
-  skein export --table fruit --until 2026-01-31T12:00:00Z --out then.jsonl
+  skein export fruit > fruit.jsonl
+  skein export fruit --at 2026-01-31T12:00:00Z --out then.jsonl
 
 Each line is {\"key\":…,\"time\":…,\"value\":…}. `skein import` reads this format.
 A row with a TTL also has \"expires\", in microseconds, and \"idle\" if its TTL is sliding.";
@@ -34,9 +34,8 @@ A row with a TTL also has \"expires\", in microseconds, and \"idle\" if its TTL 
 #[derive(Debug, Clone, Args)]
 pub struct ImportArgs {
     /// Table to load into: a name from the schema, or an ID such as 0x1
-    #[arg(long)]
     pub table: String,
-    /// JSON member or CSV column that is the row's key; not needed for the output of `skein export`
+    /// JSON field or CSV column to use as the row key; not needed for the output of `skein export`
     #[arg(long, value_name = "FIELD", required_if_eq_any([("format", "jsonl"), ("format", "csv")]))]
     pub key: Option<String>,
     /// Format of the file [default: detected from its extension and first line]
@@ -45,16 +44,15 @@ pub struct ImportArgs {
     /// CSV: store fields that are valid JSON numbers as numbers, not as strings
     #[arg(long)]
     pub numbers: bool,
-    /// Add the table to the schema if no table has this name, with the given ID or else an unused
-    /// one
+    /// Create the table if it does not exist, optionally with the given ID
     #[arg(long, value_name = "ID", num_args = 0..=1, require_equals = true)]
     pub create_table: Option<Option<TableId>>,
-    /// URL of any peer of the cell; the others are found through it
+    /// URL of a peer's data port or admin port
     #[arg(long, env = "SKEIN_URL", default_value = "http://127.0.0.1:7070")]
     pub url: String,
-    /// Admin URL of a server, for --create-table
-    #[arg(long, env = "SKEIN_ADMIN_URL", default_value = "http://127.0.0.1:9990")]
-    pub admin_url: String,
+    /// URL of the admin port for --create-table [default: discovered from --url]
+    #[arg(long, env = "SKEIN_ADMIN_URL", hide = true)]
+    pub admin_url: Option<String>,
     /// Rows per transaction
     #[arg(long, value_name = "ROWS", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub batch: u32,
@@ -62,7 +60,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub parallel: u16,
     /// How long to retry a transaction while its peers are unreachable or overloaded
-    #[arg(long, value_name = "TIME", default_value = "1m")]
+    #[arg(long, value_name = "DURATION", default_value = "1m")]
     pub retry_for: Span,
     /// File that records the progress [default: FILE.skein-progress; none for standard input]
     #[arg(long, value_name = "FILE")]
@@ -79,19 +77,17 @@ pub struct ImportArgs {
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// Table to export: a name from the schema, or an ID such as 0x1
-    #[arg(long)]
     pub table: String,
-    /// Export the table as it was at this time: microseconds since 1970, or 2026-01-31T12:00:00Z
-    /// [default: now]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Export the table as of this timestamp, such as '5m ago' [default: now]
+    #[arg(long = "at", alias = "until", value_name = "TIMESTAMP", value_parser = parse_time)]
     pub until: Option<TxClock>,
     /// Write only the values, one per line
     #[arg(long)]
     pub values_only: bool,
-    /// Output file; it changes only when the export is complete [default: standard output]
+    /// Output file, which is replaced only when the export is complete [default: standard output]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// URL of any peer of the cell
+    /// URL of a peer's data port or admin port
     #[arg(long, env = "SKEIN_URL", default_value = "http://127.0.0.1:7070")]
     pub url: String,
 }

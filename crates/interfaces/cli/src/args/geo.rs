@@ -5,63 +5,70 @@ use crate::error::{CliError, Exit};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// The end of `skein group --help`.
+/// The examples and notes in `skein group --help`.
 pub const GROUP_HELP: &str = "\
 Examples:
-  skein group plan shop.json --admin-url https://ams:9990,https://osl:9990
-  skein group apply shop.json --admin-url https://ams:9990,https://osl:9990
+  skein group plan shop.json --url https://ams:9990,https://osl:9990
+  skein group apply shop.json --url https://ams:9990,https://osl:9990
   skein group status shop
-  skein group hand-over shop --to osl               a planned change of the writer; loses nothing
-  skein group take-over shop --at osl --lost ams    after ams has failed
-  skein group strays shop --take all                write again what ams accepted too late
-  skein group check shop                            compare the rows; exits with 1 if any differ
+  skein group switchover shop --to osl              change the writer without losing writes
+  skein group failover shop --to osl --lost ams     after ams has failed
+  skein group divergent shop --reapply all          reapply the writes that only ams has
+  skein group check shop                            compare the rows between cells
 
-A group copies tables between cells. Each cell gets the same document (more in docs/groups/):
+A group replicates tables between cells. Every cell has the same group document (see docs/groups/):
   {\"cells\":  {\"ams\": {\"cell\": \"0xA1\", \"at\": [\"https://ams:7070\"]},
               \"osl\": {\"cell\": \"0xB2\", \"at\": [\"https://osl:7070\"]}},
    \"tables\": [{\"table\": \"orders\", \"writer\": \"ams\"}, {\"table\": \"carts\", \"writer\": \"all\"}]}
-For several cells, SKEIN_TOKEN has one token for each, separated by commas and in the same order.";
+If --url lists several cells, set SKEIN_TOKEN to a comma-separated list of their tokens, in the
+same order.";
 
 /// Arguments of `skein group`.
 #[derive(Debug, Args)]
 pub struct GeoArgs {
-    /// Admin URL of any peer of a cell. plan, apply, status, check, repair and remove take one
-    /// for each cell
+    /// URL of any peer in a cell. For plan, apply, status, check, repair and remove, a
+    /// comma-separated list with one URL per cell
     #[arg(
-        long,
-        visible_alias = "url",
-        env = "SKEIN_ADMIN_URL",
+        long = "url",
+        alias = "admin-url",
+        value_name = "URL",
+        env = super::admin_url_variable(),
         default_value = "http://127.0.0.1:9990",
         value_delimiter = ',',
         global = true
     )]
     pub admin_url: Vec<String>,
-    /// The action.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: GeoVerb,
 }
 
 impl GeoArgs {
-    /// The admin port for an action that addresses one cell.
+    /// Returns the server for a subcommand that connects to a single cell.
     pub fn admin(&self) -> Result<AdminArgs, CliError> {
         match &self.admin_url[..] {
             [url] => Ok(AdminArgs { admin_url: url.clone() }),
-            _ => {
-                Err(CliError::new(Exit::Config, "this command addresses one cell")
-                    .next("give one --admin-url"))
-            }
+            _ => Err(CliError::new(Exit::Config, "this command operates on a single cell")
+                .next("specify only one --url")),
         }
     }
 }
 
-/// Actions of `skein group`.
+/// The subcommands of `skein group`.
 #[derive(Debug, Subcommand)]
 pub enum GeoVerb {
-    /// Check a document and show what it would copy, without changing anything
-    Plan(GeoFileArgs),
-    /// Check a document in all named cells, and then give it to them
+    /// Validate a group document and show what it would replicate
+    Plan {
+        /// The document.
+        #[command(flatten)]
+        file: GeoFileArgs,
+        /// Print JSON, one line per cell
+        #[arg(long)]
+        json: bool,
+    },
+    /// Validate a group document in all specified cells, and then apply it
     Apply(GeoFileArgs),
-    /// Show the writers of a group, how far each link is behind, and why it waits
+    /// Show a group's writers, and the lag and state of each replication link
     Status {
         /// The group [default: all groups]
         name: Option<String>,
@@ -71,57 +78,60 @@ pub enum GeoVerb {
     },
     /// Show the cohorts, leaders, addresses and lag of all cells of a group
     Routes {
-        /// The group
+        /// Name of the replication group
         name: String,
         /// Print JSON
         #[arg(long)]
         json: bool,
     },
-    /// Make another cell the writer, without losing a write. Addresses the cell that writes now
+    /// Change the writer without losing writes. Run this against the current writer
+    #[command(name = "switchover", alias = "hand-over")]
     HandOver {
-        /// The group
+        /// Name of the replication group
         name: String,
         /// The new writer
         #[arg(long, value_name = "CELL")]
         to: String,
-        /// Only this table [default: all that the cell writes]
+        /// Switch over only this table [default: all tables for which the cell is the writer]
         #[arg(long)]
         table: Option<String>,
     },
-    /// Make a cell the writer in place of a lost one. Writes that have not arrived become strays
+    /// Replace a lost writer. Its unreplicated writes are set aside as divergent
+    #[command(name = "failover", alias = "take-over")]
     TakeOver(TakeOverArgs),
-    /// Compare the rows of a cell with those of the others. Exits with 1 unless they are equal
+    /// Compare rows between cells, and exit with code 1 unless they match
     Check {
         /// What to compare.
         #[command(flatten)]
         compare: CompareArgs,
-        /// Compare the replicas within one cell instead. Takes one --admin-url for each peer
+        /// Compare the replicas within one cell instead. Requires one URL per peer
         #[arg(long, conflicts_with_all = ["with", "deep", "keys", "dump", "json"])]
         inside: bool,
     },
-    /// Fetch the rows that a cell lacks or has older. Resumes if it was interrupted
+    /// Fetch missing or outdated rows from other cells; resumes after an interruption
     Repair {
         /// What to compare.
         #[command(flatten)]
         compare: CompareArgs,
-        /// Let a waiting merge delete the rows that another cell deleted while this one was away
+        /// Allow a pending full sync to delete rows that were deleted in another cell while this
+        /// cell was disconnected
         #[arg(long)]
         yes_delete: bool,
     },
-    /// List the writes that have lost to a write in another cell during the last 7 days
+    /// List writes that lost a conflict with another cell in the last 7 days
     Conflicts {
-        /// The group
+        /// Name of the replication group
         name: String,
         /// Print JSON, one line for each conflict
         #[arg(long)]
         json: bool,
     },
-    /// List, take or drop the writes that a cell accepted after another one had taken over
-    #[command(name = "strays")]
+    /// List, reapply or discard the writes that were set aside by a failover
+    #[command(name = "divergent", alias = "strays")]
     DivergentWrites(DivergentWritesArgs),
-    /// Take cells out of a group. They keep their rows, and accept writes of all of them
+    /// Remove cells from a group. They keep their rows, which all become writable
     Remove {
-        /// The group
+        /// Name of the replication group
         name: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -132,25 +142,25 @@ pub enum GeoVerb {
 /// The document of a group.
 #[derive(Debug, Args)]
 pub struct GeoFileArgs {
-    /// File with the document as JSON
+    /// JSON file containing the group document
     pub file: PathBuf,
-    /// The group's name [default: that of the file, without its extension]
+    /// Name of the group [default: the file name without its extension]
     #[arg(long)]
     pub name: Option<String>,
 }
 
-/// Arguments of `skein group take-over`.
+/// Arguments of `skein group failover`.
 #[derive(Debug, Args)]
 pub struct TakeOverArgs {
-    /// The group
+    /// Name of the replication group
     pub name: String,
-    /// The new writer. --admin-url has to lead to this cell
-    #[arg(long, value_name = "CELL")]
+    /// The new writer. --url must point to this cell
+    #[arg(long = "to", alias = "at", value_name = "CELL")]
     pub at: String,
     /// The lost writer, and all other cells that cannot be reached
     #[arg(long, value_name = "CELL", required = true, value_delimiter = ',')]
     pub lost: Vec<String>,
-    /// Only this table [default: all that the lost cells write]
+    /// Fail over only this table [default: all tables whose writer is a lost cell]
     #[arg(long)]
     pub table: Option<String>,
     /// Do not ask for confirmation

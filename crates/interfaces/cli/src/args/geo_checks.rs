@@ -1,20 +1,20 @@
-//! The arguments of `skein group check`, `repair` and `strays`.
+//! The arguments of `skein group check`, `repair` and `divergent`.
 
 use clap::Args;
 use std::path::PathBuf;
 
-/// What `skein group check` and `skein group repair` have in common.
+/// Arguments shared by `skein group check` and `skein group repair`.
 #[derive(Debug, Args)]
 pub struct CompareArgs {
-    /// The group
+    /// Name of the replication group
     pub name: String,
-    /// Only this cell [default: each other cell]
+    /// Compare only with this cell [default: all other cells]
     #[arg(long, value_name = "CELL")]
     pub with: Option<String>,
     /// Also read and compare the values
     #[arg(long)]
     pub deep: bool,
-    /// Only the rows in this file, one TABLE/KEY in each line, as --dump writes them
+    /// Compare only the rows listed in this file, one TABLE/KEY per line, as written by --dump
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
     /// Write the names of all rows that differ to this file
@@ -25,18 +25,19 @@ pub struct CompareArgs {
     pub json: bool,
 }
 
-/// Arguments of `skein group strays`.
+/// Arguments of `skein group divergent`.
 #[derive(Debug, Args)]
 pub struct DivergentWritesArgs {
-    /// The group
+    /// Name of the replication group
     pub name: String,
-    /// Write the stray of this row again, or all. Addresses the cell that writes now
-    #[arg(long, value_name = "TABLE/KEY|all", conflicts_with = "drop")]
+    /// Reapply this row's divergent write, or all divergent writes. --url must point to the current
+    /// writer
+    #[arg(long = "reapply", alias = "take", value_name = "TABLE/KEY|all", conflicts_with = "drop")]
     pub take: Option<String>,
-    /// Take the strays of this row off the list, or all
+    /// Discard this row's divergent writes, or all divergent writes
     #[arg(long, value_name = "TABLE/KEY|all")]
     pub drop: Option<String>,
-    /// Print JSON, one line for each stray, with the whole value
+    /// Print JSON, one line per divergent write, including the full value
     #[arg(long, conflicts_with_all = ["take", "drop"])]
     pub json: bool,
 }

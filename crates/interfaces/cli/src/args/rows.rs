@@ -2,42 +2,53 @@
 
 use super::parse_time;
 use clap::Args;
-use skein_model::TxClock;
+use skein_model::{TtlRule, TxClock};
 use std::ffi::OsString;
 
-/// The end of `skein get --help`.
+/// The examples and notes in `skein get --help`.
 pub const GET_HELP: &str = "\
 Examples:
   skein get airports OSL
   skein get airports OSL --at 2026-01-31T12:00:00Z
   skein get pictures cat > cat.png
 
-The exit code is 1 if the row has no value.";
+The exit code is 8 if the row does not exist.";
 
-/// The end of `skein put --help`.
+/// The examples and notes in `skein put --help`.
 pub const PUT_HELP: &str = "\
 Examples:
   skein put airports OSL '{\"name\":\"Gardermoen\"}'
   skein put pictures cat --type image/png < cat.png
 
-A value that is not JSON may have 16 GiB. Its upload goes on through another peer when one fails.
+A non-JSON value can be up to 16 GiB. If a peer fails, the upload continues through another peer.
 
-The command prints the time of the new version, which --if-unchanged-since and --at accept.";
+The command prints the timestamp of the new version, which you can pass to --if-unchanged-since
+and --at.";
 
-/// The end of `skein watch --help`.
+/// The examples and notes in `skein scan --help`.
+pub const SCAN_HELP: &str = "\
+Examples:
+  skein scan airports --prefix O --limit 10
+  skein scan airports --index country --is NO --json
+  skein scan orders --index total --from 100 --to 200 --at '5m ago'
+
+All rows are read from one snapshot. Index values are parsed as JSON if
+possible, so --is 7 matches a number and --is '\"7\"' matches a string.";
+
+/// The examples and notes in `skein watch --help`.
 pub const WATCH_HELP: &str = "\
 Examples:
   skein watch airports
   skein watch airports OSL
   skein watch airports --prefix O --since 2026-01-31T12:00:00Z
 
-Each line has the time, the key and the value. The watch continues through another peer when one
-fails, and misses nothing. Ctrl-C ends it.";
+Each line shows the timestamp, the key and the value. If a peer fails, the watch continues through
+another peer without missing any changes. Press Ctrl-C to stop.";
 
 /// A table of a running cell.
 #[derive(Debug, Args)]
 pub struct CellTableArgs {
-    /// URL of any peer of the cell
+    /// URL of a peer's data port or admin port
     #[arg(long, env = "SKEIN_URL", default_value = "http://127.0.0.1:7070")]
     pub url: String,
     /// The table: a name from the schema, or an ID such as 0x1
@@ -60,12 +71,16 @@ pub struct GetArgs {
     /// The row.
     #[command(flatten)]
     pub row: RowArgs,
-    /// Read the row as it was at this time: microseconds since 1970, or 2026-01-31T12:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Read the row as of this timestamp, such as '5m ago'
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub at: Option<TxClock>,
-    /// Ask all cells of the row's group, and print the newest value; warns of unreachable cells
+    /// Read from all cells in the replication group and print the newest value, with a warning for
+    /// each unreachable cell
     #[arg(long, conflicts_with = "at")]
     pub latest: bool,
+    /// Print the key, timestamp and value as JSON
+    #[arg(long, conflicts_with = "latest")]
+    pub json: bool,
 }
 
 /// Arguments of `skein put`.
@@ -80,12 +95,21 @@ pub struct PutArgs {
     /// Media type of the value
     #[arg(long = "type", value_name = "TYPE", default_value = "application/json")]
     pub media_type: String,
-    /// Write only if the row has no value
+    /// Write only if the row does not exist
     #[arg(long, conflicts_with = "if_unchanged_since")]
     pub create: bool,
-    /// Write only if the row has not changed after this time
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Write only if the row has not changed since this timestamp
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub if_unchanged_since: Option<TxClock>,
+    /// Like --create, but succeed without writing if the row exists
+    #[arg(long, conflicts_with_all = ["create", "if_unchanged_since"])]
+    pub if_not_exists: bool,
+    /// Time to live: 30m, '30m idle' (sliding), keep or never [default: the table's TTL]
+    #[arg(long, value_parser = parse_ttl)]
+    pub ttl: Option<String>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `skein delete`.
@@ -94,9 +118,12 @@ pub struct DeleteArgs {
     /// The row.
     #[command(flatten)]
     pub row: RowArgs,
-    /// Delete only if the row has not changed after this time
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Delete only if the row has not changed since this timestamp
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub if_unchanged_since: Option<TxClock>,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `skein history`.
@@ -108,6 +135,9 @@ pub struct HistoryArgs {
     /// Show only the newest N versions
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
+    /// Print JSON, one line per version
+    #[arg(long)]
+    pub json: bool,
 }
 
 /// Arguments of `skein watch`.
@@ -118,10 +148,64 @@ pub struct WatchArgs {
     pub of: CellTableArgs,
     /// Watch only this row
     pub key: Option<OsString>,
-    /// Watch only the rows whose keys begin like this
+    /// Watch only rows whose keys begin with this prefix
     #[arg(long, conflicts_with = "key")]
     pub prefix: Option<OsString>,
-    /// Begin with the changes after this time [default: now]
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Start with the changes after this timestamp, such as '5m ago' [default: now]
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
     pub since: Option<TxClock>,
+    /// Print JSON, one line per change
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Arguments of `skein scan`.
+#[derive(Debug, Args)]
+pub struct ScanArgs {
+    /// The table.
+    #[command(flatten)]
+    pub of: CellTableArgs,
+    /// Print only rows whose keys begin with this prefix
+    #[arg(long, conflicts_with_all = ["index", "is", "from", "to"])]
+    pub prefix: Option<OsString>,
+    /// Print at most N rows
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub limit: Option<u64>,
+    /// Read as of this timestamp, such as '5m ago'
+    #[arg(long, value_name = "TIMESTAMP", value_parser = parse_time)]
+    pub at: Option<TxClock>,
+    /// Print the rows in descending order
+    #[arg(long)]
+    pub reverse: bool,
+    /// Query this secondary index
+    #[arg(long, alias = "by", value_name = "NAME")]
+    pub index: Option<String>,
+    /// Match rows whose indexed field has this value
+    #[arg(long, value_name = "VALUE", requires = "index", allow_negative_numbers = true)]
+    pub is: Vec<String>,
+    /// Lower bound of the indexed field (inclusive)
+    #[arg(
+        long,
+        value_name = "VALUE",
+        requires = "index",
+        conflicts_with = "is",
+        allow_negative_numbers = true
+    )]
+    pub from: Option<String>,
+    /// Upper bound of the indexed field (exclusive)
+    #[arg(
+        long,
+        value_name = "VALUE",
+        requires = "index",
+        conflicts_with = "is",
+        allow_negative_numbers = true
+    )]
+    pub to: Option<String>,
+    /// Print JSON, one line per row
+    #[arg(long)]
+    pub json: bool,
+}
+
+fn parse_ttl(text: &str) -> Result<String, String> {
+    TtlRule::parse(text, None).map(|_| text.to_owned()).ok_or_else(|| format!("expected {}", TtlRule::FORMS))
 }

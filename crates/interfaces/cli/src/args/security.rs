@@ -6,44 +6,46 @@ use clap::{Args, Subcommand};
 use skein_model::HostId;
 use std::path::PathBuf;
 
-/// The end of `skein cert --help`.
+/// The examples and notes in `skein cert --help`.
 pub const CERT_HELP: &str = "\
 Examples:
-  skein cert ca ./tls                       create ca.pem for all peers, and ca.key for this command
+  skein cert ca ./tls                       create the CA certificate and its signing key
   skein cert peer 0xF47F4AA7602F3857 --ca ./tls
-  skein serve --peer-tls-ca tls/ca.pem --peer-tls-cert tls/peer-….pem --peer-tls-key tls/peer-….key ./data
+  skein serve --peer-tls-ca tls/ca.pem --peer-tls-cert tls/peer-….pem \\
+    --peer-tls-key tls/peer-….key ./data
 
 With certificates, peers use mutual TLS among themselves. Either all peers of a cell have
 certificates, or none. `skein tickets` does all of this for a new cell.";
 
-/// The end of `skein tickets --help`.
+/// The examples and notes in `skein tickets --help`.
 pub const TICKETS_HELP: &str = "\
 Example:
   skein tickets ./acme db1.example db2.example db3.example
   skein serve --join db1.example.ticket /var/lib/skein      on each host, with its own ticket
-  . acme/admin.env && skein atlas apply --spread all        where the tickets were made
+  . acme/admin.env && skein atlas apply --spread all        on the machine that ran skein tickets
   skein tickets ./acme db4.example                          later, for another host
 
-A ticket holds the IDs, addresses and certificates with which one host joins the cell. With a ticket
-one can read and change all rows. The command needs no network. Keep ca.key where it is: it makes
-further tickets.";
+A ticket contains the IDs, addresses and certificates that one host needs to join the cell. Anyone
+who has a ticket can read and modify all rows. This command works offline. Leave ca.key in the
+directory, because it is required to create additional tickets.";
 
-/// The end of `skein user --help`.
+/// The examples and notes in `skein user --help`.
 pub const USER_HELP: &str = "\
 Examples:
-  TOKEN=$(skein user add web --may 'read airports; write sessions')
+  TOKEN=$(skein user add web --grant 'read airports; write sessions')
   curl -H \"Authorization: Bearer $TOKEN\" localhost:7070/airports/OSL
-  skein user token web --replace --overlap 1d   make a new token; the old one ends tomorrow
-  skein user revoke web                         end all tokens of a user
-  skein user rules > access.txt                 show users, roles and rights; edit them, and then:
-  skein user rules access.txt
+  skein user token web --replace --overlap 1d   rotate the token; the old one expires in a day
+  skein user revoke web                         revoke all of a user's tokens
+  skein user rules > access.txt                 save the access list for editing
+  skein user rules access.txt                   apply the edited access list
 
-From the first user on, every request needs a user. Commands send the token in SKEIN_TOKEN. On the
-machine of a server, SKEIN_DIR can name its directory instead: the server keeps a token with all
-rights there, which is new at each start.
+Once the cell has a user, every request must be authenticated. Commands send the token in
+SKEIN_TOKEN. On a server's machine, you can instead set SKEIN_DIR to the data directory, where the
+server writes a new token with all permissions each time it starts.
 
-Rights: get, read and write, each with a table, a table and a prefix as in read orders/\"eu:\", or *;
-observe, operate, schema, backup, access, and all; copy, with the name of a group.";
+The get, read and write permissions take a table, a table with a key prefix (read orders/\"eu:\"),
+or *. The copy permission takes the name of a replication group. The observe, operate, schema,
+backup, access and all permissions take no argument.";
 
 /// Arguments of `skein cert`.
 #[derive(Debug, Args)]
@@ -53,7 +55,7 @@ pub struct CertArgs {
     pub verb: CertVerb,
 }
 
-/// Actions of `skein cert`.
+/// The subcommands of `skein cert`.
 #[derive(Debug, Subcommand)]
 pub enum CertVerb {
     /// Create a CA for one cell: ca.pem and ca.key
@@ -81,13 +83,12 @@ pub enum CertVerb {
 /// Arguments of `skein tickets`.
 #[derive(Debug, Args)]
 pub struct TicketsArgs {
-    /// Directory for the tickets; kept for further ones
+    /// Directory for the tickets; keep it to create additional tickets later
     pub dir: PathBuf,
-    /// Names or IP addresses by which the hosts are reached. A port is the one for peers [default:
-    /// 6278]
+    /// Host names or IP addresses, each with an optional peer port [default port: 6278]
     #[arg(required = true, value_name = "HOST")]
     pub hosts: Vec<String>,
-    /// Give hosts that had a ticket a new ID, as they need after `skein forget --revoke`
+    /// Assign new IDs to hosts that already had a ticket; required after `skein forget --revoke`
     #[arg(long)]
     pub new_id: bool,
 }
@@ -98,9 +99,12 @@ pub struct UserArgs {
     /// The server.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// The task.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: UserVerb,
+    /// Print JSON
+    #[arg(long, global = true)]
+    pub json: bool,
 }
 
 /// Arguments of `skein audit`.
@@ -114,46 +118,49 @@ pub struct AuditArgs {
     pub json: bool,
 }
 
-/// The tasks of `skein user`.
+/// The subcommands of `skein user`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum UserVerb {
     /// Add a user and print its token, which is shown only once
     Add {
         /// The user's name: ASCII letters, digits, _ and $
         name: String,
-        /// Its roles and rights, as in 'read airports; write sessions'
-        #[arg(long, value_name = "RIGHTS")]
+        /// Roles and permissions to grant, such as 'read airports; write sessions'
+        #[arg(long = "grant", alias = "may", value_name = "PERMISSIONS")]
         may: String,
-        /// How long the token is valid [default: without end]
-        #[arg(long, value_name = "TIME")]
+        /// How long the token is valid [default: no expiry]
+        #[arg(long = "ttl", alias = "ends", value_name = "DURATION")]
         ends: Option<Span>,
+        /// If the user exists, succeed without creating a token
+        #[arg(long)]
+        if_not_exists: bool,
     },
-    /// Print another token for a user
+    /// Create and print an additional token for a user
     Token {
         /// The user's name
         name: String,
-        /// End this token of the user. Without an ID, its only one
+        /// Revoke this existing token. The ID is optional if the user has only one token
         #[arg(long, value_name = "ID", num_args = 0..=1)]
         replace: Option<Option<String>>,
         /// With --replace: how long the old token stays valid
-        #[arg(long, value_name = "TIME", requires = "replace", default_value = "0s")]
+        #[arg(long, value_name = "DURATION", requires = "replace", default_value = "0s")]
         overlap: Span,
-        /// How long the token is valid [default: without end]
-        #[arg(long, value_name = "TIME")]
+        /// How long the token is valid [default: no expiry]
+        #[arg(long = "ttl", alias = "ends", value_name = "DURATION")]
         ends: Option<Span>,
     },
-    /// End one token of a user, or all of them
+    /// Revoke one or all of a user's tokens
     Revoke {
         /// The user's name
         name: String,
-        /// The ID of a token, as `skein user list` shows it
+        /// Token ID, as shown by `skein user list`
         id: Option<String>,
     },
     /// List the users and their tokens, without secrets
     List,
-    /// Print the access list, or replace it by a file
+    /// Print the access list, or replace it with the contents of a file
     Rules {
-        /// The new list; - reads standard input
+        /// File containing the new access list, or - for standard input
         file: Option<PathBuf>,
     },
 }

@@ -4,22 +4,24 @@ use super::AdminArgs;
 use clap::{Args, Subcommand};
 use skein_model::TableId;
 
-/// The end of `skein table --help`.
+/// The examples and notes in `skein table --help`.
 pub const TABLE_HELP: &str = "\
-Example:
+Examples:
+  skein table create orders --retain 7d --index status
+  skein table list
   skein table reclaim orders
 
-Deleted and replaced rows stay readable for as long as the table's `retain` setting in the schema
-says; the default is since yesterday, 00:00 UTC. After that, their disk space is freed automatically.
-This command frees it now.";
+Deleted and overwritten rows remain readable for the table's retention period (`retain`), which by
+default extends back to 00:00 UTC yesterday. After that period, their disk space is freed
+automatically. `skein table reclaim` frees that space immediately.";
 
 /// Arguments of `skein table`.
 #[derive(Debug, Args)]
 pub struct TableArgs {
-    /// The server to ask.
+    /// The server to connect to.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// The action.
+    /// The subcommand.
     #[command(subcommand)]
     pub verb: TableVerb,
     /// Print JSON
@@ -27,12 +29,12 @@ pub struct TableArgs {
     pub json: bool,
 }
 
-/// Actions of `skein table`.
+/// The subcommands of `skein table`.
 #[derive(Debug, Subcommand)]
 pub enum TableVerb {
-    /// List the tables with their rows, sizes and settings
+    /// List the tables with their row counts, sizes and settings
     List {
-        /// Count large tables, too, which takes a while
+        /// Also count the rows of large tables, which can be slow
         #[arg(long)]
         count: bool,
     },
@@ -43,40 +45,46 @@ pub enum TableVerb {
         /// The table's ID, such as 0x1000 [default: one that was never used]
         #[arg(long, value_name = "ID")]
         id: Option<TableId>,
-        /// Its settings.
+        /// The table's settings.
         #[command(flatten)]
         settings: TableSettingArgs,
+        /// Succeed without changing anything if the table exists
+        #[arg(long)]
+        if_not_exists: bool,
     },
     /// Change the settings of a table
     Set {
         /// The table's name
         table: String,
-        /// Its settings.
+        /// The table's settings.
         #[command(flatten)]
         settings: TableSettingArgs,
+        /// Wait until all of the table's indexes are ready
+        #[arg(long)]
+        wait: bool,
     },
-    /// Give a table another name; the rows stay
+    /// Rename a table
     Rename {
-        /// The present name
+        /// The current name
         table: String,
         /// The new name
         name: String,
     },
-    /// Delete all rows of a table at one time; the past stays readable as long as its settings say
+    /// Delete all rows at a single timestamp, keeping history for the retention period
     Empty(TableDeletionArgs),
-    /// Remove a table; it can be restored for its retention, and at least for a day
+    /// Drop a table. It can be restored during its retention period (at least one day)
     Drop(TableDeletionArgs),
-    /// Bring a dropped table back
+    /// Restore a dropped table
     Restore {
-        /// The name that it had, or its ID
+        /// Name or ID of the dropped table
         table: String,
-        /// Give it another name
+        /// Restore the table under this name
         #[arg(long = "as", value_name = "NAME")]
         name: Option<String>,
     },
-    /// Delete a dropped table for good, and free its disk space now
+    /// Permanently delete a dropped table and free its disk space
     Purge {
-        /// The name that it had, or its ID
+        /// Name or ID of the dropped table
         table: String,
         /// Do not ask for confirmation
         #[arg(long)]
@@ -94,7 +102,7 @@ pub enum TableVerb {
 pub struct TableDeletionArgs {
     /// The table: a name from the schema, or an ID such as 0x1
     pub table: String,
-    /// Delete the history, too, and free the disk space now. This cannot be undone
+    /// Also delete the history and free the disk space immediately. This cannot be undone
     #[arg(long)]
     pub now: bool,
     /// Do not ask for confirmation
@@ -102,37 +110,38 @@ pub struct TableDeletionArgs {
     pub yes: bool,
 }
 
-/// The settings of a table. `default` removes one from the schema.
+/// The settings of a table. The value `default` removes a setting from the schema.
 #[derive(Debug, Clone, Args)]
 pub struct TableSettingArgs {
-    /// How long replaced and deleted rows stay readable: 7d, forever, or default
-    #[arg(long, value_name = "TIME")]
+    /// Retention period for old versions: 7d, forever, or default
+    #[arg(long, value_name = "DURATION")]
     pub retain: Option<String>,
-    /// How long new rows last: 30m, "30m idle" from their last use, or default
-    #[arg(long, value_name = "TIME")]
+    /// TTL of new rows: 30m, "30m idle" (sliding), or default
+    #[arg(long, value_name = "DURATION")]
     pub expire: Option<String>,
-    /// What the log says about reads: reads, or default
+    /// Set to `reads` to log reads, or `default` to stop logging them
     #[arg(long, value_name = "WHAT")]
     pub audit: Option<String>,
-    /// Where a new table keeps its rows: disk, or memory for a cache that may lose them
+    /// Storage for a new table: disk, or memory for a cache that may lose rows
     #[arg(long, value_name = "WHERE")]
     pub keep: Option<String>,
-    /// With --keep memory: how much one peer keeps, such as 256MiB
+    /// With --keep memory: size limit per peer, such as 256MiB
     #[arg(long, value_name = "BYTES")]
     pub size: Option<String>,
     /// Whether clients may write rows: yes or no
     #[arg(long, value_name = "YES|NO")]
     pub writes: Option<String>,
-    /// Whether backups have its rows: yes or no
+    /// Whether backups include the table's rows: yes or no
     #[arg(long, value_name = "YES|NO")]
     pub backup: Option<String>,
-    /// How values of 1 KiB and more are stored from now on: zstd, or default
+    /// Compression for new values of 1 KiB or more: zstd, or default
     #[arg(long, value_name = "HOW")]
     pub compress: Option<String>,
-    /// Add an index on a member, as in status or city=/address/city; NAME=default removes it
+    /// Add an index on a field, such as status or city=/address/city; NAME=default removes the
+    /// index
     #[arg(long, value_name = "NAME[=POINTER]")]
     pub index: Vec<String>,
-    /// Like --index, and no two rows may have the same value there
+    /// Like --index, but create a unique index
     #[arg(long, value_name = "NAME[=POINTER]")]
     pub unique: Vec<String>,
 }

@@ -4,36 +4,36 @@ use super::AdminArgs;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
-/// The end of `skein demo --help`.
+/// The examples and notes in `skein demo --help`.
 pub const DEMO_HELP: &str = "\
 Examples:
   skein demo                                then open http://127.0.0.1:7090/
   skein demo --peers 5 --keep ./demo-data
   skein demo --port 0 --rate 0 --json       a cell for tests, on free ports
 
-Keys, which the web page has as buttons:
+Keyboard shortcuts (also available as buttons on the web page):
   k  kill the peer that serves the page (SIGKILL)
   f  freeze that peer (SIGSTOP)
-  r  restart or thaw all peers that are down
+  r  restart or resume all peers that are down
   a  add a peer
   s  spread the rows over all running peers
-  z  rewind: show some rows as they were; this writes nothing
-  q  end, as Ctrl-C does
+  z  rewind: show earlier values of some rows, without changing them
+  q  quit (same as Ctrl-C)
 
-The peers are real servers on this machine only. They take the ports from 7070 and from 9990 if
-these are free, so other commands find them without flags. No process and no file is left at the
-end, even if the demo is killed.";
+The peers are real servers that accept only local connections. They use ports starting at 7070 and
+9990 if those are free, so other commands work without --url. The demo removes its processes and
+temporary files when it exits, even if it is killed.";
 
-/// The end of `skein console --help`.
+/// The examples and notes in `skein console --help`.
 pub const CONSOLE_HELP: &str = "\
 Examples:
   skein console
-  skein console --admin-url https://db1.example:9990 --user ann
+  skein console --url https://db1.example:9990 --user ann
 
-If the cell has users, the command makes a token that ends after one hour, and passes it to the
-page. This needs the right access. The variable BROWSER selects the browser.";
+If the cell has users, the command signs you in with a new token that expires after one hour. This
+requires the `access` permission. The BROWSER environment variable selects the browser.";
 
-/// The end of `skein completions --help`.
+/// The examples and notes in `skein completions --help`.
 pub const COMPLETIONS_HELP: &str = "\
 Examples:
   source <(skein completions bash)          in ~/.bashrc
@@ -45,16 +45,16 @@ The shell then completes commands and flags, and the host IDs and tables of the 
 /// Arguments of `skein demo`.
 #[derive(Debug, Args)]
 pub struct DemoArgs {
-    /// Number of peers at the start, from 3 to 9
+    /// Initial number of peers, from 3 to 9
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     pub peers: u8,
-    /// Port of the web page. With 0, the page and all peers take any free ports
+    /// Port for the web page. If 0, the page and all peers use arbitrary free ports
     #[arg(long, default_value_t = 7090)]
     pub port: u16,
-    /// Requests a second that the demo sends to the cell; 0 for none
+    /// Generated load in requests per second; 0 disables the load
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(..=10_000))]
     pub rate: u32,
-    /// Keep the data in DIR, and continue with the data of an earlier demo there
+    /// Keep the data in DIR, reusing any data left there by an earlier demo
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
     /// Print the addresses as one line of JSON when the cell is ready
@@ -83,7 +83,7 @@ pub struct CompletionsArgs {
     pub shell: Shell,
 }
 
-/// A shell with completions.
+/// A shell for which completions are available.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum Shell {
     /// Bash

@@ -32,8 +32,12 @@ pub(super) async fn run(
         None if wanted.show => Call::new(Method::GET, PATH),
         None => return once(admin, args, wanted).await,
     };
-    let what = "cannot show or change the schedule of balancing";
-    show(parse(&request(admin, args, what, call).await?, what)?);
+    let what = "cannot show or change the balancing schedule";
+    let response = request(admin, args, what, call).await?;
+    match wanted.json {
+        true => output::out(String::from_utf8_lossy(&response.body).trim_end()),
+        false => show(parse(&response, what)?),
+    }
     Ok(Exit::Done)
 }
 
@@ -49,14 +53,14 @@ async fn once(admin: &mut Connection, args: &AdminArgs, wanted: BalanceArgs) -> 
 
 fn show(Balancing { schedule, next, last }: Balancing) {
     match schedule {
-        None => output::out("balancing is off; skein atlas balance --at 03:00 switches it on"),
+        None => output::out("balancing is off; to enable it, run skein atlas balance --daily-at 03:00"),
         Some(BalanceSchedule { at, move_max, spread }) => {
             let peers = match spread == ["all"] {
-                true => "all peers, without regard to capacities and zones".to_owned(),
+                true => "all peers, ignoring capacities and zones".to_owned(),
                 false => spread.join(","),
             };
             output::out(format_args!(
-                "balances every day at {at} UTC, copying at most {move_max}, over {peers}"
+                "balancing runs every day at {at} UTC, copying at most {move_max}, across {peers}"
             ));
         }
     }

@@ -26,8 +26,16 @@ struct CheckedDocument {
     plans: Vec<GeoPlan>,
 }
 
-pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Result<Exit, CliError> {
+pub(super) async fn plan(
+    mut cells: Vec<CellAdmin>,
+    args: &GeoFileArgs,
+    json: bool,
+) -> Result<Exit, CliError> {
     let checked = check(&mut cells, args).await?;
+    if json {
+        checked.plans.iter().for_each(|plan| output::out(serde_json::to_string(plan).unwrap_or_default()));
+        return Ok(if checked.warn() { Exit::Failed } else { Exit::Done });
+    }
     let rows = copies(&checked.plans, checked.document.bytes_per_second.map(Into::into));
     match (rows.is_empty(), checked.plans.iter().any(|plan| plan.changes)) {
         (false, _) => output::out(columns(&rows).trim_end()),
@@ -35,7 +43,9 @@ pub(super) async fn plan(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resul
         (true, false) => output::out("nothing would change"),
     }
     for cell in checked.not_asked() {
-        output::out(format_args!("{cell} was not asked; add its --admin-url to check it and count its rows"));
+        output::out(format_args!(
+            "{cell} was not contacted; add its address to --url to check it and count its rows"
+        ));
     }
     Ok(if checked.warn() { Exit::Failed } else { Exit::Done })
 }
@@ -51,9 +61,11 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resu
         };
         match cell.ask::<GeoLine>(&format!("cannot apply group {name}"), put).await {
             Ok(_) if plan.changes => {
-                output::out(format_args!("{} has the document of {name} now", plan.cell))
+                output::out(format_args!("{} now has the configuration of group {name}", plan.cell))
             }
-            Ok(_) => output::out(format_args!("{} had this document of {name} already", plan.cell)),
+            Ok(_) => {
+                output::out(format_args!("{} already had this configuration of group {name}", plan.cell))
+            }
             Err(trouble) => {
                 exit = go_on(&trouble);
                 lacking.push(&plan.cell);
@@ -62,13 +74,14 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resu
     }
     for cell in checked.not_asked() {
         match checked.plans.iter().any(|plan| plan.others.get(cell).is_some_and(|it| it.agrees)) {
-            true => output::out(format_args!("{cell} was not asked; it has the same cells and tables")),
+            true => output::out(format_args!("{cell} was not contacted; it has the same cells and tables")),
             false => lacking.push(cell),
         }
     }
     for cell in lacking {
         output::out(format_args!(
-            "{cell} may lack the document, and its links wait for it; run this command with its --admin-url"
+            "{cell} may not have the group document, which its replication links need; run this command \
+             with that cell's --url"
         ));
     }
     checked.warn();
@@ -80,7 +93,7 @@ async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDoc
     let unusable = || CliError::new(Exit::Config, format!("cannot use {}", args.file.display()));
     let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
     let document: GeoDocument = serde_json::from_slice(&text)
-        .map_err(|error| unusable().because(error).next("skein group --help shows a document"))?;
+        .map_err(|error| unusable().because(error).next("see skein group --help for an example document"))?;
     let stem = || args.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let (name, mut plans) = (args.name.clone().unwrap_or_else(stem), Vec::<GeoPlan>::new());
     let what = format!("nothing changed: cannot plan group {name}");
@@ -97,7 +110,7 @@ async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDoc
 /// The reason why two plans are incompatible, if any.
 fn fault(one: &GeoPlan, other: &GeoPlan) -> Option<String> {
     if one.cell == other.cell {
-        return Some(format!("two of the admin URLs lead to {}; give one for each cell", one.cell));
+        return Some(format!("two of the URLs point to {}; specify one URL for each cell", one.cell));
     }
     one.ranges.iter().find_map(|own| {
         let theirs = other.ranges.iter().find(|it| it.table == own.table && it.id != own.id)?;
@@ -119,7 +132,7 @@ impl CheckedDocument {
         for plan in &self.plans {
             for (other, why) in plan.others.iter().filter_map(|(name, it)| Some((name, it.trouble.as_ref()?)))
             {
-                output::err(format_args!("warning: {} cannot copy from {other}: {why}", plan.cell));
+                output::err(format_args!("warning: {} cannot replicate from {other}: {why}", plan.cell));
                 has_any = true;
             }
         }

@@ -5,8 +5,8 @@ use super::{CellAdmin, call, go_on, thousands};
 use crate::args::CompareArgs;
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::progress;
 use http::Method;
-use indicatif::ProgressBar;
 use serde::Serialize;
 use skein_api::geo::checks::{CheckProgress, CheckRequest, CheckStep, DifferenceKind, RowDifference};
 use skein_api::geo::status::GeoStatus;
@@ -76,7 +76,7 @@ pub(super) async fn repair(
         _ => {
             let (rows, name) = (thousands(allowed), &args.name);
             output::out(format_args!(
-                "the merge goes on and deletes {rows} rows; see skein group status {name}"
+                "the full sync will continue and delete {rows} rows; see skein group status {name}"
             ));
             Ok(Exit::Done)
         }
@@ -140,7 +140,7 @@ impl<'a> CheckRun<'a> {
         let what = format!("cannot {verb} {} with {}", report.cell, report.with);
         let mut request =
             CheckRequest { with: report.with.clone(), deep: self.args.deep, ..Default::default() };
-        let (began, bar, mut named) = (Instant::now(), ProgressBar::new_spinner(), self.named.clone());
+        let (began, bar, mut named) = (Instant::now(), progress::spinner(""), self.named.clone());
         loop {
             request.rows = named.as_mut().map(|named| {
                 let mut bytes = 0;
@@ -155,7 +155,7 @@ impl<'a> CheckRun<'a> {
             let call = call(Method::POST, &self.args.name, path).body(serde_json::json!(request).to_string());
             let step: CheckStep = cell.ask(&what, call.slow()).await?;
             if let Some(row) = &step.resumed_at {
-                output::err(format_args!("{} resumes an interrupted repair at {row}", report.cell));
+                output::err(format_args!("{} is resuming an interrupted repair at {row}", report.cell));
             }
             self.write_dump(&step.differences)?;
             for difference in step.differences.iter().filter(|it| !it.repaired) {
@@ -202,7 +202,7 @@ impl PairReport {
         };
         let mut lines: Vec<String> = self.differences.iter().take(SHOWN_MAX).map(line).collect();
         if SHOWN_MAX < self.differences.len() {
-            lines.push("and more; --dump FILE names all of them".to_owned());
+            lines.push("more rows differ; use --dump FILE to list all of them".to_owned());
         }
         lines.extend(self.unknown.iter().map(|row| format!("{row}  unknown in {cell} and {with}")));
         lines.extend(totals.postponed.iter().map(|why| format!("cannot compare yet: {why}")));
@@ -212,7 +212,7 @@ impl PairReport {
             0 => format!("incomplete: no difference in {rows}"),
             differing => format!("different: {} of {rows}", thousands(differing)),
         };
-        for (count, what) in [(totals.repaired, "repaired"), (totals.in_transit, "left to replication")] {
+        for (count, what) in [(totals.repaired, "repaired"), (totals.in_transit, "still being replicated")] {
             if 0 < count {
                 summary += &format!("; {} {what}", thousands(count));
             }
@@ -225,7 +225,8 @@ impl PairReport {
     fn advice(&self, name: &str) -> BTreeSet<String> {
         let advice = |kind: &DifferenceKind| match kind {
             DifferenceKind::Damaged => {
-                "read each row with different values in both cells, and write the right one".to_owned()
+                "for each row whose values differ, read it in both cells and write the correct value"
+                    .to_owned()
             }
             _ if kind.is_repaired_here() => format!("run skein group repair {name} in {}", self.cell),
             _ => format!("run skein group repair {name} in {}", self.with),

@@ -4,6 +4,7 @@ use super::{CellAdmin, call, thousands};
 use crate::args::{AdminArgs, GeoArgs};
 use crate::error::{CliError, Exit};
 use crate::output;
+use crate::progress;
 use http::Method;
 use skein_api::format::list;
 use skein_api::geo::checks::{PeerSums, ReplicaSum};
@@ -24,11 +25,12 @@ pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, CliError> 
         }
         asked.join_all().await.into_iter().collect::<Result<Vec<_>, CliError>>()
     };
+    let _spinner = progress::spinner("comparing the replicas");
     let times = ask_all("").await?;
     if times.iter().any(|it| it.cell != times[0].cell) {
         return Err(CliError::new(Exit::Config, what)
-            .because("the admin URLs lead to several cells")
-            .next("give one --admin-url for each peer of one cell"));
+            .because("the URLs point to different cells")
+            .next("specify one --url for each peer of a single cell"));
     }
     let at = times.iter().map(|it| it.at).max().unwrap_or_default();
     let (lines, is_equal) = compare(&ask_all(&format!("?at={at}")).await?);
@@ -66,8 +68,10 @@ fn compare(peers: &[PeerSums]) -> (Vec<String>, bool) {
     let (differs, read) =
         (!lines.is_empty(), format!("{} rows in {}", thousands(rows), output::count(replicas, "replica")));
     if !unread.is_empty() {
-        lines
-            .push(format!("not read: the replicas on {}; give one --admin-url for each peer", list(&unread)));
+        lines.push(format!(
+            "the replicas on {} were not read; specify one --url for each peer",
+            list(&unread)
+        ));
     }
     lines.push(match (differs, unread.is_empty()) {
         (true, _) => format!("different: {read}; replace the peer whose replica differs from the others"),

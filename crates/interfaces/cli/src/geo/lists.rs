@@ -1,5 +1,5 @@
-//! `skein group conflicts` and `skein group strays`: the lists of write conflicts and of divergent
-//! writes.
+//! `skein group conflicts` and `skein group divergent`: the lists of write conflicts and of
+//! divergent writes.
 
 use super::{CellAdmin, call, moment, thousands};
 use crate::args::DivergentWritesArgs;
@@ -35,7 +35,7 @@ async fn walk<T: DeserializeOwned>(
         }
     }
     for (cell, why) in &missing {
-        output::err(format_args!("{cell} did not answer, so its part is missing: {why}"));
+        output::err(format_args!("{cell} did not respond, so its entries are missing: {why}"));
     }
     Ok(if missing.is_empty() { Exit::Done } else { Exit::Failed })
 }
@@ -43,13 +43,13 @@ async fn walk<T: DeserializeOwned>(
 /// Prints the list at this path.
 async fn print<T: Serialize + DeserializeOwned>(
     mut cell: CellAdmin,
-    (name, list): (&str, &str),
+    (name, segment, list): (&str, &str, &str),
     json: bool,
     line: fn(&T) -> String,
 ) -> Result<Exit, CliError> {
     let page_at = |from: Option<String>| {
         let query = from.map(|from| format!("?from={}", path_segment(&from)));
-        call(Method::GET, name, &format!("/{list}{}", query.unwrap_or_default()))
+        call(Method::GET, name, &format!("/{segment}{}", query.unwrap_or_default()))
     };
     let mut is_empty = true;
     let show = |entry: T| {
@@ -67,11 +67,11 @@ pub(super) async fn conflicts(cell: CellAdmin, name: &str, json: bool) -> Result
     let line = |ListedConflict { row, winner, loser }: &ListedConflict| {
         let (won, lost) = (moment(winner.time), moment(loser.time));
         format!(
-            "{row}  {} at {won} won over {} at {lost}; read the loser in {} with Read-TxClock: {}",
+            "{row}  {} at {won} won over {} at {lost}; read the losing version in {} with Read-TxClock: {}",
             winner.cell, loser.cell, loser.cell, loser.time
         )
     };
-    print(cell, (name, "conflicts"), json, line).await
+    print(cell, (name, "conflicts", "conflicts"), json, line).await
 }
 
 fn divergent_write_line(divergent_write: &ListedDivergentWrite) -> String {
@@ -96,10 +96,11 @@ pub(super) async fn divergent_writes(
     args: &DivergentWritesArgs,
 ) -> Result<Exit, CliError> {
     let Some(wanted) = args.take.as_ref().or(args.drop.as_ref()) else {
-        return print(cell, (&args.name, "strays"), args.json, divergent_write_line).await;
+        return print(cell, (&args.name, "strays", "divergent writes"), args.json, divergent_write_line)
+            .await;
     };
     let (take, row) = (args.take.is_some(), Some(wanted).filter(|row| *row != "all"));
-    let (verb, done) = if take { ("take", "taken") } else { ("drop", "dropped") };
+    let (verb, done) = if take { ("reapply", "reapplied") } else { ("drop", "dropped") };
     let page_at = |from| {
         let decision = DivergentWriteDecision { take, row: row.cloned(), from };
         call(Method::POST, &args.name, "/strays").body(serde_json::json!(decision).to_string())
@@ -112,9 +113,9 @@ pub(super) async fn divergent_writes(
             output::err(format_args!("{} was not {done}: {why}", divergent_write.row));
         }
     };
-    let exit = walk(&mut cell, &format!("cannot {verb} strays"), page_at, count).await?;
+    let exit = walk(&mut cell, &format!("cannot {verb} divergent writes"), page_at, count).await?;
     match row.filter(|_| rows == 0 && !is_refused) {
-        Some(row) => output::out(format_args!("{row} has no open stray")),
+        Some(row) => output::out(format_args!("{row} has no unresolved divergent write")),
         None => output::out(format_args!("rows {done}: {}", thousands(rows))),
     }
     Ok(if is_refused { Exit::Failed } else { exit })

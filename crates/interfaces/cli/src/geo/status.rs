@@ -50,7 +50,7 @@ async fn show(cell: &mut CellAdmin, name: Option<&str>, json: bool) -> Result<()
         None => cell.ask::<Vec<GeoLine>>(what, list_call()).await?.into_iter().map(|it| it.name).collect(),
     };
     if names.is_empty() && !json {
-        output::out(format_args!("the cell at {} is in no group", cell.args.admin_url));
+        output::out(format_args!("the cell at {} does not belong to any group", cell.args.admin_url));
     }
     for group in &names {
         let (what, call) = (&format!("cannot show group {group}"), call(Method::GET, group, "/status"));
@@ -78,12 +78,17 @@ fn render(status: &GeoStatus) -> String {
             let _ = writeln!(text, "  waits{}: {why}", since.unwrap_or_default());
         }
         for full_sync in &link.full_syncs {
-            let _ =
-                writeln!(text, "  merging {}: {} rows so far", full_sync.range, thousands(full_sync.rows));
+            let _ = writeln!(
+                text,
+                "  full sync of {}: {} rows so far",
+                full_sync.range,
+                thousands(full_sync.rows)
+            );
             if full_sync.needs_consent {
                 let _ = writeln!(
                     text,
-                    "  {} has deleted {} of them, such as {:?}; to delete them here: skein group repair {} --yes-delete",
+                    "  {} has deleted {} of these rows, such as {:?}; to delete them here: skein group \
+                     repair {} --yes-delete",
                     link.from,
                     thousands(full_sync.deletions),
                     full_sync.first_deletions.first().map_or("", String::as_str),
@@ -104,15 +109,18 @@ fn render(status: &GeoStatus) -> String {
     }
     if 0 < status.findings.open_divergent_writes {
         let (divergent_writes, name) = (thousands(status.findings.open_divergent_writes), &status.name);
-        let _ =
-            writeln!(text, "{}  open strays: {divergent_writes}; see skein group strays {name}", status.cell);
+        let _ = writeln!(
+            text,
+            "{}  unresolved divergent writes: {divergent_writes}; see skein group divergent {name}",
+            status.cell
+        );
     }
     text
 }
 
 fn link_line(status: &GeoStatus, link: &LinkStatus) -> Vec<String> {
     let state = match (link.beyond_retention, link.consistent) {
-        (true, _) => "lapsed",
+        (true, _) => "beyond retention",
         (false, true) => "consistent",
         (false, false) => "not consistent",
     };
@@ -125,10 +133,10 @@ fn link_line(status: &GeoStatus, link: &LinkStatus) -> Vec<String> {
         state.to_owned(),
         match status.findings.checks.iter().find(|check| check.with == link.from) {
             Some(check) if check.differing == 0 => {
-                format!("equal to {} since {}", link.from, date_and_time(check.ended))
+                format!("equal to {} as of {}", link.from, date_and_time(check.ended))
             }
             Some(check) => format!(
-                "{} rows differ from {} since {}",
+                "{} rows differ from {} as of {}",
                 thousands(check.differing),
                 link.from,
                 date_and_time(check.ended)
@@ -151,8 +159,8 @@ fn range_text(range: &RangeStatus) -> String {
     let writer = if range.writer == ALL_CELLS { "all cells" } else { &range.writer };
     let notes = [
         (range.changing, " (changing)"),
-        (range.filling, " (filling: reads wait for the first copy)"),
-        (range.cleaning, " (replacing stray writes)"),
+        (range.filling, " (filling: reads wait for the initial sync)"),
+        (range.cleaning, " (replacing divergent writes)"),
     ];
     let notes: String = notes.into_iter().filter_map(|(holds, note)| holds.then_some(note)).collect();
     format!("{} by {writer}{notes}", range_name(range))
@@ -185,7 +193,7 @@ pub(super) async fn routes(mut cell: CellAdmin, name: &str, json: bool) -> Resul
     }
     output::out(columns(&rows).trim_end());
     for (cell, why) in cells.iter().filter_map(|cell| Some((&cell.name, cell.trouble.as_ref()?))) {
-        output::out(format_args!("{cell} did not answer: {why}"));
+        output::out(format_args!("{cell} did not respond: {why}"));
     }
     Ok(Exit::Done)
 }

@@ -1,4 +1,4 @@
-//! `skein group hand-over` and `skein group take-over`: switchover and failover of a group's
+//! `skein group switchover` and `skein group failover`: switchover and failover of a group's
 //! writer.
 
 use super::status::range_name;
@@ -8,6 +8,7 @@ use crate::client::path_segment;
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::confirmed;
+use crate::progress;
 use http::Method;
 use skein_api::geo::status::{GeoStatus, NewWriter};
 
@@ -21,15 +22,16 @@ pub(super) async fn hand_over(
     to: &str,
     table: Option<&str>,
 ) -> Result<Exit, CliError> {
+    let _spinner = progress::spinner("waiting for the new writer to catch up");
     let call = call(Method::POST, name, &format!("/hand-over?to={}{}", path_segment(to), only(table)));
-    for new in cell.ask::<Vec<NewWriter>>("cannot hand over", call).await? {
-        output::out(format_args!("{} accepts writes of {}. No write was lost.", new.writer, new.range));
+    for new in cell.ask::<Vec<NewWriter>>("cannot switch over", call).await? {
+        output::out(format_args!("{} now accepts writes to {}. No write was lost.", new.writer, new.range));
     }
     Ok(Exit::Done)
 }
 
 pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Result<Exit, CliError> {
-    let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot take over", args);
+    let (what, TakeOverArgs { name, at, lost, table, yes }) = ("cannot fail over", args);
     if !yes {
         let status: GeoStatus = cell.ask(what, call(Method::GET, name, "/status")).await?;
         // If there is no warning, the cell will reject the request with an explanation.
@@ -41,6 +43,7 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
             }
         }
     }
+    let _spinner = progress::spinner("waiting for the failover to complete");
     let query =
         format!("at={}&lost={}{}", path_segment(at), path_segment(&lost.join(",")), only(table.as_deref()));
     for new in
@@ -48,11 +51,11 @@ pub(super) async fn take_over(mut cell: CellAdmin, args: &TakeOverArgs) -> Resul
     {
         let marks = new.has_until.iter().filter(|(cell, _)| lost.contains(cell));
         let marks = marks.map(|(cell, time)| match time {
-            0 => format!(" It has no writes of {cell}."),
-            time => format!(" It has all that {cell} acknowledged up to {}.", moment(*time)),
+            0 => format!(" It has received no writes from {cell}."),
+            time => format!(" It has every write that {cell} acknowledged up to {}.", moment(*time)),
         });
         output::out(format_args!(
-            "{} accepts writes of {}.{}",
+            "{} now accepts writes to {}.{}",
             new.writer,
             new.range,
             marks.collect::<String>()
@@ -67,13 +70,17 @@ fn warning(status: &GeoStatus, args: &TakeOverArgs) -> Option<String> {
         args.lost.contains(&range.writer) && args.table.as_ref().is_none_or(|table| *table == range.table)
     });
     let ranges: Vec<String> = ranges.map(range_name).collect();
-    let ranges = if ranges.is_empty() { "what the lost cells write".to_owned() } else { ranges.join(", ") };
+    let ranges =
+        if ranges.is_empty() { "the key ranges of the lost cells".to_owned() } else { ranges.join(", ") };
     let mut lines = vec![format!("This makes {} the writer of {ranges}.", args.at)];
     for link in status.links.iter().filter(|link| args.lost.contains(&link.from)) {
         let after = link.complete_until.map(|time| format!(" after {}", moment(time))).unwrap_or_default();
-        lines.push(format!("What {} has acknowledged{after} may become stray writes.", link.from));
+        lines.push(format!("Writes that {} acknowledged{after} may become divergent writes.", link.from));
         if link.waits.is_none() {
-            lines.push(format!("{} still answers; skein group hand-over would lose nothing.", link.from));
+            lines.push(format!(
+                "{} is still responding; use skein group switchover to avoid losing writes.",
+                link.from
+            ));
         }
     }
     (status.cell == args.at).then(|| lines.join("\n"))

@@ -166,7 +166,7 @@ pub async fn load(
                     if seen.as_ref() != Some(version) {
                         (seen, since) = (Some(version.clone()), Instant::now());
                     }
-                    (since.elapsed() < RESTS_FOR).then(|| format!("host {} is importing it", note.host))
+                    (since.elapsed() < RESTS_FOR).then(|| format!("host {} is importing the file", note.host))
                 }
                 _ => None,
             },
@@ -180,7 +180,7 @@ pub async fn load(
         }
         if let Some(why) = waits_for {
             if !reported && REPORT_AFTER <= started.elapsed() {
-                output::err(format_args!("{} is not imported yet: {why}", load.file.display()));
+                output::err(format_args!("{} has not been imported yet: {why}", load.file.display()));
                 reported = true;
             }
             tokio::time::sleep(ASK_EVERY).await;
@@ -196,7 +196,10 @@ pub async fn load(
         lock.put(None).await.map_err(|error| {
             CliError::new(Exit::Failed, format!("cannot record that {} was imported", load.file.display()))
                 .because_of(&error)
-                .next("all rows are written; the next start checks them and does not write them again")
+                .next(
+                    "all rows were written; on its next start, the server verifies them instead of \
+                    writing them again",
+                )
         })?;
         return Ok(Some(report(&summary, &load.table, began.elapsed())));
     }

@@ -77,31 +77,34 @@ impl CellContext {
         if self.cell != 0 {
             request.call = request.call.header("prefer", "lag");
         }
-        let mut answer = client.inner.run(&request).await;
-        let is_outside = match &answer {
-            Ok(answer) => answer.status == 409 && answer.refused().kind == IN_GROUP,
+        let mut response = client.inner.run(&request).await;
+        let is_outside = match &response {
+            Ok(response) => response.status == 409 && response.refused().kind == IN_GROUP,
             Err(error) => super::kind_of(error) == IN_GROUP,
         };
         if is_outside && !self.needs_group() {
             // The awaited write was to another row, in a replicated part of the table.
             request.call = plain;
-            answer = client.inner.run(&request).await;
+            response = client.inner.run(&request).await;
         }
-        let answer = answer.and_then(|answer| {
+        let response = response.and_then(|response| {
             cells.has_answered(self.cell);
-            let is_row = answer.clock("value-txclock").is_some();
-            match answer.status {
-                504 => Err(Error::Refused(answer.refused())),
-                200 | 304 | 404 if self.needs_group() && !(is_row && answer.header("cell").is_some()) => {
-                    let detail = format!("{} has this row in no group", cells.config.cells[self.cell].0);
+            let is_row = response.clock("value-txclock").is_some();
+            match response.status {
+                504 => Err(Error::Refused(response.refused())),
+                200 | 304 | 404 if self.needs_group() && !(is_row && response.header("cell").is_some()) => {
+                    let detail = format!(
+                        "this row does not belong to any group in {}",
+                        cells.config.cells[self.cell].0
+                    );
                     let refused =
-                        Refused { status: 409, kind: IN_GROUP.to_owned(), detail, ..answer.refused() };
+                        Refused { status: 409, kind: IN_GROUP.to_owned(), detail, ..response.refused() };
                     Err(Error::Refused(refused))
                 }
-                _ => Ok(answer),
+                _ => Ok(response),
             }
         });
-        answer.inspect_err(|error| *locked(&self.trouble) = Some(error.clone()))
+        response.inspect_err(|error| *locked(&self.trouble) = Some(error.clone()))
     }
 
     /// Sends a write. Gives up on the cell early only if the write may be sent to another cell.
@@ -120,14 +123,14 @@ impl CellContext {
         let (call, inner) = (client.inner.pool.in_cell(call), &client.inner);
         let waits = client.copies.as_ref().map_or(Duration::ZERO, |copies| copies.1);
         let leaves = self.leaves(self.cells.config.switch_writes_after + waits, deadline);
-        let mut result = inner.write_and_answer(&call, scope, given, leaves).await;
+        let mut result = inner.write_with_response(&call, scope, given, leaves).await;
         if let Err(Error::Unknown { id, .. }) = &result
             && self.failover == Failover::IfNotApplied
             && Instant::now() < deadline
         {
             // Later requests need not wait for this request.
             self.cells.fail(self.cell, None);
-            result = inner.write_and_answer(&call, scope, Some(&id.clone()), deadline).await;
+            result = inner.write_with_response(&call, scope, Some(&id.clone()), deadline).await;
         }
         if result.is_ok() {
             self.cells.has_answered(self.cell);

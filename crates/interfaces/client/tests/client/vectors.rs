@@ -147,16 +147,16 @@ impl Dialogue {
     }
 }
 
-fn reply(answer: &Json) -> Reply {
-    if answer == "lost" {
+fn reply(scripted: &Json) -> Reply {
+    if scripted == "lost" {
         return Reply::cut();
     }
-    let status = u16::try_from(answer["status"].as_u64().unwrap()).unwrap();
-    let reply = match answer["problem"].as_str() {
+    let status = u16::try_from(scripted["status"].as_u64().unwrap()).unwrap();
+    let reply = match scripted["problem"].as_str() {
         Some(kind) => Reply::problem(status, kind),
-        None => Reply::status(status).body(answer["body"].as_str().unwrap_or_default()),
+        None => Reply::status(status).body(scripted["body"].as_str().unwrap_or_default()),
     };
-    members(&answer["headers"]).fold(reply, |reply, (name, value)| reply.header(name, text(value)))
+    members(&scripted["headers"]).fold(reply, |reply, (name, value)| reply.header(name, text(value)))
 }
 
 async fn play(file: &str) {

@@ -10,17 +10,17 @@ import { html } from "../vendor/lit.js";
 
 /** @typedef {{user: string, tokens: {id: string, created: number, ends: number | null}[]}} User */
 
-const ADD_USER = "skein user add ann --may all";
+const ADD_USER = "skein user add ann --grant all";
 
 /** @param {string} before */
 async function confirm(before) {
   if (before.trim()) return true;
   const text = html`<p>
-      With its first user the cell asks every client for a token, and this page too. A user in this text has
-      no token yet. This command adds a user and prints its token:
+      Once a user exists, every client needs a token, including this console. Users added here have no token
+      yet. This command adds a user and prints its token:
     </p>
     ${ui.code(ADD_USER)}`;
-  return ui.dialog("Lock the cell?", text, { action: "Save", danger: true });
+  return ui.dialog("Require authentication?", text, { action: "Save", danger: true });
 }
 
 /** @param {Visit} visit @returns {Page<[Stored, User[]]>} */
@@ -33,7 +33,8 @@ export function open(visit) {
   const revoke = (user, id) =>
     visit.act(async () => {
       const text = html`<p>
-        Every request with the token <code>${id}</code> of <b>${user}</b> will be refused. This is final.
+        Every request with the token <code>${id}</code> of <b>${user}</b> will be rejected. You cannot undo
+        this.
       </p>`;
       if (!(await ui.dialog("Revoke this token?", text, { action: "Revoke", danger: true }))) return;
       await api.request("DELETE", `admin/access/tokens?${new URLSearchParams({ id })}`);
@@ -64,19 +65,19 @@ export function open(visit) {
   return {
     load: () => Promise.all([editor.load(), api.get("admin/access/tokens")]),
     view: ([stored, users]) => [
-      ui.heading("Access", "Users, their rights and their tokens."),
+      ui.heading("Access", "Users, permissions and tokens."),
       ui.card(
         "Users",
         users.length
           ? [
-              ui.table("Users", ["User", "Token", "Created", "Ends", ">Action"], users.map(lines)),
+              ui.table("Users", ["User", "Token", "Created", "Expires", ">Action"], users.map(lines)),
               html`<footer class="muted">
-                <span><code>skein user token NAME</code> makes a new token.</span>
+                <span><code>skein user token NAME</code> creates a token.</span>
               </footer>`,
             ]
           : ui.empty(
               "This cell has no users",
-              "Every client that reaches it may do everything. The first user locks it.",
+              "Every client that can connect has full access. Add a user to require authentication.",
               ui.code(ADD_USER),
             ),
       ),

@@ -1,4 +1,4 @@
-// The apps of the cell, and for one of them its handlers, its dead events and its log.
+// The app list, and one app's handlers, dead letters and log.
 
 /** @import { AppInfo, AppLine, AppStatus, DeadEvent, HandlerStatus, Page, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -9,8 +9,7 @@ import { guard, html, nothing, repeat } from "../vendor/lit.js";
 
 const LINES_MAX = 200;
 const DEAD_SHOWN = 20;
-/** Peers answer at different moments, so a line may arrive after a later one of another peer. Each
- * request therefore reaches this many microseconds behind the newest line. */
+/** Lines from different peers can arrive out of order, so log requests overlap by this many µs. */
 const OVERLAP = 3e6;
 
 /** @param {AppInfo} app */
@@ -28,15 +27,15 @@ const allApps = () => ({
   every: 2,
   load: () => api.get("admin/apps"),
   view: (apps) => [
-    ui.heading("Apps", "Code that the cell runs beside its rows."),
+    ui.heading("Apps", "Server-side code that runs in the cell."),
     html`<div class="card">
       ${
         apps.length
-          ? ui.table("Apps", ["App", ">Version", "Uploaded", "Workers", "Handlers"], apps.map(appLine))
+          ? ui.table("Apps", ["App", ">Version", "Deployed", "Workers", "Handlers"], apps.map(appLine))
           : ui.empty(
               "No apps yet",
-              "An app is a file of functions, in JavaScript or WebAssembly.",
-              ui.code("skein app put shop.js"),
+              "An app is a JavaScript or WebAssembly file that exports functions.",
+              ui.code("skein app deploy shop.js"),
             )
       }
     </div>`,
@@ -65,11 +64,11 @@ const lineId = ({ host, time }) => `${host} ${time}`;
 const logLine = ({ time, host, handler, text }) =>
   html`<li>
     <span class="muted">${ui.when(time, format.moment(time, "ms").slice(5))}</span>
-    <span class="datum cut" title="${handler} on ${format.ids(host)}">${handler}</span>
+    <span class="datum cut" title="${handler} on ${format.peer(host)}">${handler}</span>
     <span class="lines">${text}</span>
   </li>`;
 
-/** A part of the page that needs more rights than the figures do.
+/** A section that needs more permissions than the metrics do.
  * @template T @param {T[] | Error} list @param {(list: T[]) => unknown} view */
 function part(list, view) {
   if (!(list instanceof Error)) return view(list);
@@ -89,7 +88,7 @@ function oneApp(visit, name) {
   /** The list can be long, so it is loaded again only when a count changes.
    * @type {{counts: string, events: DeadEvent[]} | undefined} */
   let dead;
-  /** A missing right is not tried again. @type {Error | undefined} */
+  /** Permission errors are not retried. @type {Error | undefined} */
   let refusal;
 
   /** @template T @param {() => Promise<T>} load */
@@ -119,17 +118,17 @@ function oneApp(visit, name) {
     return events;
   }
 
-  /** @param {"Retry" | "Drop"} verb @param {DeadEvent} [event] all if it is missing */
+  /** @param {"Retry" | "Drop"} verb @param {DeadEvent} [event] defaults to all events */
   const clear = (verb, event) =>
     visit.act(async () => {
-      const question = event ? `Drop this event of ${event.handler}?` : `Drop all dead events of ${name}?`;
+      const question = event ? `Drop this event for ${event.handler}?` : `Drop all dead letters of ${name}?`;
       const text = html`<p>A dropped event never runs. You cannot undo this.</p>`;
       if (verb === "Drop" && !(await ui.dialog(question, text, { action: verb, danger: true }))) return;
       const url = `${path}/dead${event ? `?${new URLSearchParams({ id: event.id })}` : ""}`;
-      const answer = await api
+      const response = await api
         .request(verb === "Drop" ? "DELETE" : "POST", url)
         .finally(() => (dead = undefined));
-      const { events } = await answer.json();
+      const { events } = await response.json();
       ui.toast(`${format.plural(events, "event")} ${verb === "Drop" ? "dropped" : "queued again"}`);
     });
 
@@ -149,13 +148,13 @@ function oneApp(visit, name) {
   /** @param {DeadEvent[]} events */
   const deadList = (events) => [
     ui.table(
-      "Dead events",
-      ["Given up", "Handler", "Key", "Last error", "Actions"],
+      "Dead letters",
+      ["Failed", "Handler", "Key", "Last error", "Actions"],
       repeat(events.slice(0, DEAD_SHOWN), (it) => it.id, deadLine),
     ),
     DEAD_SHOWN < events.length
       ? html`<footer class="muted">
-          <p><code>skein app dead ${name}</code> lists more of them.</p>
+          <p><code>skein app dead-letters ${name}</code> lists more of them.</p>
         </footer>`
       : nothing,
   ];
@@ -166,7 +165,7 @@ function oneApp(visit, name) {
       ? html`<ul class="log of-app">
           ${guard([lines], () => repeat(lines, lineId, logLine))}
         </ul>`
-      : ui.empty("No lines", "What handlers log appears here, and so do their failures.");
+      : ui.empty("No lines", "Handler logs and failures appear here.");
 
   return {
     title: `${name} · Apps`,
@@ -178,7 +177,7 @@ function oneApp(visit, name) {
         api.get(`${path}/status`),
         withRight(loadLines),
       ]);
-      // An arrow stays when its events pause, so that the picture does not jump.
+      // Keep idle arrows, so that the layout is stable.
       for (const [handler, old] of Object.entries(
         before?.version === status.version ? before.handlers : {},
       )) {
@@ -203,24 +202,24 @@ function oneApp(visit, name) {
       return [
         ui.heading(
           html`<a href="#/apps">Apps</a> <span class="muted">/</span> ${name}`,
-          html`Version ${app.version}, uploaded ${ui.when(app.versions.at(-1)?.time)}. ${workers}`,
+          html`Version ${app.version}, deployed ${ui.when(app.versions.at(-1)?.time)}. ${workers}`,
         ),
         ui.missing(status.missing),
         app.builtIn || status.workers
           ? nothing
           : ui.notice(
               "warn",
-              "No worker is there",
-              ui.prose(`Events wait until an external worker asks \`/admin/work/${name}\`.`),
+              "No worker is connected",
+              ui.prose(`Events wait until an external worker polls \`/admin/work/${name}\`.`),
             ),
         ui.card(
           "Handlers",
           [flow(status), ui.table("Handlers", HANDLER_COLUMNS.split(","), handlers.map(handlerLine))],
-          html`<span class="muted">Rates and durations of the last 5 to 10 seconds</span>`,
+          html`<span class="muted">Rates and latencies over the last 5 to 10 seconds</span>`,
         ),
         deadCount
           ? ui.card(
-              format.plural(deadCount, "dead event"),
+              format.plural(deadCount, "dead letter"),
               part(events, deadList),
               refusal ? nothing : clearAll,
             )

@@ -1,4 +1,4 @@
-// Which peers keep which cohorts, and the form that moves them.
+// Cohort placement, and the form for changing it.
 
 /** @import { Cohort, Page, Plan, Progress, Status, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -10,7 +10,7 @@ import { html, nothing } from "../vendor/lit.js";
 const percent = ({ bytes, bytesTotal }) =>
   bytesTotal ? Math.min(100, Math.floor((100 * bytes) / bytesTotal)) : 0;
 
-/** What a host does for a cohort.
+/** A host's role in a cohort.
  * @param {{origin: string[], target: string[], leader: string | null, replicas?: Cohort["replicas"]}} cohort
  * @param {string} host @param {boolean} isDown */
 function place({ origin, target, leader, replicas }, host, isDown) {
@@ -22,7 +22,7 @@ function place({ origin, target, leader, replicas }, host, isDown) {
   if (isDown) return mark("down", "down");
   if (replica?.copy) return mark("arriving", `copy ${percent(replica.copy)} %`);
   if (!has) return mark("arriving", host === leader ? "new leader" : "new");
-  if (!gets) return mark("leaving", "leaves");
+  if (!gets) return mark("leaving", "leaving");
   if (host === leader) return mark("leader", "leader");
   return mark("replica", 1000 < (replica?.lag ?? 0) ? `lag ${format.count(replica?.lag)}` : "replica");
 }
@@ -45,7 +45,7 @@ function state({ state, moving, leader }) {
   if (!moving) return leader ? html`<span class="muted">${state}</span>` : ui.badge("bad", "no leader");
   const speed = moving.bytesPerSecond ? `${format.bytes(moving.bytesPerSecond)}/s` : "";
   const left = moving.secondsLeft ? `${format.duration(moving.secondsLeft)} left` : "";
-  const waits = moving.waitsFor ? `waits for ${format.ids(moving.waitsFor)}` : "";
+  const waits = moving.waitsFor ? `waiting for ${format.named(moving.waitsFor)}` : "";
   return html`<progress max="100" value=${percent(moving)} aria-label="Copied"></progress>
     ${[state, speed, left, waits].filter(Boolean).join(" · ")}`;
 }
@@ -53,7 +53,7 @@ function state({ state, moving, leader }) {
 /** @param {Status} status */
 function matrix(status) {
   if (!status.cohorts.length)
-    return ui.empty("This cell has no atlas", "It serves rows once you have applied a plan.");
+    return ui.empty("This cell has no atlas", "Apply a plan to start serving rows.");
   const hosts = hostsOf(status);
   const rows = status.cohorts.map(
     (cohort) =>
@@ -67,7 +67,7 @@ function matrix(status) {
   );
   return ui.table(
     "Cohorts",
-    [status.resharding ? "Slice" : "Cohort", ...hosts.map(format.ids), ">Rows", ">Size", "State"],
+    [status.resharding ? "Slice" : "Cohort", ...hosts.map(format.peer), ">Rows", ">Size", "State"],
     rows,
   );
 }
@@ -86,12 +86,12 @@ function planned(status, plan) {
       </td>
     </tr>`;
   });
-  return ui.table("Planned cohorts", ["Cohort", ...hosts.map(format.ids), "Change"], rows);
+  return ui.table("Planned cohorts", ["Cohort", ...hosts.map(format.peer), "Change"], rows);
 }
 
 /** @param {Visit} visit @returns {Page<Status>} */
 export function open(visit) {
-  /** What the user has chosen. A peer without an entry takes part if it is healthy.
+  /** The user's selection. Healthy peers are selected by default.
    * @type {{peers: Map<string, boolean>, replicas: string, cohorts: string}} */
   const wanted = { peers: new Map(), replicas: "", cohorts: "" };
   /** @type {(Plan & {command: string}) | Error | undefined} */
@@ -118,8 +118,8 @@ export function open(visit) {
       cohorts && `--cohorts ${cohorts}`,
     ];
     const command = `skein atlas apply ${flags.filter(Boolean).join(" ")}`;
-    const answer = api.post("admin/atlas/plan", JSON.stringify({ spread, replicas, cohorts }));
-    plan = await api.attempt(answer.then((made) => ({ ...made, command })));
+    const response = api.post("admin/atlas/plan", JSON.stringify({ spread, replicas, cohorts }));
+    plan = await api.attempt(response.then((made) => ({ ...made, command })));
     visit.draw();
     document.querySelector(".page > :last-child")?.scrollIntoView({ block: "nearest" });
   });
@@ -135,13 +135,13 @@ export function open(visit) {
         .catch((error) => {
           if (api.kindOf(error) !== "stale") throw error;
           throw new api.Problem({
-            title: "The atlas has changed since this plan",
+            title: "The atlas has changed since this plan was made",
             detail: "Nothing changed. Plan again.",
           });
         });
       plan = undefined;
       scrollTo(0, 0);
-      ui.toast("The atlas is applied");
+      ui.toast("Atlas applied");
     });
 
   const cancel = visit.act(async () =>
@@ -152,7 +152,7 @@ export function open(visit) {
   function form(status) {
     const peers = status.peers.map((peer) => {
       const isChosen = wanted.peers.get(peer.host) ?? (peer.health === "healthy" && !peer.draining);
-      const name = format.ids(peer.host);
+      const name = format.peer(peer.host);
       const details = html`<input
           name="capacity ${peer.host}"
           aria-label="Capacity of ${name}"
@@ -195,7 +195,7 @@ export function open(visit) {
         ${peers}
       </fieldset>
       <div class="toolbar">
-        ${number("Replicas of each cohort", "replicas", [1, 3, 5, 7])}
+        ${number("Replicas per cohort", "replicas", [1, 3, 5, 7])}
         ${number("Cohorts", "cohorts", [1, 2, 4, 8, 16, 32, 64, 128, 256])}
         <label class="check"
           ><input type="checkbox" @change=${() => (hasDetails = !hasDetails)} />Capacities and zones</label
@@ -216,13 +216,13 @@ export function open(visit) {
     ) {
       return ui.notice(
         "good",
-        "The rows are already spread like this",
+        "The atlas already matches this plan",
         plan.advice && ui.prose(format.sentence(plan.advice)),
       );
     }
     const body = html`${planned(status, plan)}
       <div class="padded stack">
-        <pre class="plan">${format.ids(plan.text)}</pre>
+        <pre class="plan">${format.named(plan.text)}</pre>
         ${plan.advice ? ui.notice("info", ui.prose(format.sentence(plan.advice))) : nothing}
         ${ui.code(plan.command)}
       </div>`;
@@ -240,12 +240,12 @@ export function open(visit) {
     if (!moving && !resharding) return nothing;
     const title = resharding
       ? `From ${resharding.from.length} to ${format.plural(resharding.to.length, "cohort")}: ${resharding.moved} of ${resharding.slices} slices have moved`
-      : `${moving} of ${format.plural(cohorts.length, "cohort")} on the move`;
+      : `${moving} of ${format.plural(cohorts.length, "cohort")} being moved`;
     const button = resharding?.moved ? undefined : html`<button @click=${cancel}>Cancel the move</button>`;
     return ui.notice(
       "info",
       title,
-      "Clients read and write meanwhile. The move goes on if you close this page.",
+      "Reads and writes are still served. The move continues if you close this page.",
       button,
     );
   }
@@ -254,10 +254,13 @@ export function open(visit) {
     every: 1,
     load: api.status,
     view: (status) => [
-      ui.heading("Atlas", "Rows are divided by hash among cohorts. Each cohort has replicas on a few peers."),
+      ui.heading(
+        "Atlas",
+        "The shard map. Rows are hashed into cohorts (shards), which are replicated on peers.",
+      ),
       progress(status),
       ui.card("Cohorts", matrix(status), html`<span class="muted">Version ${status.atlasVersion}</span>`),
-      ui.card("Move rows", form(status), html`<span class="muted">A plan changes nothing</span>`),
+      ui.card("Move rows", form(status), html`<span class="muted">Planning is a dry run</span>`),
       proposal(status),
     ],
   };

@@ -1,4 +1,4 @@
-// The state of backups, their schedule, and the two ways back: rewind and restore.
+// Backup status and schedule, rewind and restore.
 
 /** @import { BackupTarget, Page, TableInfo, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -51,7 +51,7 @@ export function open(visit) {
   let tables;
   let table = visit.params.get("table") ?? "";
   let time = Number(visit.params.get("at")) || Math.floor(Date.now() / 1000 - 300) * 1e6;
-  /** The last rewind, which another one undoes.
+  /** The last rewind, kept for undo.
    * @type {{table: string, rows: number, before: number, error?: Error} | undefined} */
   let last;
 
@@ -66,9 +66,9 @@ export function open(visit) {
       const choice = html`<p>These triggers fire for each row: ${triggers}.</p>
         <label class="check"><input type="checkbox" @change=${choose} />Skip the triggers</label>`;
       const text = html`<p>
-          Every row of <b>${table}</b> gets the value that it had at <b>${format.moment(to)}</b>: ${created}
+          Every row of <b>${table}</b> is reset to its value at <b>${format.moment(to)}</b>: ${created}
           created, ${rows - created - deleted} changed, ${deleted} deleted. Stop the table's writers first.
-          The history stays, so you can undo this.
+          History is retained, so you can undo this.
         </p>
         ${triggers ? choice : nothing}`;
       if (!(await ui.dialog(`Rewind ${table}?`, text, { action: "Rewind", danger: true }))) return;
@@ -95,14 +95,14 @@ export function open(visit) {
       paused: Boolean(paused),
     });
     await api.request("PUT", "admin/backup-schedule", { body });
-    ui.toast("The schedule is in force");
+    ui.toast("Schedule saved");
   });
 
   /** @param {Schedule} schedule */
   const scheduleForm = ({ everySeconds, keep, paused }) =>
     html`<form class="padded toolbar" @submit=${saveSchedule}>
       <label class="field"
-        ><span>Minutes between increments</span
+        ><span>Incremental backup interval (minutes)</span
         ><input name="minutes" type="number" min="0" step="any" required value=${everySeconds / 60}
       /></label>
       <label class="field"
@@ -125,7 +125,7 @@ export function open(visit) {
 
   /** @param {BackupTarget[]} targets */
   function wayBack(targets) {
-    if (!tables?.length) return ui.empty("No tables yet", "There is nothing to bring back.");
+    if (!tables?.length) return ui.empty("No tables yet", "There is nothing to recover.");
     /** @param {() => unknown} change */
     const redraw = (change) => [change(), visit.draw()];
     const names = tables.map(({ name, id }) => /** @type {[string, string]} */ ([name ?? id, name ?? id]));
@@ -141,26 +141,25 @@ export function open(visit) {
     ];
     return html`<div class="padded toolbar">
         ${ui.select("Table", names, table, (name) => redraw(() => (table = name)))}
-        ${ui.timeField("As it was at", time, (chosen) => redraw(() => (time = chosen ?? time)))}
+        ${ui.timeField("Point in time", time, (chosen) => redraw(() => (time = chosen ?? time)))}
       </div>
       <div class="ways">
         <div class="padded stack">
-          <h3>Rewind it from its own history</h3>
+          <h3>Rewind using the table's history</h3>
           <p class="muted">
-            This needs no backup.
-            ${oldest ? `The history reaches back to ${format.moment(oldest)}.` : nothing}
+            This needs no backup. ${oldest ? `The history goes back to ${format.moment(oldest)}.` : nothing}
           </p>
           <div class="actions">
-            <a class="button" href=${ui.link("rows", { table, at: `${time}` })}>See the rows of that time</a>
+            <a class="button" href=${ui.link("rows", { table, at: `${time}` })}>View rows at that time</a>
             <button ?disabled=${time < oldest} @click=${rewind(table, time)}>Rewind…</button>
           </div>
           ${outcome()}
         </div>
         <div class="padded stack">
-          <h3>Restore it from a backup, under a new name</h3>
+          <h3>Restore from a backup, under a new name</h3>
           <p class="muted">
-            Run this where the target can be read. <code>skein backup list</code> shows the moments that it
-            has.
+            Run this on a machine that can read the target. <code>skein backup list</code> shows the recovery
+            points.
           </p>
           ${ui.code(`skein restore ${words.map(format.quoted).join(" ")}`)}
         </div>
@@ -175,7 +174,7 @@ export function open(visit) {
       return Promise.all([api.get("admin/backups"), api.get("admin/backup-schedule")]);
     },
     view: ([targets, schedule]) => [
-      ui.heading("Backups", "What can be restored, and how to undo a mistake in one table."),
+      ui.heading("Backups", "Backup status and point-in-time recovery."),
       ui.card(
         "Targets",
         targets.length
@@ -185,13 +184,13 @@ export function open(visit) {
               targets.map((it) => targetLine(it, schedule)),
             )
           : ui.empty(
-              "No peer backs this cell up",
+              "No backups are configured",
               "Start a peer with a target: a directory on another disk, or S3-compatible storage.",
               ui.code("skein serve --backup-to s3://BUCKET/skein DIRECTORY"),
             ),
       ),
       targets.length ? ui.card("Schedule", scheduleForm(schedule)) : nothing,
-      ui.card("Bring a table back", wayBack(targets)),
+      ui.card("Recover a table", wayBack(targets)),
     ],
   };
 }

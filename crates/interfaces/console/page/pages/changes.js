@@ -17,7 +17,7 @@ const nameOf = ({ table, key }) => `${table} / ${format.keyText(key)}`;
 /** @param {Visit} visit @returns {Page<Map<string, {newest: Version, time: number}>>} */
 export function open(visit) {
   let language = "curl";
-  /** The edits that the last commit found overtaken. @type {Edit[]} */
+  /** The edits that conflicted in the last commit. @type {Edit[]} */
   let overtaken = [];
 
   const commit = visit.act(async () => {
@@ -29,7 +29,7 @@ export function open(visit) {
   });
 
   const discardAll = visit.act(async () => {
-    const text = html`<p>Nothing of ${format.plural(staged.length, "edit")} was written.</p>`;
+    const text = html`<p>${format.plural(staged.length, "uncommitted edit")} will be lost.</p>`;
     if (await ui.dialog("Discard all edits?", text, { action: "Discard", danger: true })) unstage(staged);
   });
 
@@ -80,7 +80,7 @@ export function open(visit) {
       return new Map(await Promise.all(overtaken.map(theirs)));
     },
     view(theirs) {
-      const about = "Edits wait here, in this tab. A commit writes all of them or none.";
+      const about = "Edits are staged in this tab, and committed in one transaction.";
       if (!staged.length) {
         const hint = ui.empty(
           "No changes",
@@ -102,7 +102,7 @@ export function open(visit) {
       ${overtaken.length ? ui.notice("bad", "Nothing was written", refusal) : nothing}
       ${staged.map((edit) => entry(edit, theirs.get(rowId(edit))))}
       ${ui.card(
-        "The same as code",
+        "Equivalent code",
         html`<div class="padded">
           ${guard([language, staged.length, ...staged], () => ui.code(SNIPPETS[language](staged)))}
         </div>`,

@@ -1,4 +1,4 @@
-// The last hour or day of the cell or of one peer.
+// Cell or peer metrics for the last hour or day.
 
 /** @import { Page, Series, Status, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -10,25 +10,25 @@ import { html } from "../vendor/lit.js";
  * @type {Record<string, Record<string, Record<string, string>>>} */
 const CHARTS = {
   Requests: {
-    "Requests for rows": { requests: "all", forwards: "forwarded" },
+    "Row requests": { requests: "all", forwards: "forwarded" },
     Rows: { reads: "read", writes: "written" },
-    "Time to answer": { "latency.p50": "median", "latency.p99": "99 %" },
+    Latency: { "latency.p50": "median", "latency.p99": "p99" },
     "Scans and batches": { scans: "scans", batches: "batches" },
     Errors: { errors: "" },
     Clients: { connections: "connections", inflight: "requests", watchers: "watches" },
   },
   Resources: {
-    "Disk sync": { "sync.p99": "99 %" },
+    "Disk sync": { "sync.p99": "p99" },
     "Disk writes": { "disk.written": "" },
     "Disk use": { "disk.rows": "rows", "disk.log": "log" },
     "Free space": { "disk.free": "" },
     Memory: { "memory.resident": "resident", "memory.cache": "cache", "memory.requests": "requests" },
-    "Network between peers": { "network.sent": "sent", "network.received": "received" },
+    "Peer traffic": { "network.sent": "sent", "network.received": "received" },
   },
   Replication: {
-    "Entries that replicas lack": { lag: "" },
+    "Replication lag (entries)": { lag: "" },
     "Leaders, copies and alerts": { leads: "leaders", copies: "copies", alerts: "alerts" },
-    "Age of the backup": { "backup.lag": "" },
+    "Backup age": { "backup.lag": "" },
   },
 };
 
@@ -49,10 +49,10 @@ export function open(visit) {
         api.status(),
       ]),
     view: ([series, status]) => [
-      ui.heading("Charts", "Each peer keeps these figures in memory, from its last start on.", [
+      ui.heading("Charts", "Metrics are kept in memory, and reset when a peer restarts.", [
         ui.select("Peer", [["all", "Whole cell"], ...ui.peerOptions(status)], host(), choose("host")),
         ui.tabs(
-          "Span",
+          "Time range",
           [
             ["1h", "1 hour"],
             ["24h", "24 hours"],

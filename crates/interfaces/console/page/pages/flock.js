@@ -1,4 +1,4 @@
-// Questions to all peers about their facts.
+// Gossip queries over node attributes.
 
 /** @import { Page, QueryAnswer, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -8,13 +8,13 @@ import { html, nothing } from "../vendor/lit.js";
 
 const EXAMPLES = [
   ["bottom 3 disk.free", "The peers with the least free space"],
-  ["sum disk.free", "The free space of all peers together"],
-  ["trends 5 build", "Which releases run"],
-  ["count where not exists drain", "How many peers may lead"],
-  ["top 3 disk.free where zone = north", "A condition on a fact of your own"],
+  ["sum disk.free", "The total free space of all peers"],
+  ["trends 5 build", "The releases in use"],
+  ["count where not exists drain", "The number of peers that are not draining"],
+  ["top 3 disk.free where zone = north", "Filter by a custom attribute"],
 ];
 
-/** @param {QueryAnswer} answer @param {string} query */
+/** @param {QueryAnswer} response @param {string} query */
 function result({ columns, rows, seconds, coverage }, query) {
   const isNumber = columns.map((_, at) => rows.some((row) => typeof row[at] === "number"));
   /** @param {unknown} value @param {number} at */
@@ -28,7 +28,7 @@ function result({ columns, rows, seconds, coverage }, query) {
   const names = columns.map((name, at) => (isNumber[at] ? `>${name}` : name));
   const body = rows.length
     ? ui.table(
-        "Answer",
+        "Result",
         names,
         rows.map(
           (row) =>
@@ -37,26 +37,26 @@ function result({ columns, rows, seconds, coverage }, query) {
             </tr>`,
         ),
       )
-    : ui.empty("No peer matches", "No peer has this fact and meets the condition.");
+    : ui.empty("No peer matches", "No peer has this attribute and meets the condition.");
   return ui.card(
-    "Answer",
+    "Result",
     html`${body}
-      <div class="padded">${ui.code(`skein flock query ${format.quoted(query)}`)}</div>`,
+      <div class="padded">${ui.code(`skein gossip query ${format.quoted(query)}`)}</div>`,
     html`<span class="muted">${format.duration(seconds)}</span
       >${ui.badge(coverage.complete ? "good" : "warn", format.ids(coverage.text))}`,
   );
 }
 
-/** @param {Visit} visit @returns {Page<{query: string, answer: QueryAnswer | Error}>} */
+/** @param {Visit} visit @returns {Page<{query: string, response: QueryAnswer | Error}>} */
 export function open(visit) {
   /** @param {(event: Event) => string} query */
   const ask = (query) => visit.act(async (event) => visit.set({ query: query(event) }));
   return {
     async load() {
       const query = visit.params.get("query") ?? EXAMPLES[0][0];
-      return { query, answer: await api.attempt(api.post("admin/query", query)) };
+      return { query, response: await api.attempt(api.post("admin/query", query)) };
     },
-    view({ query, answer }) {
+    view({ query, response }) {
       const examples = EXAMPLES.map(
         ([text, meaning]) =>
           html`<tr>
@@ -65,7 +65,7 @@ export function open(visit) {
           </tr>`,
       );
       const publish = `curl -X PUT -d '"north"' ${api.base.href}admin/facts/zone`;
-      return html`${ui.heading("Flock", "Ask all peers at once about the facts that they publish.")}
+      return html`${ui.heading("Gossip", "Query the node attributes of all peers.")}
         <form class="toolbar" @submit=${ask((event) => ui.fields(event).query)}>
           <label class="field grow">
             <span>Query</span>
@@ -80,14 +80,14 @@ export function open(visit) {
               .value=${query}
             />
           </label>
-          <button class="primary">Ask</button>
+          <button class="primary">Run</button>
         </form>
-        ${answer instanceof Error ? ui.failure(answer) : result(answer, query)}
+        ${response instanceof Error ? ui.failure(response) : result(response, query)}
         ${ui.card(
           "Examples",
           html`${ui.table("Examples", ["Query", "Meaning"], examples)}
             <div class="padded stack">
-              <p class="muted">A program on a peer's machine can publish facts of its own:</p>
+              <p class="muted">A program on a peer's machine can publish custom attributes:</p>
               ${ui.code(publish)}
             </div>`,
         )}`;

@@ -1,4 +1,4 @@
-// Where the requests go, and why some are slow.
+// Hot rows and slow requests.
 
 /** @import { Load, NamedRow, Page, Series, SlowRequest, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -15,7 +15,7 @@ function rowName({ table, key, keyBase64, keyHidden, keyClipped }) {
   const known = keyBase64 === undefined ? key : format.fromBase64(keyBase64);
   if (!table || known === undefined) {
     return html`${table}
-    ${keyHidden ? html`<span class="muted">(the key needs the right read)</span>` : nothing}`;
+    ${keyHidden ? html`<span class="muted">(key hidden: no read permission)</span>` : nothing}`;
   }
   const name = html`<span class="muted">${table} /</span> <span class="mono">${format.keyText(known)}</span>`;
   return keyClipped ? html`${name}…` : html`<a href=${ui.rowLink(table, known)} data-step>${name}</a>`;
@@ -50,7 +50,7 @@ function slowEntry(request) {
       <b>${format.duration(seconds)}</b>
       <span class="cut">${method} ${route === "row" ? nothing : route} ${rowName(request)}</span>
       ${400 <= status ? ui.badge(500 <= status ? "bad" : "warn", status) : nothing}
-      <span class="muted push" title="Request ${requestId}">on ${format.ids(host)}, ${ui.when(time)}</span>
+      <span class="muted push" title="Request ${requestId}">on ${format.peer(host)}, ${ui.when(time)}</span>
     </div>
     <svg class="phases" viewBox="0 0 100 1" preserveAspectRatio="none" aria-hidden="true">${bars}</svg>
     <div class="legend">
@@ -102,7 +102,7 @@ export function open(visit) {
         ? some("rows", load.hot, (rows) =>
             ui.table("Hot rows", ["Row", ">Cohort", ">Reads/s", ">Writes/s", ">Share"], rows.map(hotLine)),
           )
-        : ui.empty("No hot rows", "No row was read or written in the last finished window.");
+        : ui.empty("No hot rows", "No row was read or written in the last completed window.");
       const slow = load.slow.length
         ? some(
             "requests",
@@ -117,7 +117,7 @@ export function open(visit) {
             html`A request appears here if it takes longer than <code>--slow-request</code>.`,
           );
       return [
-        ui.heading("Load", "Where the requests of all peers go, and why some are slow."),
+        ui.heading("Load", "Hot rows and slow requests across all peers."),
         ui.missing(load.missing),
         names.length ? chart("Rows read and written in the busiest cohorts", series, labels) : nothing,
         ui.card("Hot rows", hot, html`<span class="muted">Sampled in windows of 10 s</span>`),

@@ -1,4 +1,4 @@
-// The last lines of a peer's log, and the changes that users made to the cell.
+// A peer's recent log lines, and the audit log.
 
 /** @import { LogLine, Page, Status, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -35,7 +35,7 @@ const changeLine = ({ time, user, change }) =>
 export function open(visit) {
   /** @param {string} name */
   const param = (name) => visit.params.get(name) ?? "";
-  /** What has arrived so far. @type {{host: string, lines: LogLine[]}} */
+  /** The lines received so far. @type {{host: string, lines: LogLine[]}} */
   let known = { host: "", lines: [] };
   let isPaused = false;
 
@@ -69,7 +69,7 @@ export function open(visit) {
     if (!shown.length)
       return ui.empty(
         "No lines",
-        lines.length ? "No line passes the filter." : "This peer has logged nothing.",
+        lines.length ? "No lines match the filter." : "This peer has logged nothing.",
       );
     return html`<ul class="log">
       ${repeat(shown, (line) => line.time, logLine)}
@@ -80,11 +80,8 @@ export function open(visit) {
   function changeList(changes) {
     const shown = changes.filter(({ user, change }) => matches([user, change])).reverse();
     if (!shown.length)
-      return ui.empty(
-        "No changes",
-        "Changes of the atlas, the schema, the access list and the members appear here.",
-      );
-    return ui.table("Changes of the cell", ["Time", "User", "Change"], shown.map(changeLine));
+      return ui.empty("No changes", "Changes to the atlas, schema, access list and membership appear here.");
+    return ui.table("Audit log", ["Time", "User", "Change"], shown.map(changeLine));
   }
 
   return {
@@ -117,13 +114,13 @@ export function open(visit) {
       return html`${ui.heading(
           "Log",
           changes
-            ? "The last 1,000 changes of the cell by its users, newest first."
-            : "The last 1,000 lines of a peer, newest first.",
+            ? "The last 1,000 administrative changes, newest first."
+            : "A peer's last 1,000 log lines, newest first.",
           ui.tabs(
             "Kind",
             [
               ["", "Lines"],
-              ["changes", "Changes of the cell"],
+              ["changes", "Audit log"],
             ],
             param("show"),
             choose("show", visit.refresh),

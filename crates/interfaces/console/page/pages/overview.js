@@ -1,4 +1,4 @@
-// The state of the cell in one sentence, then what is wrong and what to do.
+// The cell's health summary, problems and suggested actions.
 
 /** @import { Page, Peer, Series, Status } from "../types.js" */
 import * as api from "../api.js";
@@ -13,11 +13,11 @@ const SERIES_EVERY_MS = 5000;
 /** @param {Status["problems"][number]} problem */
 const problem = ({ name, subject, detail, meaning, action }) =>
   html`<li>
-    <h3>${ui.badge("warn", name)} <span class="mono">${format.ids(subject)}</span></h3>
+    <h3>${ui.badge("warn", name)} <span class="mono">${format.named(subject)}</span></h3>
     <div>
       <p>${ui.prose(format.sentence(meaning))}</p>
       <p><b>What to do:</b> ${ui.prose(action)}.</p>
-      <p class="muted detail">${ui.prose(format.sentence(format.ids(detail)))}</p>
+      <p class="muted detail">${ui.prose(format.sentence(format.named(detail)))}</p>
     </div>
   </li>`;
 
@@ -48,7 +48,7 @@ function figures({ peers, cohorts }) {
     ${figure("Healthy peers", `${peers.filter((peer) => peer.health === "healthy").length} of ${peers.length}`)}
     ${figure("Cohorts with a leader", `${led.length} of ${cohorts.length}`)}
     ${figure("Rows, estimated", format.count(sum("rows")))}
-    ${figure("Size of one copy", format.bytes(sum("bytes")))}
+    ${figure("Size before replication", format.bytes(sum("bytes")))}
   </dl>`;
 }
 
@@ -56,8 +56,8 @@ function figures({ peers, cohorts }) {
 const charts = (series) =>
   html`<div class="charts four">
     ${chart("Rows", series, { reads: "read", writes: "written" })}
-    ${chart("Time to answer", series, { "latency.p50": "median", "latency.p99": "99 %" })}
-    ${chart("Disk sync", series, { "sync.p99": "99 %" })} ${chart("Errors", series, { errors: "" })}
+    ${chart("Latency", series, { "latency.p50": "median", "latency.p99": "p99" })}
+    ${chart("Disk sync", series, { "sync.p99": "p99" })} ${chart("Errors", series, { errors: "" })}
   </div>`;
 
 /** @param {import("../types.js").Visit} visit @returns {Page<Status>} */
@@ -68,11 +68,11 @@ export function open(visit) {
   return {
     every: 1,
     load() {
-      // The series wait for all peers, so the verdict must not wait for them.
+      // Metrics wait for every peer, so they must not block the status.
       if (seriesDueAt <= performance.now()) {
         seriesDueAt = performance.now() + SERIES_EVERY_MS;
-        api.attempt(api.get(SERIES)).then((answer) => {
-          series = answer;
+        api.attempt(api.get(SERIES)).then((response) => {
+          series = response;
           visit.draw();
         });
       }

@@ -1,4 +1,4 @@
-// The peers, and for one of them its drives, its facts and what an operator can do with it.
+// The peer list, and one peer's drives, attributes and actions.
 
 /** @import { Drive, Page, Peer, Status, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -31,10 +31,11 @@ function properties({ cohorts, catalog }, { host, peerAddr, facts = {} }) {
       ? "leader"
       : catalog.members.some((it) => it.host === host)
         ? "member"
-        : "no member";
+        : "not a member";
   const entries = [
-    ["Address for peers", peerAddr ?? "none"],
-    ["Keeps cohorts", numbers(cohorts.filter((cohort) => cohort.origin.includes(host)))],
+    ["Host ID", format.ids(host)],
+    ["Peer address", peerAddr ?? "none"],
+    ["Stores cohorts", numbers(cohorts.filter((cohort) => cohort.origin.includes(host)))],
     ["Leads cohorts", numbers(cohorts.filter((cohort) => cohort.leader === host))],
     ["Catalog", role],
     ...Object.entries(facts).map(([name, value]) => [
@@ -55,7 +56,7 @@ function properties({ cohorts, catalog }, { host, peerAddr, facts = {} }) {
 
 /** @param {Visit} visit @returns {Page<Status>} */
 export function open(visit) {
-  /** The drives by host. They load beside the status, because a peer that is down answers late.
+  /** Drives by host. They are loaded separately, because a failed peer would delay the status.
    * @type {Map<string, Drive[] | Error>} */
   const drives = new Map();
   let drivesDueAt = 0;
@@ -77,22 +78,22 @@ export function open(visit) {
   /** @param {"drain" | "rejoin" | "forget"} what @param {string} host */
   const command = (what, host) =>
     visit.act(async () => {
-      const name = format.ids(host);
+      const name = format.peer(host);
       const warning = html`<p>
-        Do this only if its directory is lost or will never be used again. The cell then refuses that
-        directory for good. The host may come back with an empty one.
+        Do this only if the peer's data directory is lost or will never be used again. The cell will
+        permanently reject that directory. The host can rejoin with an empty one.
       </p>`;
       if (
         what === "forget" &&
         !(await ui.dialog(`Forget ${name}?`, warning, { action: "Forget", danger: true }))
       )
         return;
-      const answer = await api.attempt(api.post(`admin/${what}?host=${host}`));
-      refusal = answer instanceof Error ? answer : undefined;
-      const forgotten = answer.forgotten ? "is forgotten" : "has no directory to forget";
+      const response = await api.attempt(api.post(`admin/${what}?host=${host}`));
+      refusal = response instanceof Error ? response : undefined;
+      const forgotten = response.forgotten ? "was forgotten" : "has no directory to forget";
       if (!refusal)
         ui.toast(
-          `${name} ${{ drain: "hands over its leaderships", rejoin: "may lead again", forget: forgotten }[what]}`,
+          `${name} ${{ drain: "is transferring leadership", rejoin: "can lead cohorts again", forget: forgotten }[what]}`,
         );
     });
 
@@ -111,14 +112,14 @@ export function open(visit) {
       ${
         list instanceof Error
           ? html`<div class="padded">
-              ${ui.notice("warn", "The drives are not known", ui.prose(format.ids(list.message)))}
+              ${ui.notice("warn", "Cannot list the drives", ui.prose(format.ids(list.message)))}
             </div>`
           : list && ui.table("Drives", ["Drive", "State", ">Replicas", ">Used", ">Free"], list.map(driveLine))
       }
       <footer class="muted">
-        Drain a peer before you restart it: it hands over its leaderships until it rejoins.
+        Drain a peer before you restart it. A drained peer gives up leadership until it rejoins.
       </footer>`;
-    return ui.card(html`Peer <span class="mono">${format.ids(host)}</span>`, body, actions);
+    return ui.card(html`Peer <span class="mono">${format.peer(host)}</span>`, body, actions);
   }
 
   return {
@@ -128,8 +129,8 @@ export function open(visit) {
       const { host } = chosenIn(status);
       if (drivesDueAt <= performance.now()) {
         drivesDueAt = performance.now() + DRIVES_EVERY_MS;
-        api.attempt(api.get(`admin/drives?host=${host}`)).then((answer) => {
-          drives.set(host, answer);
+        api.attempt(api.get(`admin/drives?host=${host}`)).then((response) => {
+          drives.set(host, response);
           visit.draw();
         });
       }
@@ -147,7 +148,7 @@ export function open(visit) {
                 aria-current=${peer === chosen ? "true" : nothing}
                 @click=${() => choose(peer.host)}
               >
-                ${format.ids(peer.host)}
+                ${format.peer(peer.host)}
               </button>
               ${peer.isMe ? html`<span class="chip">serves this page</span>` : nothing}
             </td>

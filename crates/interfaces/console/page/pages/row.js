@@ -1,4 +1,4 @@
-// One row: its value, its versions, the difference between any two, and the way back to one.
+// One row: its value and history, with diff and restore.
 
 /** @import { Content, Key, Page, Version, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -13,12 +13,12 @@ import * as ui from "../ui.js";
 import { coloured, download, isLarge, readable, sizeOf, textOf, typeOf } from "../values.js";
 import { guard, html, nothing } from "../vendor/lit.js";
 
-/** `time` is when the row was read. `noHistory` says why there is only the present version.
+/** `time` is the read timestamp. `noHistory` is the error from reading the history.
  * @typedef {{versions: Version[], time: number, hasMore?: boolean, expiresIn?: number, noHistory?: Error}} Row */
 
 const VERSIONS_AT_ONCE = 100;
 const LIST_CLIP = 2048;
-/** Of a value above `WHOLE_MAX` bytes, the page shows `PART` bytes. */
+/** Values above `WHOLE_MAX` bytes are truncated to `PART` bytes. */
 const [WHOLE_MAX, PART] = [1 << 20, 64 << 10];
 
 /** @param {string} table @param {unknown} name */
@@ -64,14 +64,14 @@ export function open(visit) {
 function showRow(visit, table, key) {
   const editor = rowEditor(visit, table, key);
   let limit = VERSIONS_AT_ONCE;
-  /** What is shown of the versions that the list has only the beginning of, by their time.
+  /** Longer copies of the truncated versions in the list, by timestamp.
    * @type {Map<number, Version | Error | undefined>} */
   const longer = new Map();
 
   /** @param {Version[]} versions @param {string} param */
   const find = (versions, param) => versions.find(({ time }) => time <= Number(visit.params.get(param)));
 
-  /** As much of a version as the page shows. It is undefined while it loads.
+  /** The displayed part of a version, or undefined while loading.
    * @param {Version} version */
   function shown(version) {
     if (!version.clipped) return version;
@@ -117,7 +117,7 @@ function showRow(visit, table, key) {
     const isStreamed = after instanceof File || Array.isArray(after);
     if (!(await (isStreamed ? large.save(edit, after) : store.save({ ...edit, after })))) {
       throw new api.Problem({
-        title: "The row has changed meanwhile",
+        title: "The row has changed since it was loaded",
         detail: "Nothing was written. The page now shows the new version.",
       });
     }
@@ -130,10 +130,11 @@ function showRow(visit, table, key) {
     const before = row.versions[0].content;
     let isLater = false;
     const later = html`<label class="check"
-      ><input type="checkbox" @change=${() => (isLater = !isLater)} />Only add the deletion to Changes</label
+      ><input type="checkbox" @change=${() => (isLater = !isLater)} />Stage the deletion in Changes
+      instead</label
     >`;
     const body = html`<p>
-        ${row.noHistory ? "You may not be able to bring it back." : "Its history stays, so you can restore it while the table keeps that."}
+        ${row.noHistory ? "You may not be able to restore this row." : "You can restore this row within the table's retention period."}
       </p>
       ${isLarge(before) ? nothing : later}`;
     if (!(await ui.dialog(`Delete ${format.keyText(key)}?`, body, { action: "Delete", danger: true })))
@@ -165,12 +166,12 @@ function showRow(visit, table, key) {
     if (!content)
       return ui.empty(
         "Deleted",
-        `The row has no value from ${format.moment(version.time)} on. Choose an earlier version to restore it.`,
+        `The row was deleted at ${format.moment(version.time)}. Select an earlier version to restore it.`,
       );
     if (isLarge(content))
       return ui.empty(
-        "A large value",
-        "The page does not show or edit it. Download it, or upload another one.",
+        "Large value",
+        "This value is too large to view or edit here. You can download or replace it.",
       );
     return html`<div class="value scroll" role="region" aria-label="Value" tabindex="0">
       <pre>${guard([content], () => coloured(content))}</pre>
@@ -190,13 +191,13 @@ function showRow(visit, table, key) {
       (it) =>
         /** @type {[string, string]} */ ([
           `${it.time}`,
-          it === chosen ? "(the chosen version)" : versionName(it),
+          it === chosen ? "(selected version)" : versionName(it),
         ]),
     );
     const isCut = before?.clipped || after.clipped;
     const hasLarge = isLarge(before?.content) || isLarge(after.content);
     return html`<div class="padded toolbar">
-        ${ui.select("Compare with", [["", "The version before it"], ...options], `${find(versions, "from")?.time ?? ""}`, (from) => change({ from }))}
+        ${ui.select("Compare with", [["", "Previous version"], ...options], `${find(versions, "from")?.time ?? ""}`, (from) => change({ from }))}
         ${isCut ? ui.badge("warn", `Only the first ${format.bytes(PART)} are compared`) : nothing}
       </div>
       ${hasLarge ? html`<p class="padded muted">The bytes of large values are not compared.</p>` : nothing}
@@ -222,12 +223,12 @@ function showRow(visit, table, key) {
       write(
         row,
         isLarge(content) ? spanOf(row, chosen) : await whole(row, chosen),
-        `Restored the version of ${format.moment(chosen.time)}`,
+        `Restored the version from ${format.moment(chosen.time)}`,
       ),
     );
     const isPast = chosen !== row.versions[0];
     const isPart = WHOLE_MAX < (chosen.clipped ?? 0);
-    return html`<section class="card" aria-label="The chosen version">
+    return html`<section class="card" aria-label="Selected version">
       <header>
         <div class="tabs" role="group" aria-label="View">
           <button aria-pressed=${!isDiff} aria-keyshortcuts="v" @click=${() => change({ diff: "" })}>
@@ -256,8 +257,8 @@ function showRow(visit, table, key) {
 
   /** @param {Row} row @param {Version | undefined} chosen */
   function versionList({ versions, hasMore, noHistory }, chosen) {
-    if (noHistory) return ui.card("Versions", ui.empty("Only the present", ui.prose(noHistory.message)));
-    if (!versions.length) return ui.card("Versions", ui.empty("None", "Each write adds one."));
+    if (noHistory) return ui.card("Versions", ui.empty("History unavailable", ui.prose(noHistory.message)));
+    if (!versions.length) return ui.card("Versions", ui.empty("None", "Each write adds a version."));
     const more = visit.act(async () => (limit *= 2));
     const list = guard([versions, chosen], () =>
       timeline(versions, chosen, ({ time }) => change({ at: time })),
@@ -311,7 +312,7 @@ function showRow(visit, table, key) {
         editor.waiting().length > 0 &&
         ui.notice(
           "info",
-          "An edit of this row waits for its commit",
+          "This row has an uncommitted edit",
           undefined,
           html`<a href="#/changes">See the changes</a>`,
         );

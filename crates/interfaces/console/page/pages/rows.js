@@ -1,4 +1,4 @@
-// The rows of a table, a page at a time: now, live, or as they were.
+// A paginated view of a table's current, live or historical rows.
 
 /** @import { Page, TableInfo, Version, Visit } from "../types.js" */
 import * as api from "../api.js";
@@ -15,19 +15,19 @@ const PAGE_ROWS = 100;
 const CLIP_BYTES = 2048;
 const COLUMNS_MAX = 12;
 const SLIDER_STEPS = 100;
-/** How far the slider reaches if the table does not say. */
+/** The slider's default range. */
 const REACH_SECONDS = 365 * 86400;
 const LIVE_PAUSE_MS = 400;
 /** How long live mode marks a row after its write. */
 const FRESH_MICROS = 3e6;
 
-/** @param {string | undefined} text the JSON of one member */
+/** @param {string | undefined} text the JSON of one field */
 function cell(text) {
   if (text?.[0] === '"') return html`<td class="cut">${JSON.parse(text).slice(0, 200)}</td>`;
   return html`<td class="cut ${/^[-\d]/.test(text ?? "") ? "number" : "mono"}">${text?.slice(0, 200)}</td>`;
 }
 
-/** Rows as a table. If most of them are objects, their members become columns.
+/** Rows as a table. If most of them are objects, their fields become columns.
  * @param {string} table @param {Version[]} rows @param {Record<string, string>} at
  * @param {number} newAfter rows written after this time are marked */
 function grid(table, rows, at, newAfter) {
@@ -68,7 +68,7 @@ export function open(visit) {
   let tables = [];
   /** Where the earlier pages begin. @type {string[]} */
   let earlier = [];
-  /** The cell's time when the present was last shown, and when live mode began. */
+  /** The cell's timestamps for the last current read and the start of live mode. */
   let [now, liveSince] = [0, Infinity];
   /** The open stream, and what it watches. @type {{range: string, abort: AbortController} | undefined} */
   let stream;
@@ -80,7 +80,7 @@ export function open(visit) {
       if (param("table")) visit.draw();
       else visit.refresh();
     },
-    () => {}, // The scan fails for the same reason, and says so.
+    () => {}, // The scan fails too, and reports the error.
   );
 
   /** @returns {Record<string, string | undefined>} */
@@ -106,7 +106,7 @@ export function open(visit) {
   function follow(page) {
     const isLive = param("live") && !document.hidden && !visit.signal.aborted;
     if (isLive && page instanceof Error && api.mayPass(page)) setTimeout(reloadSoon, 1000);
-    // A write of any row may change what an index finds.
+    // A write to any row may change the result of an index query.
     const watched =
       isLive && page && !(page instanceof Error)
         ? param("by")
@@ -177,7 +177,7 @@ export function open(visit) {
     }
     const fields = param("by")
       ? bound("Value is", "is", "/")
-      : [bound("Key begins with", "prefix", "/"), bound("From key", "from"), bound("Before key", "end")];
+      : [bound("Key prefix", "prefix", "/"), bound("From key", "from"), bound("Before key", "end")];
     return [
       names.length ? ui.select("Find by", [["", "Key"], ...options], param("by"), choose) : nothing,
       keyed(param("by"), fields),
@@ -217,7 +217,7 @@ export function open(visit) {
     const why = param("by")
       ? 'The index has no such value. 7 is a number, and "7" a string.'
       : isFiltered
-        ? "No key is in this range. Upper and lower case differ."
+        ? "No keys are in this range. Keys are case-sensitive."
         : param("at")
           ? "The table was empty at that time."
           : html`Add one here, or load a file with <code>skein import</code>.`;
@@ -227,7 +227,7 @@ export function open(visit) {
       show({ page: page.next });
     };
     const newAfter = Math.max(liveSince, page.time - FRESH_MICROS);
-    // The ages of the rows are drawn again every ten seconds.
+    // Redraw the row ages every ten seconds.
     const list = guard([page, Math.floor(Date.now() / 10_000)], () => grid(table, page.rows, at, newAfter));
     return html`${page.rows.length ? list : ui.empty("No rows", why)}
       <footer>
@@ -273,18 +273,18 @@ export function open(visit) {
         return [
           ui.heading("Rows", nothing),
           html`<div class="card">
-            ${ui.empty("No tables yet", "This cell has no table that you may see.", create)}
+            ${ui.empty("No tables yet", "This cell has no tables that you can access.", create)}
           </div>`,
         ];
       }
       const info = tables.find(({ name, id }) => table === name || table === id);
       const names = [...new Set([...tables.map(({ name, id }) => name ?? id), table])];
-      // The number is as old as the visit.
+      // The count dates from when the page was opened.
       const size =
         info?.rows && PAGE_ROWS < info.rows && !param("at") && !param("by")
           ? `About ${format.count(info.rows)} rows`
           : "Rows";
-      const about = `${size} in the order of ${param("by") ? `the index ${param("by")}` : "their keys"}.`;
+      const about = `${size}, ordered by ${param("by") ? `the index ${param("by")}` : "key"}.`;
       const past = html`<a href=${ui.link("backups", { table, at: param("at") })}
           >Rewind the table to this time…</a
         >
@@ -306,7 +306,7 @@ export function open(visit) {
           ${names.map((name) => html`<a href=${ui.link("rows", { table: name })} aria-current=${name === table ? "true" : nothing}>${name}</a>`)}
         </nav>
         <div class="toolbar">${filters(info)}${timeControls(info)}</div>
-        ${param("at") ? ui.notice("info", `These are the rows of ${format.moment(Number(param("at")))}`, undefined, past) : nothing}
+        ${param("at") ? ui.notice("info", `Showing rows as of ${format.moment(Number(param("at")))}`, undefined, past) : nothing}
         ${page instanceof Error ? ui.failure(page) : html`<div class="card rows">${rows(table, page)}</div>`}`;
     },
   };

@@ -1,4 +1,4 @@
-// The tables, and the text that names them.
+// The table list and the schema editor.
 
 /** @import { Page, TableInfo, Visit } from "../types.js" */
 /** @import { Stored } from "../text-page.js" */
@@ -12,16 +12,16 @@ import { html } from "../vendor/lit.js";
 const namesIn = (text) =>
   [...text.replace(/(\/\/|#).*/g, "").matchAll(/\btable\s+([\w$]+)/g)].map(([, name]) => name);
 
-/** The server asks nothing about missing tables if the request has a condition, so the page does.
+/** The server does not check conditional updates for removed tables, so confirm here.
  * @param {string} before @param {string} after */
 async function confirm(before, after) {
   const gone = namesIn(before).filter((name) => !namesIn(after).includes(name));
   if (!gone.length) return true;
   const text = html`<p>
-    The new text lacks <b>${gone.join(", ")}</b>. Requests under such a name will fail. The rows stay under
-    their ID, with the default retention, which may delete older history.
+    The new schema omits <b>${gone.join(", ")}</b>. Requests that use these names will fail. The rows remain
+    accessible by table ID, with the default retention, which may delete older history.
   </p>`;
-  return ui.dialog("Remove the names of tables?", text, { action: "Save", danger: true });
+  return ui.dialog("Remove tables from the schema?", text, { action: "Save", danger: true });
 }
 
 /** @param {TableInfo} table */
@@ -32,7 +32,7 @@ function line({ id, name, rows, diskBytes, oldest, settings = {}, indexes = {} }
     const unique = settings[`unique ${name}`];
     return html`<div>
       <span class="chip">${name}: ${unique ? `unique ${unique}` : settings[`index ${name}`]}</span>
-      ${state === "ready" ? ui.badge("good", state) : html`${ui.badge("warn", "not ready")} It ${state}`}
+      ${state === "ready" ? ui.badge("good", state) : html`${ui.badge("warn", "not ready")} The index ${state}`}
     </div>`;
   }
   return html`<tr>
@@ -66,8 +66,8 @@ export function open(visit) {
   const form = html`<form class="actions" @submit=${create}>
     <input
       name="name"
-      aria-label="Name of a new table"
-      placeholder="Name of a new table"
+      aria-label="New table name"
+      placeholder="New table name"
       required
       autocomplete="off"
       aria-keyshortcuts="n"
@@ -78,7 +78,7 @@ export function open(visit) {
   return {
     load: () => Promise.all([editor.load(), api.tables()]),
     view: ([stored, tables]) => [
-      ui.heading("Schema", "The names of tables, their indexes, and how long they keep their history."),
+      ui.heading("Schema", "Tables, indexes and history retention."),
       ui.card(
         "Tables",
         tables.length

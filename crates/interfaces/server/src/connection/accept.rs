@@ -96,13 +96,13 @@ async fn serve<H: Handler, S: ByteStream>(handler: Arc<H>, stream: S, slot: Slot
     let upgrade = Mutex::new(None);
     let socket = Watched::new(stream, conn.clone());
     if let Err(error) = serve_http1(handler, socket, conn.port, conn, &upgrade).await {
-        tracing::debug!(%error, "a connection ended badly");
+        tracing::debug!(%error, "a connection ended with an error");
         return;
     }
     if let Some(upgrade) = upgrade.into_inner().unwrap_or_else(PoisonError::into_inner)
         && let Err(error) = shared::serve::<H, S>(handler, conn, upgrade).await
     {
-        tracing::debug!(%error, "a shared connection ended badly");
+        tracing::debug!(%error, "a shared connection ended with an error");
     }
 }
 

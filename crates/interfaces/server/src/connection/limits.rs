@@ -231,7 +231,7 @@ impl Connection {
             let taken = self.taken.swap(0, Ordering::Relaxed);
             self.lag.store(0, Ordering::Relaxed);
             if taken < ANSWER_BYTES_PER_TICK_MIN * limits.write as usize {
-                return Some("the client reads too slowly");
+                return Some("the client is reading too slowly");
             }
         }
         let (phase, since) = self.phase();
@@ -329,7 +329,7 @@ impl Connections {
             let stranger_for =
                 conn.credentials.certificate().and_then(|shown| shown.invalid_for(SystemTime::now()));
             if let Some(reason) = conn.overdue(now, &self.limits) {
-                tracing::debug!(reason, "a connection is cut");
+                tracing::debug!(reason, "closing a connection");
                 conn.give(CUT);
             } else if let Some(span) = stranger_for {
                 // Allow a grace period for in-flight requests, then force a close, because a watch
@@ -411,7 +411,7 @@ impl Connections {
         };
         if tokio::time::timeout(grace, all_closed).await.is_err() {
             let connections = self.count(port);
-            tracing::warn!(connections, "requests under way did not finish in time and are cut");
+            tracing::warn!(connections, "closing connections whose requests did not finish in time");
             self.give_all(port, CUT);
         }
     }
@@ -532,7 +532,7 @@ mod tests {
         assert_eq!(closing(), [false, false, true, false]);
         assert!(connections.make_room(Port::Data));
         assert_eq!(closing(), [false, false, true, true]);
-        assert!(!connections.make_room(Port::Data), "nobody is closed twice");
+        assert!(!connections.make_room(Port::Data), "no connection is closed twice");
     }
 
     #[test]

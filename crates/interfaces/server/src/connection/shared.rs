@@ -128,7 +128,7 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
                 })?;
             }
             while !line.outbox.is_full()
-                && let Poll::Ready(Some(Answered { number, response, bare })) = in_flight.poll_next_unpin(cx)
+                && let Poll::Ready(Some(Completed { number, response, bare })) = in_flight.poll_next_unpin(cx)
             {
                 line.outbox.put(number, response, bare)?;
             }
@@ -220,7 +220,7 @@ impl<S: ByteStream> Line<S> {
 }
 
 /// A request and its response.
-struct Answered {
+struct Completed {
     number: u32,
     response: Response<Body>,
     /// The request was a HEAD, so the body is not sent.
@@ -233,29 +233,30 @@ async fn answer<H: Handler>(
     number: u32,
     message: Bytes,
     _permit: Permit,
-) -> Answered {
+) -> Completed {
     let _busy = conn.busy();
     match parse(&message) {
         Ok(request) => {
             let bare = request.method() == Method::HEAD;
-            Answered { number, response: handler.handle(Port::Data, conn, request).await, bare }
+            Completed { number, response: handler.handle(Port::Data, conn, request).await, bare }
         }
         Err(why) => {
             let problem =
                 Problem::bad_request(format!("The request cannot be read: {why}. Nothing changed."));
-            Answered { number, response: problem.into_response(""), bare: false }
+            Completed { number, response: problem.into_response(""), bare: false }
         }
     }
 }
 
 fn overloaded() -> Response<Body> {
-    let detail = "Requests under way hold all the memory that they may. Try again later.";
+    let detail = "The server has reached its memory limit for requests. Try again later.";
     Problem::overloaded(detail, Duration::from_secs(1)).into_response("")
 }
 
 fn endless() -> Response<Body> {
     Problem::bad_request(
-        "A watch, a scan without a limit and a large value take a connection of their own; this one is shared by many requests.",
+        "Watches, scans without a limit and large values need a dedicated connection, but this connection \
+         is shared by many requests.",
     )
     .header(http::HeaderName::from_static(frames::OWN_CONNECTION), http::HeaderValue::from_static("?1"))
     .into_response("")
@@ -264,13 +265,13 @@ fn endless() -> Response<Body> {
 /// The reason that a message is not a valid request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
-    #[error("its head is malformed ({0})")]
+    #[error("its headers are malformed ({0})")]
     Head(httparse::Error),
-    #[error("its head does not end")]
+    #[error("its headers are incomplete")]
     CutShort,
     #[error("its method, its path or a header contains a forbidden character")]
     Part,
-    #[error("a bare # ends its target for some programs; in a key it is spelled %23")]
+    #[error("its URL contains an unescaped #; encode # in a key as %23")]
     Fragment,
     #[error("Transfer-Encoding is not allowed, because a frame states the length of its message")]
     Coding,

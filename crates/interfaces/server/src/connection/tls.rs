@@ -39,6 +39,6 @@ pub(crate) async fn open(
     });
     tokio::select! {
         opened = opening => opened,
-        () = stopped => Err(io::Error::other("it sent no request in time")),
+        () = stopped => Err(io::Error::other("the client did not send a request in time")),
     }
 }

@@ -86,7 +86,10 @@ pub(crate) fn parse_batch<'t>(
     settings: impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
 ) -> Answer<Vec<RowOp>> {
     let text = std::str::from_utf8(body).map_err(|why| {
-        Problem::bad_request(format!("The batch is not UTF-8 from byte {} on.", why.valid_up_to()))
+        Problem::bad_request(format!(
+            "The batch is not UTF-8: invalid sequence at byte {}.",
+            why.valid_up_to()
+        ))
     })?;
     let malformed = |why| Problem::bad_request(format!("The batch is not JSON: {why}. Nothing was written."));
     let elements = match serde_json::from_str::<Elements<'_>>(text).map_err(malformed)? {
@@ -94,7 +97,7 @@ pub(crate) fn parse_batch<'t>(
         Elements::TooMany => return Err(Problem::too_large("A batch", BATCH_OPS_MAX, "operations")),
         Elements::NoList => {
             return Err(Problem::bad_request(
-                "Batch must have some writes. The body has to be a JSON array of operations.",
+                "Batch must have some writes. The body must be a JSON array of operations.",
             ));
         }
     };
@@ -224,7 +227,7 @@ impl<'a> Element<'a> {
         };
         let missing = |name: &str| bad(format!("There is no attribute called '{name}'"));
         let text = |name: &str, raw: &'a RawValue| {
-            string(raw).ok_or_else(|| bad(format!("The attribute '{name}' has to be a string")))
+            string(raw).ok_or_else(|| bad(format!("The field '{name}' must be a string")))
         };
         if let Some(name) = &self.stray {
             let problem = match FIELDS.contains(&&**name) {
@@ -235,7 +238,9 @@ impl<'a> Element<'a> {
         }
         let table = text("table", self.table.ok_or_else(|| missing("table"))?)?;
         let key = match (self.key, self.key_base64) {
-            (Some(_), Some(_)) => return Err(bad("There are both 'key' and 'keyBase64'".to_owned())),
+            (Some(_), Some(_)) => {
+                return Err(bad("Specify either 'key' or 'keyBase64', not both".to_owned()));
+            }
             (Some(raw), None) => shared(body, text("key", raw)?),
             (None, Some(raw)) => Bytes::from(
                 STANDARD
@@ -270,7 +275,7 @@ impl<'a> Element<'a> {
         let expect = expects_of(if_match.as_deref(), if_none_match.as_deref(), condition, scope)
             .map_err(|problem| if problem.kind == Kind::TooLarge { problem } else { bad(problem.detail) })?;
         let ttl = TtlRule::choose(own.as_deref().or(of_batch), default, matches!(op, WriteOp::Change(_)))
-            .ok_or_else(|| bad(format!("Bad 'expiresIn'. It is {}", TtlRule::FORMS)))?;
+            .ok_or_else(|| bad(format!("Bad 'expiresIn'. Expected {}", TtlRule::FORMS)))?;
         let or_skip = boolean("orSkip", self.or_skip).map_err(bad)?;
         Ok(RowOp { expect, or_skip, ..RowOp::new(table, name.key, op) }.with_ttl(ttl))
     }
@@ -295,7 +300,7 @@ impl<'a> Element<'a> {
         } else if is("hold") {
             WriteOp::Hold
         } else if is("add") {
-            let by = self.by.ok_or_else(|| bad("There is no attribute called 'by'".to_owned()))?;
+            let by = self.by.ok_or_else(|| bad("Missing field 'by'".to_owned()))?;
             let min = self.min.map(|raw| number("min", raw)).transpose()?;
             let max = self.max.map(|raw| number("max", raw)).transpose()?;
             let at = self.at.map(plain).unwrap_or_default().into_owned();
@@ -313,7 +318,7 @@ impl<'a> Element<'a> {
                 value => WriteOp::Change(Patch::Append(value)),
             }
         } else {
-            let known = "It is create, put (or update), delete, hold, add, merge, patch or append";
+            let known = "Expected create, put (or update), delete, hold, add, merge, patch or append";
             return Err(bad(format!("Unsupported operation: {:?}. {known}", clip(op))));
         })
     }
@@ -328,10 +333,11 @@ impl<'a> Element<'a> {
 
     fn value(&self, body: &Bytes, bad: &impl Fn(String) -> Box<Problem>) -> Answer<Value> {
         match (self.value, self.base64) {
-            (Some(_), Some(_)) => Err(bad("There are both 'value' and 'base64'".to_owned())),
+            (Some(_), Some(_)) => Err(bad("Specify either 'value' or 'base64', not both".to_owned())),
             (None, None) => Err(bad("There is no attribute called 'value'".to_owned())),
             (Some(_), None) if self.is_encoded() => {
-                Err(bad("A 'value' is JSON; another one goes as 'base64' with its 'contentType'".to_owned()))
+                Err(bad("'value' is only for JSON; send other media types as 'base64' with a 'contentType'"
+                    .to_owned()))
             }
             (Some(raw), None) => {
                 let json = raw.get().as_bytes();
@@ -341,13 +347,13 @@ impl<'a> Element<'a> {
             }
             (None, Some(raw)) => {
                 let encoded =
-                    string(raw).ok_or_else(|| bad("The attribute 'base64' has to be a string".to_owned()))?;
+                    string(raw).ok_or_else(|| bad("The field 'base64' must be a string".to_owned()))?;
                 let bytes = STANDARD
                     .decode(encoded.as_bytes())
                     .map_err(|why| bad(format!("Bad base64 in 'base64': {why}")))?;
                 within_limit(bytes.len())?;
                 let name = self.content_type.and_then(string).ok_or_else(|| {
-                    bad("There is no attribute called 'contentType' with the 'base64'".to_owned())
+                    bad("Missing field 'contentType', which is required with 'base64'".to_owned())
                 })?;
                 checked_value(content_type_of(&name)?, Bytes::from(bytes))
             }
@@ -358,7 +364,7 @@ impl<'a> Element<'a> {
 /// Parses a boolean field that defaults to `false`.
 fn boolean(name: &str, raw: Option<&RawValue>) -> Result<bool, String> {
     raw.map_or(Ok(false), |raw| raw.get().parse())
-        .map_err(|_| format!("The attribute '{name}' has to be true or false"))
+        .map_err(|_| format!("The field '{name}' must be true or false"))
 }
 
 /// Returns a JSON number or string as plain text.

@@ -73,7 +73,7 @@ pub(crate) fn parse_rows(body: &[u8]) -> Answer<Vec<Wanted>> {
     let wanted = json.deserialize_seq(WantedVisitor).and_then(|wanted| json.end().map(|()| wanted));
     let wanted = wanted.map_err(|why| {
         Problem::bad_request(format!(
-            "The body is not like [{{\"table\":\"fruit\",\"key\":\"apple\"}}]: {}.",
+            "The body must have the form [{{\"table\":\"fruit\",\"key\":\"apple\"}}]: {}.",
             why.to_string().chars().take(300).collect::<String>()
         ))
     })?;

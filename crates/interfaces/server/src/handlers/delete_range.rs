@@ -23,7 +23,8 @@ pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams
     view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
     if raw.prefix.is_none() && raw.end.is_none() {
         return Err(Problem::bad_request(
-            "A DELETE of many rows needs prefix or end. `skein table empty` deletes all rows at once. Nothing changed.",
+            "A range delete needs `prefix` or `end`. To delete all rows at once, use `skein table empty`. \
+             Nothing changed.",
         ));
     }
     let range = KeyRange { start: key, end };
@@ -51,7 +52,7 @@ async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer
         rows += delete_unchanged(view, &ops).await.map_err(|mut problem| {
             problem
                 .detail
-                .push_str(" Some rows may be deleted already. Repeat the request to delete the rest.");
+                .push_str(" Some rows may already have been deleted. Retry the request to delete the rest.");
             problem
         })?;
     };

@@ -38,14 +38,14 @@ pub(crate) async fn requested(
         parameters(query, ["add", "min", "max", "at", "append", "create"]);
     let (append, create) = (flag("append", append)?, flag("create", create)?);
     if by.is_some() && append {
-        return Err(Problem::bad_request("The parameters add and append exclude each other."));
+        return Err(Problem::bad_request("The parameters `add` and `append` cannot be combined."));
     }
-    let limit = BodyLimit { what: "A change", bytes_max: VALUE_BYTES_MAX };
+    let limit = BodyLimit { what: "A patch", bytes_max: VALUE_BYTES_MAX };
     if let Some(by) = by {
         if !body.is_end_stream()
             && !read_body(view.config(), body, limit, headers.expects_continue).await?.is_empty()
         {
-            return Err(Problem::bad_request("A PATCH with add takes no body. Nothing changed."));
+            return Err(Problem::bad_request("A PATCH with `add` does not accept a body. Nothing changed."));
         }
         let number = |name, raw| whole_number(name, &text(name, raw)?);
         let at = at.map_or(Ok(String::new()), |at| text("at", at).map(|at| at.into_owned()))?;
@@ -62,7 +62,7 @@ pub(crate) async fn requested(
         [("min", min), ("max", max), ("at", at)].iter().find(|(_, value)| value.is_some())
     {
         return Err(Problem::bad_request(format!(
-            "The parameter {name} belongs to add, as in ?add=-1&min=0."
+            "The parameter `{name}` requires `add`, as in ?add=-1&min=0."
         )));
     }
     let kind = content_type(headers.content_type)?;
@@ -85,11 +85,11 @@ pub(crate) async fn requested(
         }
         _ if is(MERGE_PATCH) => merge(body, create),
         _ if is(JSON_PATCH) && create => Err(Problem::bad_request(
-            "A JSON Patch cannot create a row, so it takes no parameter create. Nothing changed.",
+            "A JSON Patch cannot create a row, so the parameter `create` is not allowed. Nothing changed.",
         )),
         _ if is(JSON_PATCH) => json_patch(body),
         other => Err(Problem::bad_request(format!(
-            "A PATCH takes {MERGE_PATCH}, {JSON_PATCH}, ?add=N or ?append, and not {}.",
+            "A PATCH request accepts {MERGE_PATCH}, {JSON_PATCH}, ?add=N or ?append, but not {}.",
             clip(other.name())
         ))),
     }
@@ -101,7 +101,8 @@ pub(crate) async fn requested(
 pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<str>> {
     let ContentType::Other(name) = content_type else {
         return Err(Problem::bad_request(format!(
-            "Bytes are {done} values that are not JSON. Name their type in Content-Type, such as text/plain."
+            "Bytes can only be {done} values that are not JSON. Set Content-Type to the value's media \
+             type, such as text/plain."
         )));
     };
     Ok(name)
@@ -110,14 +111,14 @@ pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<st
 pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String, create: bool) -> Answer<Patch> {
     if !is_pointer(&at) {
         return Err(Problem::bad_request(format!(
-            "The member {} is no JSON Pointer, such as /left.",
+            "The field path {} must be a JSON Pointer, such as /left.",
             clip(&at)
         )));
     }
     if let (Some(min), Some(max)) = (min, max)
         && max < min
     {
-        return Err(Problem::bad_request(format!("min is {min}, and max is only {max}.")));
+        return Err(Problem::bad_request(format!("`min` ({min}) must not be greater than `max` ({max}).")));
     }
     Ok(Patch::Add { by, min, max, at, create })
 }
@@ -138,6 +139,6 @@ pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
 /// Parses an integer with an optional sign. URL decoding turns a leading `+` into a space.
 pub(crate) fn whole_number(name: &str, text: &str) -> Answer<i64> {
     text.trim_start().parse().map_err(|_| {
-        Problem::bad_request(format!("Bad number for {name}: {}. It must be a 64-bit integer.", clip(text)))
+        Problem::bad_request(format!("`{name}` must be a 64-bit integer, but got {}.", clip(text)))
     })
 }

@@ -10,65 +10,78 @@ use crate::http::route::{
 use crate::state::routes::{Route, Routes, RowPath};
 
 const TABLE_NAME: Parameter = Parameter::path("name", "The table's name in the schema.");
-const CELL: Parameter = Parameter::header("Cell", "The ID of the cell that is meant; others answer 412.");
+const CELL: Parameter = Parameter::header("Cell", "The ID of the intended cell. Any other cell returns 412.");
 const AFTER: Parameter = Parameter::header("After", "The Origin-TxClock of a write to wait for.");
 const END: Parameter = Parameter::query("end", "Stop before this key.");
 const CONDITION_TXCLOCK: Parameter = Parameter::header("Condition-TxClock", TIMESTAMP);
 const COPIES: Parameter = Parameter::header("Copies", "The cells to wait for, as in quorum; within=2s.");
-const NAMED_TRANSACTION: Parameter =
-    Parameter::header("Transaction-ID", "Which transaction is meant, unless Idempotency-Key tells.");
-const LOOK: Parameter = Parameter::query("look", "Only look, and abort nothing. Needs no value.");
-const KEYS: Parameter = Parameter::query("keys", "Only keys and times, without values. Needs no value.");
-const COUNT: Parameter = Parameter::query("count", "Answer only how many there are. Needs no value.");
-const REVERSE: Parameter = Parameter::query("reverse", "The highest key first. Needs no value.");
+const NAMED_TRANSACTION: Parameter = Parameter::header(
+    "Transaction-ID",
+    "The ID of the transaction. Required unless Idempotency-Key is sent.",
+);
+const LOOK: Parameter =
+    Parameter::query("look", "Check the outcome without aborting the transaction. This flag needs no value.");
+const KEYS: Parameter =
+    Parameter::query("keys", "Return only keys and timestamps. This flag needs no value.");
+const COUNT: Parameter =
+    Parameter::query("count", "Return only the number of results. This flag needs no value.");
+const REVERSE: Parameter =
+    Parameter::query("reverse", "Scan in descending key order. This flag needs no value.");
 const TIME: Parameter =
-    Parameter::query("time", "On the first key, begin at its newest version at or before this time.");
-const UNTIL: Parameter = Parameter::query("until", "Versions at or before this time only.");
-const PICK: Parameter = Parameter::query("pick", "latest, between or through.");
-const SLICE: Parameter = Parameter::query("slice", "Which of nslices shares of the table.");
+    Parameter::query("time", "For the first key, start at the newest version at or before this timestamp.");
+const UNTIL: Parameter = Parameter::query("until", "Return only versions at or before this timestamp.");
+const PICK: Parameter =
+    Parameter::query("pick", "Which versions to return: `latest`, `between` or `through`.");
+const SLICE: Parameter =
+    Parameter::query("slice", "The slice of the table to read, from 0 to `nslices` - 1.");
 const NSLICES: Parameter =
-    Parameter::query("nslices", "Into how many shares the table is cut: a power of two.");
+    Parameter::query("nslices", "The number of slices to divide the table into. Must be a power of two.");
 const WATCH: Parameter =
-    Parameter::query("watch", "Stream the changes after since, without end, instead of scanning.");
-const CLIP: Parameter =
-    Parameter::query("clip", "Most bytes of each value; clipped is the size of a longer one.");
-const BY: Parameter = Parameter::query("by", "Find rows by the index with this name.");
+    Parameter::query("watch", "Continuously stream the changes made after `since`, instead of scanning.");
+const CLIP: Parameter = Parameter::query(
+    "clip",
+    "Truncate values to this many bytes. The `clipped` field gives the original size.",
+);
+const BY: Parameter = Parameter::query("by", "The name of the index to query.");
 const IS: Parameter = Parameter {
     repeats: true,
-    ..Parameter::query("is", "With by: only this value, as JSON or as plain text.")
+    ..Parameter::query("is", "With `by`: the value to match, as JSON or plain text.")
 };
-const FROM: Parameter = Parameter::query("from", "With by: only this value and greater ones.");
-const TO_VALUE: Parameter = Parameter::query("to", "With by: only lesser values.");
-const NEXT: Parameter = Parameter::query("next", "With by: where a page begins, as Link tells.");
-const TABLE_ID: Parameter =
-    Parameter::query("tableId", "The Table-ID of an earlier response; another table returns 410.");
+const FROM: Parameter = Parameter::query("from", "With `by`: the inclusive lower bound.");
+const TO_VALUE: Parameter = Parameter::query("to", "With `by`: the exclusive upper bound.");
+const NEXT: Parameter = Parameter::query("next", "With `by`: the pagination cursor from the Link header.");
+const TABLE_ID: Parameter = Parameter::query(
+    "tableId",
+    "The Table-ID from an earlier response. Returns 410 if the name now refers to another table.",
+);
 const ACCEPT: Parameter =
-    Parameter::header("Accept", "application/x-ndjson for one JSON object to the line.");
+    Parameter::header("Accept", "Use application/x-ndjson to receive one JSON object per line.");
 const CACHE_CONTROL: Parameter =
-    Parameter::header("Cache-Control", "max-age=N: as it was at most N seconds ago.");
+    Parameter::header("Cache-Control", "Use max-age=N to accept data that is up to N seconds old.");
 const IF_MODIFIED_SINCE: Parameter = Parameter::header("If-Modified-Since", "An HTTP date.");
 const IF_UNMODIFIED_SINCE: Parameter = Parameter::header("If-Unmodified-Since", "An HTTP date.");
-const RANGE: Parameter = Parameter::header("Range", "Only these bytes, as in bytes=100-199.");
-const IF_RANGE: Parameter =
-    Parameter::header("If-Range", "Range counts only for the version with this ETag.");
+const RANGE: Parameter = Parameter::header("Range", "The byte range to return, such as bytes=100-199.");
+const IF_RANGE: Parameter = Parameter::header("If-Range", "Apply Range only if the version has this ETag.");
 const UPLOAD: Parameter =
     Parameter::query("upload", "The Transaction-ID of the request that began an upload.");
-const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once; a slash is %2F.");
+const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once. Encode a slash as %2F.");
 const CONTENT_RANGE: Parameter =
-    Parameter::header("Content-Range", "Overwrite these bytes, as in bytes 100-199/*.");
-const UPLOAD_COMPLETE: Parameter = Parameter::header("Upload-Complete", "?0 if more bytes follow, else ?1.");
+    Parameter::header("Content-Range", "The byte range to overwrite, such as bytes 100-199/*.");
+const UPLOAD_COMPLETE: Parameter =
+    Parameter::header("Upload-Complete", "?0 if more bytes follow, otherwise ?1.");
 const UPLOAD_LENGTH: Parameter = Parameter::header("Upload-Length", "The size of the whole value in bytes.");
-const UPLOAD_OFFSET: Parameter = Parameter::header("Upload-Offset", "The bytes that the upload has so far.");
-const SCAN: Parameter = Parameter::query("scan", "Scan from key on, instead of reading its row.");
-const LAST_EVENT_ID: Parameter = Parameter::header("Last-Event-ID", "For a watch: overrides since.");
+const UPLOAD_OFFSET: Parameter = Parameter::header("Upload-Offset", "The number of bytes uploaded so far.");
+const SCAN: Parameter = Parameter::query("scan", "Start a scan at `key`, instead of reading that row.");
+const LAST_EVENT_ID: Parameter = Parameter::header("Last-Event-ID", "For a watch: overrides `since`.");
 const EXPIRES_IN: Parameter =
     Parameter::header("Expires-In", "The TTL: 60, 30m, 30m idle, 30m if-new, until TIME, keep or never.");
 const ADD: Parameter = Parameter::query("add", "Add this 64-bit integer. The request has no body.");
-const MIN: Parameter = Parameter::query("min", "With add: the smallest allowed result.");
-const MAX: Parameter = Parameter::query("max", "With add: the largest allowed result.");
-const POINTER: Parameter = Parameter::query("at", "With add: the JSON Pointer of the number.");
-const APPEND: Parameter = Parameter::query("append", "Append the body to the value. Needs no value.");
-const CREATE: Parameter = Parameter::query("create", "A missing row counts as {}. Needs no value.");
+const MIN: Parameter = Parameter::query("min", "With `add`: the smallest allowed result.");
+const MAX: Parameter = Parameter::query("max", "With `add`: the largest allowed result.");
+const POINTER: Parameter = Parameter::query("at", "With `add`: the JSON Pointer of the number.");
+const APPEND: Parameter =
+    Parameter::query("append", "Append the body to the value. This flag needs no value.");
+const CREATE: Parameter = Parameter::query("create", "Treat a missing row as {}. This flag needs no value.");
 
 /// The parameters and headers accepted by each row operation. When several operations share a path
 /// and method, the route lists the union of their parameters.
@@ -110,7 +123,8 @@ pub(crate) mod accepted {
     pub const DELETE_RANGE: &[Parameter] = &[SCAN_KEY, PREFIX, END, CELL];
 }
 
-const TOO_FEW_COPIES: (u16, &str) = (202, "Written here, but not in all cells that Copies asks for.");
+const TOO_FEW_COPIES: (u16, &str) =
+    (202, "Committed in this cell, but not confirmed by all the cells that Copies requires.");
 
 /// The built-in routes.
 fn routes() -> Vec<Route> {
@@ -120,40 +134,45 @@ fn routes() -> Vec<Route> {
             .summary("Scan the table.")
             .parameters(&[TABLE_NAME])
             .parameters(&scans)
-            .responses(&[(200, "The selected versions, in key order; Link leads to the next page.")])
+            .responses(&[(
+                200,
+                "The selected versions, in key order; the Link header points to the next page.",
+            )])
             .returns(JSON, "Rows"),
         Route::rows(DATA, &[Delete], &["/{name}"], RowPath::Scan)
-            .summary("Delete the rows of a range.")
+            .summary("Delete a range of rows.")
             .parameters(&[TABLE_NAME])
             .parameters(accepted::DELETE_RANGE)
-            .responses(&[(200, "How many rows were deleted; with more, repeat the request.")]),
+            .responses(&[(200, "The number of rows deleted. If `more` is true, send the request again.")]),
         Route::new(BOTH, &[Post], &["/batch-write"], Needs::User, |r| {
             Box::pin(batch::batch_write(r.view, r.headers, r.body))
         })
-        .summary("Write many rows whole or not at all.")
+        .summary("Write multiple rows atomically.")
         .parameters(&[TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, EXPIRES_IN, CELL, COPIES])
         .body(JSON, "Batch")
-        .responses(&[(200, "Written; Value-TxClock is the time of all new versions."), TOO_FEW_COPIES])
+        .responses(&[(200, "Written; Value-TxClock is the timestamp of all new versions."), TOO_FEW_COPIES])
         .returns_nothing()
         .about_rows(),
         Route::new(BOTH, &[Post], &["/batch-read"], Needs::User, |r| {
             Box::pin(batch_read::batch_read(r.view, r.headers, r.body))
         })
-        .summary("Read many rows as they are at one time.")
+        .summary("Read multiple rows from one consistent snapshot.")
         .parameters(&[AT, READ_TXCLOCK, CELL, AFTER])
         .body(JSON, "RowNames")
-        .responses(&[(200, "The rows in the order of the request, with null for each that is missing.")])
+        .responses(&[(200, "The rows in request order, with null for each missing row.")])
         .returns(JSON, "RowsOrNulls")
         .about_rows()
         .shows_values(),
         Route::new(BOTH, READ, &["/tx-status"], Needs::User, |r| {
             Box::pin(tx_status::tx_status(r.view, r.query, r.headers))
         })
-        .summary("The outcome of a transaction. Aborts an undecided one, unless look is set.")
+        .summary(
+            "Get the outcome of a transaction. An undecided transaction is aborted unless `look` is set.",
+        )
         .parameters(&[NAMED_TRANSACTION, IDEMPOTENCY_KEY, LOOK])
         .responses(&[
-            (200, "Committed; Value-TxClock is its time."),
-            (404, "With look: not decided."),
+            (200, "Committed; Value-TxClock is the commit timestamp."),
+            (404, "With `look`: the transaction is undecided."),
             (409, "Aborted."),
         ])
         .returns_nothing()
@@ -161,8 +180,8 @@ fn routes() -> Vec<Route> {
     ];
     let by_name = of_rows(DATA, &["/{name}/{key}"], RowPath::Row, &[TABLE_NAME, KEY]);
     let [read, put, post, patch, delete] = of_rows(BOTH, &["/table/{table}"], RowPath::Table, &[TABLE]);
-    let read = read.summary("Read the row of a key, or scan the table.").parameters(&scans);
-    let delete = delete.summary("Delete a row, or a range.").parameters(accepted::DELETE_RANGE);
+    let read = read.summary("Read a row by key, or scan the table.").parameters(&scans);
+    let delete = delete.summary("Delete a row or a range of rows.").parameters(accepted::DELETE_RANGE);
     by_name.into_iter().chain([read, put, post, patch, delete]).chain(routes).collect()
 }
 
@@ -179,17 +198,17 @@ fn of_rows(
         Route::rows(ports, verbs, paths, path).summary(summary).parameters(segments).parameters(&parameters)
     };
     let write = |verbs, summary, operations: &[&[Parameter]], upload| {
-        let written = (200, "Written; Value-TxClock is the time of the new version.");
+        let written = (200, "Written; Value-TxClock is the timestamp of the new version.");
         route(verbs, summary, operations).responses(&[written, TOO_FEW_COPIES, upload]).returns_nothing()
     };
-    let begun = (201, "An upload has begun; Location is its address.");
+    let begun = (201, "The upload was created; Location contains its URL.");
     [
         route(READ, "Read a row.", &[accepted::GET, accepted::UPLOAD_STATE])
             .responses(&[
                 (200, "The value, as it was stored."),
-                (204, "With upload: Upload-Offset tells how far it is."),
-                (206, "The bytes that Range asks for."),
-                (304, "The value is the one known."),
+                (204, "With `upload`: Upload-Offset is the number of bytes received."),
+                (206, "The requested byte range."),
+                (304, "The value has not been modified."),
             ])
             .returns("*/*", "Value"),
         write(&[Put], "Write a row, whether or not it exists.", &[accepted::PUT], begun).body("*/*", "Value"),
@@ -198,7 +217,7 @@ fn of_rows(
             &[Patch],
             "Change a row's value: merge, JSON Patch, add or append.",
             &[accepted::PATCH, accepted::UPLOADS],
-            (204, "The upload has got the bytes."),
+            (204, "The bytes were added to the upload."),
         )
         .body("*/*", "Value")
         .returns("*/*", "Value"),
@@ -206,7 +225,7 @@ fn of_rows(
             &[Delete],
             "Delete a row.",
             &[accepted::DELETE, accepted::UPLOAD_STATE],
-            (204, "The upload is cancelled."),
+            (204, "The upload was cancelled."),
         ),
     ]
 }

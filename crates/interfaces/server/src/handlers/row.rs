@@ -133,7 +133,7 @@ fn show_read(
             Kind::RowNotFound,
             match reply.time {
                 TxClock::ZERO => format!("The row {} was never written.", row.display(view)),
-                time => format!("The row {} was deleted, or has expired, at {time}.", row.display(view)),
+                time => format!("The row {} was deleted or expired at {time}.", row.display(view)),
             },
         );
         let problem = match author {
@@ -152,7 +152,8 @@ fn show_read(
             let problem = Problem::new(
                 Kind::Stale,
                 format!(
-                    "The row {} does not meet {header}: its version is {}. Read it again without the header.",
+                    "The row {} does not satisfy {header}: its version is {}. Read it again without the \
+                     header.",
                     row.display(view),
                     reply.time
                 ),
@@ -289,7 +290,7 @@ async fn write_in_part(
         (Verb::Put, Some(_), None) => patch::bytes_type(content_type(headers.content_type)?, "written into")?,
         (_, Some(_), _) => {
             return Err(Problem::bad_request(
-                "Content-Range and Upload-Complete exclude each other. Nothing changed.",
+                "Content-Range and Upload-Complete cannot be combined. Nothing changed.",
             ));
         }
         _ => match patch::requested(view, query, headers, body).await? {
@@ -417,7 +418,7 @@ pub(crate) async fn commit(
 pub fn collision(row: &str) -> Box<Problem> {
     Problem::new(
         Kind::Collision,
-        format!("The row {row} exists already; nothing was written. Use PUT to replace it."),
+        format!("The row {row} already exists; nothing was written. Use PUT to replace it."),
     )
 }
 
@@ -446,17 +447,18 @@ pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem
         PatchFault::HiddenFromIndex { .. } => (
             Kind::NeedsJson,
             format!(
-                "The value for the row {row} is JSON with another media type, so the unique index{named} would \
-                 not see it. Send it as application/json."
+                "The value for the row {row} is JSON but has a different media type, so the unique \
+                 index{named} cannot check it. Send it as application/json."
             ),
         ),
         PatchFault::NoRow => (
             Kind::RowNotFound,
             format!(
-                "The row {row} has no value to patch. With create, an add or a merge patch begins with {{}}."
+                "The row {row} has no value to patch. Set `create` to start an addition or a merge patch \
+                 from {{}}."
             ),
         ),
-        _ => (Kind::ChangeRefused, format!("The row {row} stays as it was: {why}.")),
+        _ => (Kind::ChangeRefused, format!("The row {row} cannot be changed: {why}.")),
     };
     let problem = Problem::new(kind, detail + " Nothing was written.");
     match index {
@@ -477,39 +479,54 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
     let fails = |live| expect.iter().find(move |it| !it.holds(latest, live));
     let certain = expect.iter().find(|it| !it.holds(latest, true) && !it.holds(latest, false));
     match certain.or_else(|| fails(true)).or_else(|| fails(false)) {
-        Some(Expect::Absent) => "has a value, so If-None-Match: * is not met. Nothing was written. Leave the header out to replace the value."
-            .to_owned(),
+        Some(Expect::Absent) => {
+            "has a value, so If-None-Match: * is not met. Nothing was written. Omit the header to replace \
+             the value."
+                .to_owned()
+        }
         Some(Expect::Live) => {
-            "has no value, so If-Match: * is not met. Nothing was written. Leave the header out to create the row.".to_owned()
+            "has no value, so If-Match: * is not met. Nothing was written. Omit the header to create the \
+             row."
+                .to_owned()
         }
         Some(Expect::VersionIn(_)) => {
-            format!("is not at a version that If-Match lists; its latest is {latest}. Nothing was written. {AGAIN}")
+            format!(
+                "is not at a version that If-Match lists; its latest version is {latest}. Nothing was \
+                 written. {AGAIN}"
+            )
         }
         Some(Expect::VersionNotIn(_)) => {
-            format!("is at the version {latest}, which If-None-Match lists. Nothing was written. {AGAIN}")
+            format!("is at version {latest}, which If-None-Match lists. Nothing was written. {AGAIN}")
         }
         Some(Expect::NotAfter(_)) => {
-            format!("changed at {latest}, after the time in the condition. Nothing was written. {AGAIN}")
+            format!("changed at {latest}, after the timestamp in the condition. Nothing was written. {AGAIN}")
         }
-        Some(Expect::NotBefore(_) | Expect::Expired(_) | Expect::Precedes(_) | Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers) | None => format!("does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"),
+        Some(
+            Expect::NotBefore(_)
+            | Expect::Expired(_)
+            | Expect::Precedes(_)
+            | Expect::Reserved(_)
+            | Expect::StandsFor(_)
+            | Expect::NoTriggers,
+        )
+        | None => format!(
+            "does not meet the conditions of the request; its latest version is {latest}. Nothing was written. {AGAIN}"
+        ),
     }
 }
 
 /// The error for an upload whose chunks have changed since the request read them.
 pub fn upload_overtaken() -> Box<Problem> {
     let why = "the upload has expired, or another request has continued or cancelled it";
-    Problem::new(
-        Kind::UploadOffset,
-        format!("This request has stopped, because {why}. The row is unchanged."),
-    )
+    Problem::new(Kind::UploadOffset, format!("This request was stopped because {why}. The row is unchanged."))
 }
 
 /// The error for a transaction that was aborted and will never commit.
 pub fn aborted() -> Box<Problem> {
     Problem::new(
         Kind::TransactionAborted,
-        "The transaction was aborted. Nothing of it was written, and with this ID nothing ever will be; \
-         run it again with a new Transaction-ID.",
+        "The transaction was aborted. Nothing was written, and this ID can never commit; retry with a new \
+         Transaction-ID.",
     )
 }
 

@@ -30,7 +30,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The portion of a scan's memory reservation that holds one serialised chunk.
 const TEXT_RESERVED_BYTES: usize = 2 * CHUNK_BYTES;
 /// The error message for a stream that runs out of request memory.
-const NO_MEMORY: &str = "there is no request memory for the next rows; retry later";
+const NO_MEMORY: &str = "there is not enough request memory for the next rows; retry later";
 /// The memory charged for a scan: one chunk as rows and one as text, plus a margin.
 const SCAN_RESERVED_BYTES: usize = 4 * CHUNK_BYTES;
 /// A page ends once it reaches this size, regardless of its row limit.
@@ -71,7 +71,7 @@ impl ScanParams {
             && until < since
         {
             return Err(Problem::bad_request(format!(
-                "Since must preceed until. since was {since}, until {until}."
+                "Since must preceed until. Got since={since} and until={until}."
             )));
         }
         let pick = match raw.pick {
@@ -86,7 +86,7 @@ impl ScanParams {
         let order = if flag("reverse", raw.reverse)? { Order::Descending } else { Order::Ascending };
         if order == Order::Descending && (pick != Pick::Latest || raw.time.is_some()) {
             return Err(Problem::bad_request(
-                "A scan with reverse shows one version of each row, so it takes neither pick nor time.",
+                "A reverse scan returns one version of each row, so it does not accept `pick` or `time`.",
             ));
         }
         let clip = raw.clip_bytes()?;
@@ -231,11 +231,11 @@ impl Shape {
     /// Builds the shape from the request parameters.
     pub fn new(counts: bool, limit: Option<i32>, keys_only: bool, clip: Option<usize>) -> Answer<Shape> {
         if counts && limit.is_some() {
-            return Err(Problem::bad_request("The parameters count and limit exclude each other."));
+            return Err(Problem::bad_request("The parameters `count` and `limit` cannot be combined."));
         }
         if clip.is_some() && (counts || keys_only) {
             return Err(Problem::bad_request(
-                "The parameter clip shortens values, but count and keys return none.",
+                "The parameter `clip` cannot be combined with `count` or `keys`, which return no values.",
             ));
         }
         Ok(Shape { counts, limit, keys_only, clip })
@@ -293,7 +293,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     let limit = usize::try_from(limit).unwrap_or(0);
     let no_memory = || {
         Problem::overloaded(
-            "There is no request memory for this page. Retry later, or with a smaller limit.",
+            "There is not enough request memory for this page. Retry later, or with a smaller limit.",
             Duration::from_secs(1),
         )
     };
@@ -329,7 +329,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
     let mut response = whole(writer.format.media_type(), meter.hold(writer.out.freeze()));
     if let Some(link) = next {
         let value = HeaderValue::from_bytes(link.as_bytes())
-            .map_err(|_| Problem::bad_request("The path of the request does not fit into a link."))?;
+            .map_err(|_| Problem::bad_request("The request path cannot be encoded in a Link header."))?;
         response.headers_mut().insert(LINK, value);
     }
     Ok(response)
@@ -409,7 +409,7 @@ async fn next_chunk(
     let rows = scan.next(CHUNK_ROWS_MAX).await;
     let (_, rows) = rows.map_err(|error| BrokenOff(error.to_string()))?;
     if !right.is_allowed() {
-        return Err(BrokenOff("the user has lost the right to these rows".to_owned()));
+        return Err(BrokenOff("the user no longer has permission to read these rows".to_owned()));
     }
     if !scan.try_reserve(0) {
         return Err(BrokenOff(NO_MEMORY.to_owned()));
@@ -455,7 +455,7 @@ impl ScanBody {
                 }
                 Some(Some(Err(error))) => {
                     self.done = true;
-                    tracing::warn!(%error, "a scan broke off");
+                    tracing::warn!(%error, "a scan was interrupted");
                     return Poll::Ready(Some(Err(error)));
                 }
                 Some(None) => {

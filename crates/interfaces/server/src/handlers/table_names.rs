@@ -110,13 +110,13 @@ pub(crate) async fn learn(view: &View<'_>, name: &str) -> Answer<()> {
     Err(match error {
         RequestError::NoAtlas => Problem::new(
             Kind::NotInCell,
-            format!("This peer knows no tables, and so not {name:?}, because it has no atlas yet. {NO_ATLAS_NEXT}"),
+            format!("This peer cannot look up table {name:?} because it has no atlas yet. {NO_ATLAS_NEXT}"),
         ),
         RequestError::Catalog { detail } => Problem::new(
             Kind::NoLeader,
             format!(
-                "This peer knows no table {name:?}, and cannot find out whether it was created lately: {detail}. Nothing was written. \
-                 Try again."
+                "This peer has no record of table {name:?}, and cannot check whether it was created \
+                 recently: {detail}. Nothing was written. Try again."
             ),
         )
         .retry_after(Duration::from_secs(1)),

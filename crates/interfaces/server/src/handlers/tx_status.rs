@@ -34,8 +34,9 @@ pub(crate) async fn tx_status(view: &View<'_>, query: Option<&str>, headers: &Re
     match status? {
         None => Err(Problem::new(
             Kind::TransactionUndecided,
-            "No outcome is on record: the transaction may be under way, may yet arrive, or was never sent. Without ?look this request \
-             aborts it for good, so that the answer is final.",
+            "No outcome has been recorded: the transaction may be in progress, may still arrive, or may \
+             never have been sent. To get a final outcome, send this request without ?look, which aborts \
+             an undecided transaction.",
         )),
         Some(TxStatus::Committed(time)) => {
             let mut response = empty(StatusCode::OK);

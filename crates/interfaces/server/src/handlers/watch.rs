@@ -104,8 +104,8 @@ pub(crate) async fn watch(
 fn way_out(mut problem: Box<Problem>) -> Box<Problem> {
     if problem.kind == Kind::HistoryGone {
         problem.detail.push_str(
-            " To copy the table again, watch with since=0, which streams all rows and then the changes. Or scan it, and watch \
-             with since= and the Read-TxClock of the scan.",
+            " To copy the table again, watch with since=0, which streams all rows and then the changes. \
+             Alternatively, scan the table, then watch with `since` set to the Read-TxClock of the scan.",
         );
     }
     problem
@@ -114,7 +114,9 @@ fn way_out(mut problem: Box<Problem>) -> Box<Problem> {
 /// Parses the parameters of a watch.
 fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> Answer<WatchRequest> {
     if !flag("watch", raw.watch)? {
-        return Err(Problem::bad_request("The parameter watch cannot be false. Omit it to scan the table."));
+        return Err(Problem::bad_request(
+            "The parameter `watch` cannot be false. Omit it to scan the table.",
+        ));
     }
     let (key, end) = raw.range()?;
     let since = raw.since.map(|t| time("since", t)).transpose()?;
@@ -149,7 +151,7 @@ impl Events {
         };
         if !self.right.is_allowed() {
             self.over = true;
-            let detail = "The user has lost the right to these rows.";
+            let detail = "The user no longer has permission to read these rows.";
             return Some((cut_text(self.style, Cut::Access, detail), self));
         }
         if self.name.as_ref().is_some_and(|name| !self.right.has_name(name)) {
@@ -162,7 +164,7 @@ impl Events {
                 drop(rows);
                 let Some(text) = counted_text(self.watch.meter(), text) else {
                     self.over = true;
-                    let detail = "There is no request memory for the next rows. Retry later.";
+                    let detail = "There is not enough request memory for the next rows. Retry later.";
                     return Some((cut_text(self.style, Cut::Behind, detail), self));
                 };
                 self.rows.increment(count as u64);
@@ -180,7 +182,7 @@ impl Events {
                         cut_text(self.style, Cut::Behind, &error.to_string())
                     }
                     Some(Err(error)) => cut_text(self.style, Cut::Failed, &error.to_string()),
-                    _ => cut_text(self.style, Cut::Stopping, "This server is stopping. Ask another peer."),
+                    _ => cut_text(self.style, Cut::Stopping, "This server is stopping. Try another peer."),
                 }
             }
         };

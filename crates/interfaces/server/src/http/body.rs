@@ -45,7 +45,7 @@ impl Body {
 /// Aborts the response. hyper then drops the connection without the end-of-body marker, so the
 /// client cannot mistake the response for a complete one.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the answer broke off after it had begun: {0}")]
+#[error("the response was interrupted: {0}")]
 pub struct BrokenOff(pub String);
 
 impl http_body::Body for Body {

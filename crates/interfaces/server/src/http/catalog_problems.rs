@@ -21,7 +21,10 @@ impl From<CatalogError> for Box<Problem> {
             CatalogError::Refused(refusal) => refused(refusal, said),
             CatalogError::NotLed { .. } => Problem::new(
                 Kind::NoLeader,
-                format!("{said}. Nothing changed. Try again, or read with ?local=true where that is enough."),
+                format!(
+                    "{said}. Nothing changed. Try again, or read with ?local=true if stale data is \
+                     acceptable."
+                ),
             )
             .retry_after(ELECTION),
             // The error's text names the missing host.
@@ -36,7 +39,7 @@ impl From<CatalogError> for Box<Problem> {
             }
             CatalogError::Unknown { .. } => Problem::new(
                 Kind::OutcomeUnknown,
-                format!("{said}. GET what was to be changed, and repeat the change if it is not there."),
+                format!("{said}. Check the current state with GET, and retry if the change was not applied."),
             ),
             CatalogError::TwoBootstraps(_) => {
                 Problem::new(Kind::TwoCells, format!("{said}. Nothing changed."))
@@ -93,8 +96,9 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
 }
 
 /// The hint in the response to an invalid schema.
-const GRAMMAR: &str = "Define a table as: table users { id: 0x2000; retain: 7d; }; The last semicolon is needed, retain is not. A name has \
-     ASCII letters, digits, _ and $ and begins with no digit: user_sessions rather than user-sessions. Nothing changed.";
+const GRAMMAR: &str = "Define a table as: table users { id: 0x2000; retain: 7d; }; The last semicolon is required, and \
+     `retain` is optional. A name consists of ASCII letters, digits, _ and $, and must not start with a \
+     digit: use user_sessions rather than user-sessions. Nothing changed.";
 
 /// The error for text that is not a valid schema.
 fn invalid(why: &SchemaError) -> Box<Problem> {
@@ -132,7 +136,7 @@ mod tests {
 
     #[test]
     fn without_a_leader_nothing_was_changed_and_the_client_is_asked_back() {
-        let problem = Box::<Problem>::from(CatalogError::NotLed { why: "nobody answers".into() });
+        let problem = Box::<Problem>::from(CatalogError::NotLed { why: "no peer responds".into() });
         assert!(problem.detail.contains("Nothing changed"), "{}", problem.detail);
         let response = problem.into_response("r");
         assert_eq!(

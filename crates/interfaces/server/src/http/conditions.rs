@@ -214,7 +214,8 @@ fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) ->
     for value in values {
         let bad = |entry: &str| {
             Problem::bad_request(format!(
-                "Bad ETag in {name}: {}. Send * or versions as this server gives them, such as \"0x4FC23BE9A3251\".",
+                "Bad ETag in {name}: {}. Send * or versions as returned by this server, such as \
+                 \"0x4FC23BE9A3251\".",
                 clip(entry)
             ))
         };
@@ -231,7 +232,7 @@ fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) ->
         (true, true) => Ok(Some(Tags::Any)),
         (false, false) => Ok(Some(Tags::Listed(times))),
         _ => Err(Problem::bad_request(format!(
-            "Bad ETag list in {name}: it takes either * alone or at least one version."
+            "Bad ETag list in {name}: expected either * alone or at least one version."
         ))),
     }
 }

@@ -229,8 +229,8 @@ impl Decoder {
             None if name.eq_ignore_ascii_case("identity") => return Ok(None),
             None => {
                 let detail = format!(
-                    "Content-Encoding: {} is not known here. Send the body with zstd, with gzip or plain, or name what it is in \
-                     Content-Type. Nothing changed.",
+                    "Content-Encoding: {} is not supported. Send the body uncompressed or with zstd or \
+                     gzip, or declare its format in Content-Type. Nothing changed.",
                     clip(&name)
                 );
                 return Err(Problem::new(Kind::UnsupportedEncoding, detail)

@@ -202,7 +202,7 @@ impl<'a> RequestHeaders<'a> {
     pub fn ttl(&self, default: Option<Ttl>, is_partial: bool) -> Answer<TtlRule> {
         TtlRule::choose(self.expires_in(), default, is_partial).ok_or_else(|| {
             let text = clip(self.expires_in().unwrap_or_default());
-            Problem::bad_request(format!("Bad Expires-In: {text}. It is {}.", TtlRule::FORMS))
+            Problem::bad_request(format!("Bad Expires-In: {text}. Expected {}.", TtlRule::FORMS))
         })
     }
 
@@ -258,7 +258,8 @@ impl<'a> RequestHeaders<'a> {
     /// The read timestamp, which may also be given in a `parameter`. Conflicting timestamps cause a
     /// 400.
     pub fn read_clock_and(&self, parameter: Option<TxClock>) -> Answer<Option<TxClock>> {
-        const DIFFER: &str = "Read-TxClock, at and until name different timestamps. Send only one of them.";
+        const DIFFER: &str =
+            "Read-TxClock, `at` and `until` specify different timestamps. Send only one of them.";
         match (self.read_clock()?, parameter) {
             (Some(read), Some(other)) if read != other => Err(Problem::bad_request(DIFFER)),
             (read, other) => Ok(read.or(other)),
@@ -277,7 +278,8 @@ impl<'a> RequestHeaders<'a> {
             let key = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\"")).unwrap_or(key);
             if key.is_empty() || self.transaction_id.is_some() {
                 return Err(Problem::bad_request(
-                    "Idempotency-Key must not be empty, and replaces Transaction-ID. Send one of the two.",
+                    "Idempotency-Key must not be empty, and cannot be combined with Transaction-ID. Send \
+                     only one of the two.",
                 ));
             }
             return Ok(Some(TxId::from_be_bytes(ring::digest::digest(&ring::digest::SHA256, key).as_ref())));

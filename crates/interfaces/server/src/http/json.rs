@@ -12,13 +12,13 @@ use skein_model::{ContentType, Value};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JsonError {
     /// JSON must be UTF-8.
-    #[error("the text is not UTF-8 from byte {offset} on")]
+    #[error("the text is not UTF-8: invalid sequence at byte {offset}")]
     NotUtf8 { offset: usize },
     /// The bytes are not exactly one JSON value.
     #[error("{0}")]
     Malformed(serde_json::Error),
     /// The value nests more deeply than [`JSON_DEPTH_MAX`].
-    #[error("arrays and objects nest more than {JSON_DEPTH_MAX} deep at byte {offset}")]
+    #[error("arrays and objects are nested more than {JSON_DEPTH_MAX} levels deep at byte {offset}")]
     TooDeep { offset: usize },
 }
 

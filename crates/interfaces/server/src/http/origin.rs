@@ -73,8 +73,9 @@ fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> Answer<()> {
     Err(Problem::new(
         Kind::CrossSite,
         format!(
-            "A page of {} sent this request. Pages use rows through a server of their own site, or one that serves both \
-             under one name. Nothing changed.",
+            "Cross-origin requests are not allowed, and this request came from {}. Send it through your \
+             backend, or use a reverse proxy to serve the page and Skein from the same origin. Nothing \
+             changed.",
             clip(&origin)
         ),
     ))
@@ -88,8 +89,8 @@ fn check_host(host: Option<&HeaderValue>, shared: &str) -> Answer<()> {
     Err(Problem::new(
         Kind::UnknownHost,
         format!(
-            "This server listens on this machine only, and {} is not a name of this machine. Use localhost. To serve other \
-             machines, start the server with --open. Nothing changed.",
+            "This server only accepts local requests, and {} is not a local host name. Use localhost. To \
+             serve other machines, start the server with --open. Nothing changed.",
             clip(&host)
         ),
     ))
@@ -105,8 +106,8 @@ fn check_proxy(headers: &RequestHeaders<'_>) -> Answer<()> {
     Err(Problem::new(
         Kind::Forwarded,
         format!(
-            "A proxy forwards this request for {}, but this server listens on this machine only. To serve other machines, \
-             start it with --open. Nothing changed.",
+            "A proxy forwarded this request for {}, but this server only accepts local requests. To serve \
+             other machines, start the server with --open. Nothing changed.",
             clip(other)
         ),
     ))

@@ -68,7 +68,7 @@ pub fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape> {
 /// Like [`decode`], but converts an invalid escape into an error response.
 pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8]>> {
     decode(raw, place).map_err(|why| {
-        Problem::bad_request(format!("Bad percent-encoding in {what}: {why}. A plain % is spelled %25."))
+        Problem::bad_request(format!("Bad percent-encoding in {what}: {why}. Encode a literal % as %25."))
     })
 }
 
@@ -124,7 +124,7 @@ pub fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
         None | Some("false" | "0") => Ok(false),
         Some("" | "true" | "1") => Ok(true),
         Some(other) => Err(Problem::bad_request(format!(
-            "Bad value for {name}: {}. Leave it out, or use true or false.",
+            "Bad value for {name}: {}. Omit the value, or use true or false.",
             clip(other)
         ))),
     }
@@ -247,7 +247,7 @@ impl<'a> RawParams<'a> {
                 Slice::new(slice.into(), nslices.into()).map_err(|why| {
                     let hint = match why {
                         SliceError::Count => format!("nslices was {nslices}."),
-                        SliceError::Range => format!("slice was {slice}, nslices {nslices}."),
+                        SliceError::Range => format!("slice was {slice}, and nslices was {nslices}."),
                     };
                     Problem::bad_request(format!("{why} {hint}"))
                 })
@@ -261,7 +261,9 @@ impl<'a> RawParams<'a> {
 pub fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
     let Some(raw) = raw else { return Ok(None) };
     let bytes = usize::try_from(integer("clip", raw)?);
-    bytes.map(Some).map_err(|_| Problem::bad_request("The parameter clip is a number of bytes, 0 or more."))
+    bytes
+        .map(Some)
+        .map_err(|_| Problem::bad_request("The parameter `clip` must be a non-negative number of bytes."))
 }
 
 /// Decodes a key once.

@@ -36,82 +36,84 @@ macro_rules! kinds {
 
 kinds! {
     BadRequest = BAD_REQUEST, "bad-request", "The request is malformed";
-    FutureTime = BAD_REQUEST, "future-time", "The time lies in the future";
+    FutureTime = BAD_REQUEST, "future-time", "The timestamp is in the future";
     InvalidSchema = BAD_REQUEST, "invalid-schema", "The schema is not valid";
     InvalidAtlas = BAD_REQUEST, "invalid-atlas", "The atlas is not valid";
-    InvalidDrives = BAD_REQUEST, "invalid-drives", "The change of drives is not valid";
+    InvalidDrives = BAD_REQUEST, "invalid-drives", "The drive change is not valid";
     InvalidAccess = BAD_REQUEST, "invalid-access", "The access list has errors";
     InvalidGroup = BAD_REQUEST, "invalid-group", "The group is not valid";
     InvalidApp = BAD_REQUEST, "invalid-app", "The app is not valid";
     AtlasUnsupported = BAD_REQUEST, "atlas-unsupported", "The peers of the cell cannot serve this atlas";
-    Unauthenticated = UNAUTHORIZED, "unauthenticated", "The request names no user";
-    CrossSite = FORBIDDEN, "cross-site", "A page of another site asked for it";
-    Forbidden = FORBIDDEN, "forbidden", "The user has no right to this";
+    Unauthenticated = UNAUTHORIZED, "unauthenticated", "Authentication is required";
+    CrossSite = FORBIDDEN, "cross-site", "Cross-origin requests are not allowed";
+    Forbidden = FORBIDDEN, "forbidden", "Permission denied";
     Forwarded = FORBIDDEN, "forwarded", "The request comes from another machine";
     NeedsTls = FORBIDDEN, "needs-tls", "The token was sent in clear text";
-    NotFound = NOT_FOUND, "not-found", "Nothing is served here";
+    NotFound = NOT_FOUND, "not-found", "The resource does not exist";
     TableNotFound = NOT_FOUND, "table-not-found", "The table does not exist";
     RowNotFound = NOT_FOUND, "row-not-found", "The row has no value";
     KeyNotFound = NOT_FOUND, "key-not-found", "The key has no value";
-    GroupNotFound = NOT_FOUND, "group-not-found", "The cell is in no such group";
-    AppNotFound = NOT_FOUND, "app-not-found", "The app, or this part of it, does not exist";
+    GroupNotFound = NOT_FOUND, "group-not-found", "The cell does not belong to this group";
+    AppNotFound = NOT_FOUND, "app-not-found", "The app or app resource does not exist";
     IndexNotFound = NOT_FOUND, "index-not-found", "The table has no such index";
     UploadNotFound = NOT_FOUND, "upload-not-found", "The upload does not exist";
     MethodNotAllowed = METHOD_NOT_ALLOWED, "method-not-allowed", "The method is not allowed here";
     SlowRequest = REQUEST_TIMEOUT, "slow-request", "The request arrived too slowly";
-    TransactionUndecided = NOT_FOUND, "transaction-undecided", "The transaction is not decided";
-    Collision = CONFLICT, "collision", "The row exists already";
-    ChangeRefused = CONFLICT, "change-refused", "The value does not allow the change";
-    Duplicate = CONFLICT, "duplicate", "Another row has the unique value";
-    UploadOffset = CONFLICT, "upload-offset", "The upload stands elsewhere";
-    TableExists = CONFLICT, "table-exists", "The name or the ID is taken";
+    TransactionUndecided = NOT_FOUND, "transaction-undecided", "The transaction is undecided";
+    Collision = CONFLICT, "collision", "The row already exists";
+    ChangeRefused = CONFLICT, "change-refused", "The change cannot be applied to the value";
+    Duplicate = CONFLICT, "duplicate", "Duplicate value for a unique index";
+    UploadOffset = CONFLICT, "upload-offset", "The upload offset does not match";
+    TableExists = CONFLICT, "table-exists", "The table name or ID is already in use";
     TransactionAborted = CONFLICT, "transaction-aborted", "The transaction was aborted";
-    MissingTables = CONFLICT, "missing-tables", "Tables with rows would lose their names";
+    MissingTables = CONFLICT, "missing-tables", "Tables that contain rows are missing from the schema";
     MemoryTable = BAD_REQUEST, "memory-table", "The table is kept in memory only";
-    ReadOnlyTable = FORBIDDEN, "read-only-table", "The table takes no writes";
+    ReadOnlyTable = FORBIDDEN, "read-only-table", "The table is read-only";
     LastCopies = CONFLICT, "last-copies", "Rows would be lost";
     LastDrive = CONFLICT, "last-drive", "Replicas would have no drive";
-    HostVotes = CONFLICT, "host-votes", "The host may still have a vote";
-    TooLate = CONFLICT, "too-late", "The change cannot be cancelled any more";
-    OtherStore = CONFLICT, "other-store", "The directory is another one";
-    WrittenElsewhere = CONFLICT, "written-elsewhere", "Another cell accepts this write";
-    InGroup = CONFLICT, "in-group", "The group does not allow this";
-    AppRefused = CONFLICT, "app-refused", "The app refused";
+    HostVotes = CONFLICT, "host-votes", "The host may still be a voter";
+    TooLate = CONFLICT, "too-late", "The change can no longer be cancelled";
+    OtherStore = CONFLICT, "other-store", "The data directory does not match the host";
+    WrittenElsewhere = CONFLICT, "written-elsewhere", "The write must be sent to another cell";
+    InGroup = CONFLICT, "in-group", "The group does not allow this operation";
+    AppRefused = CONFLICT, "app-refused", "The app rejected the request";
     PeersUnguarded = CONFLICT, "peers-unguarded", "Anyone could join the cell as a peer";
-    HistoryGone = GONE, "history-gone", "That history is no longer kept";
-    CallGone = GONE, "call-gone", "The attempt is over";
-    Stale = PRECONDITION_FAILED, "stale", "A condition is not met";
+    HistoryGone = GONE, "history-gone", "The requested history is no longer retained";
+    CallGone = GONE, "call-gone", "The attempt has ended";
+    Stale = PRECONDITION_FAILED, "stale", "A precondition failed";
     OtherCell = PRECONDITION_FAILED, "other-cell", "The request is meant for another cell";
     TooLarge = PAYLOAD_TOO_LARGE, "too-large", "The request is too large";
-    UnsupportedEncoding = UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding", "The body is encoded";
+    UnsupportedEncoding = UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
+        "The content encoding is not supported";
     NeedsJson = UNSUPPORTED_MEDIA_TYPE, "needs-json", "A unique index needs the value as JSON";
-    BadRange = RANGE_NOT_SATISFIABLE, "bad-range", "The range lies beyond the value";
-    UnknownHost = MISDIRECTED_REQUEST, "unknown-host", "The server has another name";
-    TransactionIdReused = UNPROCESSABLE_ENTITY, "transaction-id-reused", "The transaction ID was used for something else";
-    RateLimited = TOO_MANY_REQUESTS, "rate-limited", "The user asks too much";
-    Internal = INTERNAL_SERVER_ERROR, "internal", "The server failed";
+    BadRange = RANGE_NOT_SATISFIABLE, "bad-range", "The range is beyond the end of the value";
+    UnknownHost = MISDIRECTED_REQUEST, "unknown-host", "The host name is not recognised";
+    TransactionIdReused = UNPROCESSABLE_ENTITY, "transaction-id-reused",
+        "The transaction ID was used for a different request";
+    RateLimited = TOO_MANY_REQUESTS, "rate-limited", "The rate limit was exceeded";
+    Internal = INTERNAL_SERVER_ERROR, "internal", "Internal server error";
     Damaged = INTERNAL_SERVER_ERROR, "damaged", "Stored data is damaged";
     AppFailed = INTERNAL_SERVER_ERROR, "app-failed", "The app failed";
-    RunFailed = INTERNAL_SERVER_ERROR, "run-failed", "The run failed";
+    RunFailed = INTERNAL_SERVER_ERROR, "run-failed", "The workflow run failed";
     DiskFailed = SERVICE_UNAVAILABLE, "disk-failed", "The disk failed";
     RowsLocked = SERVICE_UNAVAILABLE, "rows-locked", "Rows are locked by other batches";
     NoLeader = SERVICE_UNAVAILABLE, "no-leader", "The catalog has no leader at the moment";
-    AccessChanged = SERVICE_UNAVAILABLE, "access-changed", "Users or rights have changed";
+    AccessChanged = SERVICE_UNAVAILABLE, "access-changed", "Users or permissions have changed";
     TwoCells = SERVICE_UNAVAILABLE, "two-cells", "Two databases have the same cell ID";
     NotInCell = SERVICE_UNAVAILABLE, "not-in-cell", "This peer is not part of the cell";
     NotReady = SERVICE_UNAVAILABLE, "not-ready", "Rows are not being served";
-    Filling = SERVICE_UNAVAILABLE, "filling", "The first copy is not complete";
+    Filling = SERVICE_UNAVAILABLE, "filling", "The initial sync is not complete";
     IndexBuilding = SERVICE_UNAVAILABLE, "index-building", "The index is not ready";
     Overloaded = SERVICE_UNAVAILABLE, "overloaded", "The server is overloaded";
     AppPaused = SERVICE_UNAVAILABLE, "app-paused", "The app is paused";
-    QueueFull = SERVICE_UNAVAILABLE, "queue-full", "Too many events wait";
+    QueueFull = SERVICE_UNAVAILABLE, "queue-full", "The event queue is full";
     ShuttingDown = SERVICE_UNAVAILABLE, "shutting-down", "The server is stopping";
     NoAtlas = GATEWAY_TIMEOUT, "no-atlas", "The cell has no atlas";
-    NotHere = GATEWAY_TIMEOUT, "not-here", "No peer in reach serves this row";
-    PeerUnreachable = GATEWAY_TIMEOUT, "peer-unreachable", "The peer did not answer";
-    CellUnreachable = SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not answer";
+    NotHere = GATEWAY_TIMEOUT, "not-here", "No reachable peer serves this row";
+    PeerUnreachable = GATEWAY_TIMEOUT, "peer-unreachable", "The peer did not respond";
+    CellUnreachable = SERVICE_UNAVAILABLE, "cell-unreachable", "Another cell did not respond";
     OutcomeUnknown = GATEWAY_TIMEOUT, "outcome-unknown", "The outcome is not known yet";
-    TimedOut = GATEWAY_TIMEOUT, "timed-out", "No quorum answered in time";
+    TimedOut = GATEWAY_TIMEOUT, "timed-out", "No quorum responded in time";
     Behind = GATEWAY_TIMEOUT, "behind", "The cell has not caught up in time";
     DiskFull = INSUFFICIENT_STORAGE, "disk-full", "The disk is full";
     CatalogFull = INSUFFICIENT_STORAGE, "catalog-full", "The catalog is full";
@@ -176,7 +178,7 @@ impl Problem {
     pub fn too_large(what: &str, limit: usize, unit: &str) -> Box<Problem> {
         Problem::new(
             Kind::TooLarge,
-            format!("{what} is limited to {limit} {unit}; nothing was written. Send less at a time."),
+            format!("{what} is limited to {limit} {unit}; nothing was written. Send less data per request."),
         )
         .member("limit", limit as u64)
     }
@@ -203,7 +205,7 @@ impl Problem {
     /// The memory budget has no room for a body.
     pub fn no_memory_for_request() -> Box<Problem> {
         Problem::overloaded(
-            "Requests under way hold all the memory that they may; nothing was written. Try again later.",
+            "The server has reached its memory limit for requests; nothing was written. Try again later.",
             Duration::from_secs(1),
         )
         .closing()
@@ -212,7 +214,7 @@ impl Problem {
     /// The memory budget has no room for a response.
     pub fn no_memory_for_answer() -> Box<Problem> {
         Problem::overloaded(
-            "Responses in progress use all the memory that is available for them. Retry later.",
+            "The server has reached its memory limit for responses. Retry later.",
             Duration::from_secs(1),
         )
     }
@@ -289,8 +291,9 @@ impl Problem {
 }
 
 /// The advice shown when a peer has no atlas.
-pub(crate) const NO_ATLAS_NEXT: &str = "To let this peer serve rows alone, start it with --solo. To begin a cell, run `skein atlas apply --hosts` with the \
-     IDs of its hosts, or PUT them to /atlas. To join one, start this peer with --hail. This request wrote nothing.";
+pub(crate) const NO_ATLAS_NEXT: &str = "To run this peer as a single node, start it with --solo. To create a cell, run `skein atlas apply \
+     --hosts` with the IDs of its hosts, or PUT them to /atlas. To join an existing cell, start this peer \
+     with --hail. This request wrote nothing.";
 
 /// A response with status 200 and a JSON body.
 pub fn json_answer(body: &impl Serialize) -> Answer {
@@ -308,7 +311,7 @@ impl From<RequestError> for Box<Problem> {
             ),
             RequestError::WrittenElsewhere { group, writer } => Problem::new(
                 Kind::WrittenElsewhere,
-                format!("{said}. This request wrote nothing. Send it there."),
+                format!("{said}. This request wrote nothing. Send it to that cell."),
             )
             .text("group", &group)
             .text("writer", &writer),
@@ -320,34 +323,35 @@ impl From<RequestError> for Box<Problem> {
             RequestError::TableDropped { table } => Problem::new(
                 Kind::TableNotFound,
                 format!(
-                    "{said}. This request wrote nothing. `skein table restore {table}` brings it back, and \
-                     `skein table purge {table}` frees its ID."
+                    "{said}. This request wrote nothing. Restore the table with `skein table restore \
+                     {table}`, or free its ID with `skein table purge {table}`."
                 ),
             ),
             RequestError::MemoryTable { .. } => Problem::new(
                 Kind::MemoryTable,
-                format!("{said}. Read and write single rows at the present. Nothing changed."),
+                format!("{said}. Read or write one row at a time, without a timestamp. Nothing changed."),
             ),
             RequestError::TooLarge { .. } => {
                 Problem::new(Kind::TooLarge, format!("{said}. Nothing changed."))
             }
             RequestError::LargerThanTable { .. } => Problem::new(
                 Kind::TooLarge,
-                format!("{said}. Raise the table's size, or the server's --memory. Nothing changed."),
+                format!("{said}. Increase the table's size or the server's --memory. Nothing changed."),
             ),
             RequestError::Filling { .. } => Problem::new(Kind::Filling, format!("{said}. Nothing changed."))
                 .retry_after(Duration::from_secs(1)),
             RequestError::NoAtlas => Problem::new(Kind::NoAtlas, format!("{said}. {NO_ATLAS_NEXT}")),
             RequestError::NotAdmitted { .. } => Problem::new(
                 Kind::NotInCell,
-                format!("{said}. This request wrote nothing. Ask another peer, and see the log of this one."),
+                format!("{said}. This request wrote nothing. Try another peer, and check this peer's log."),
             ),
             RequestError::Unreachable { .. }
             | RequestError::NotLeader { .. }
             | RequestError::Moved { .. } => Problem::new(
                 Kind::NotHere,
                 format!(
-                    "{said}. This request wrote nothing. See GET /atlas for who serves which rows, and try again."
+                    "{said}. This request wrote nothing. Use GET /atlas to see which peers serve the rows, \
+                     and try again."
                 ),
             ),
             RequestError::Catalog { .. } => {
@@ -366,8 +370,9 @@ impl From<RequestError> for Box<Problem> {
                 let problem = Problem::new(
                     Kind::OutcomeUnknown,
                     format!(
-                        "{said}. It may yet be written: GET /tx-status with the header Transaction-ID: {id}. \
-                         If the request named that ID itself, it may also be sent again."
+                        "{said}. The write may still commit. To check, send GET /tx-status with the header \
+                         Transaction-ID: {id}. If the original request included that ID, you can also \
+                         retry it safely."
                     ),
                 );
                 match HeaderValue::try_from(id.to_string()) {
@@ -375,11 +380,10 @@ impl From<RequestError> for Box<Problem> {
                     Err(_) => problem,
                 }
             }
-            RequestError::Gone { oldest } => Problem::new(
-                Kind::HistoryGone,
-                format!("{said}. The oldest time that can be read is {oldest}."),
-            )
-            .member("oldest", oldest.0),
+            RequestError::Gone { oldest } => {
+                Problem::new(Kind::HistoryGone, format!("{said}. The oldest readable timestamp is {oldest}."))
+                    .member("oldest", oldest.0)
+            }
             RequestError::FutureTime(future) => {
                 Problem::new(Kind::FutureTime, format!("{said}. Nothing was written."))
                     .member("now", future.now.0)
@@ -388,7 +392,8 @@ impl From<RequestError> for Box<Problem> {
             RequestError::Full { .. } => Problem::new(
                 Kind::DiskFull,
                 format!(
-                    "{said}. This request wrote nothing; reads go on. Free space and send the request again."
+                    "{said}. This request wrote nothing; reads are still served. Free some disk space and \
+                     send the request again."
                 ),
             ),
             RequestError::Overloaded { retry_after, .. } => Problem::overloaded(
@@ -402,17 +407,18 @@ impl From<RequestError> for Box<Problem> {
             RequestError::IdReused { .. } => Problem::new(
                 Kind::TransactionIdReused,
                 format!(
-                    "{said}. This request wrote nothing. If it repeats a write whose ID the server chose, \
-                     GET /tx-status has the outcome. A new transaction needs a new Transaction-ID or Idempotency-Key."
+                    "{said}. This request wrote nothing. If it is a retry of a write whose ID the server \
+                     chose, GET /tx-status returns the outcome. A new transaction needs a new \
+                     Transaction-ID or Idempotency-Key."
                 ),
             ),
             RequestError::Damaged { .. } => Problem::new(
                 Kind::Damaged,
-                format!("{said}. Stop the server and run skein doctor on its directory."),
+                format!("{said}. Stop the server and run `skein doctor` on its data directory."),
             ),
             RequestError::DiskFailed { .. } => Problem::new(
                 Kind::DiskFailed,
-                format!("{said}. Writes are refused until the server is started again."),
+                format!("{said}. Writes are rejected until the server is restarted."),
             ),
             RequestError::Closing => Problem::new(
                 Kind::ShuttingDown,
@@ -458,7 +464,7 @@ mod tests {
     #[test]
     fn an_unknown_outcome_names_the_transaction_to_ask_about() {
         let id: TxId = "beef".parse().unwrap();
-        let problem = Box::<Problem>::from(RequestError::Unknown { id, why: "no answer".to_owned() });
+        let problem = Box::<Problem>::from(RequestError::Unknown { id, why: "no response".to_owned() });
         let response = problem.into_response("r");
         assert_eq!(response.status(), 504);
         assert_eq!(response.headers()["transaction-id"], "beef");

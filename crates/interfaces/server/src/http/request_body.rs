@@ -220,7 +220,7 @@ where
         Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
         Ok(None) => Ok(None),
         Ok(Some(Err(why))) => Err(Problem::bad_request(format!(
-            "The body broke off after {received} bytes: {why}. Nothing was written."
+            "Reading the request body failed after {received} bytes: {why}. Nothing was written."
         ))
         .closing()),
         Err(_) => Err(slow(received)),
@@ -307,7 +307,10 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut
 fn slow(received: u64) -> Box<Problem> {
     Problem::new(
         Kind::SlowRequest,
-        format!("The body stopped or crawled after {received} bytes; nothing was written. Send it again."),
+        format!(
+            "The request body stalled or arrived too slowly after {received} bytes; nothing was written. \
+             Retry the request."
+        ),
     )
     .closing()
 }

@@ -115,40 +115,44 @@ impl Parameter {
     }
 }
 
-pub(crate) const TIMESTAMP: &str = "A timestamp: microseconds since 1970, or RFC 3339. \
-    At most 2 s in the future; the request waits until then.";
-const VERSIONS: &str = "* or versions such as \"0x4FC23BE9A3251\".";
+pub(crate) const TIMESTAMP: &str = "A timestamp, in microseconds since the Unix epoch or in RFC 3339 format. It may be up to 2 s in the \
+     future, in which case the request waits until then.";
+const VERSIONS: &str = "Either * or a list of versions, such as \"0x4FC23BE9A3251\".";
 
 /// The `table` path parameter.
-pub const TABLE: Parameter = Parameter::path("table", "The table's ID such as 0x1, or its name.");
+pub const TABLE: Parameter = Parameter::path("table", "The table's name, or its ID, such as 0x1.");
 /// The `key` query parameter.
-pub const SCAN_KEY: Parameter = Parameter::query("key", "The row's key; of a scan, where it begins.");
+pub const SCAN_KEY: Parameter = Parameter::query("key", "The row's key, or the start key of a scan.");
 /// The `prefix` query parameter.
-pub const PREFIX: Parameter = Parameter::query("prefix", "Only keys that begin so.");
+pub const PREFIX: Parameter = Parameter::query("prefix", "Include only keys with this prefix.");
 /// The `limit` query parameter.
-pub const LIMIT: Parameter = Parameter::query("limit", "Most rows of a page.");
+pub const LIMIT: Parameter = Parameter::query("limit", "The maximum number of rows per page.");
 /// The `since` query parameter.
-pub const SINCE: Parameter = Parameter::query("since", "Versions after this time only.");
+pub const SINCE: Parameter = Parameter::query("since", "Return only versions after this timestamp.");
 /// The `If-Match` header.
 pub const IF_MATCH: Parameter = Parameter::header("If-Match", VERSIONS);
 /// The `If-None-Match` header.
 pub const IF_NONE_MATCH: Parameter = Parameter::header("If-None-Match", VERSIONS);
 /// The `If-None-Match: *` header.
-pub const IF_ABSENT: Parameter = Parameter::header("If-None-Match", "*: only if there is none yet.");
+pub const IF_ABSENT: Parameter =
+    Parameter::header("If-None-Match", "Use * to require that the resource does not exist yet.");
 /// The `Transaction-ID` header.
 pub const TRANSACTION_ID: Parameter =
-    Parameter::header("Transaction-ID", "A hexadecimal number or UUID that names the transaction.");
+    Parameter::header("Transaction-ID", "A hexadecimal number or UUID that identifies the transaction.");
 /// The `Idempotency-Key` header, accepted by every route that accepts [`TRANSACTION_ID`].
-pub const IDEMPOTENCY_KEY: Parameter =
-    Parameter::header("Idempotency-Key", "Any text that names the transaction, in place of Transaction-ID.");
+pub const IDEMPOTENCY_KEY: Parameter = Parameter::header(
+    "Idempotency-Key",
+    "Any string that identifies the transaction, in place of Transaction-ID.",
+);
 /// The `at` query parameter, which is equivalent to `Read-TxClock`.
 pub const AT: Parameter = Parameter::query("at", TIMESTAMP);
 /// The `Prefer` header.
-pub const PREFER: Parameter = Parameter::header("Prefer", "lag: the answer has Cell-Lag.");
+pub const PREFER: Parameter =
+    Parameter::header("Prefer", "Use `lag` to include the Cell-Lag header in the response.");
 /// The `Read-TxClock` header.
 pub const READ_TXCLOCK: Parameter = Parameter::header("Read-TxClock", TIMESTAMP);
 /// The `from` query parameter.
-pub const FROM_PAGE: Parameter = Parameter::query("from", "The member next of the page before.");
+pub const FROM_PAGE: Parameter = Parameter::query("from", "The `next` field of the previous page.");
 
 /// The name of a route in metrics and logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

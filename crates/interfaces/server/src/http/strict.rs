@@ -45,10 +45,10 @@ pub(crate) fn check_query(
         let Some(position) = accepted.iter().position(|it| it.name == name && it.place == "query") else {
             let mut problem = unknown("parameter", name, names(accepted, "query"));
             if value.is_empty() && pairs(query).any(|(name, _)| name == "key") {
-                problem.detail.push_str(" If it is a part of the key, write the & before it as %26.");
+                problem.detail.push_str(" If it is part of the key, encode the & before it as %26.");
             }
             if matches!(name, "ttl" | "expires" | "expiresIn") {
-                problem.detail.push_str(" The header Expires-In sets a TTL.");
+                problem.detail.push_str(" Use the Expires-In header to set a TTL.");
             }
             return Err(problem);
         };
@@ -66,7 +66,8 @@ pub(crate) fn check_query(
 /// Rejects a request body on a route that does not read one, because the client may expect the body
 /// to act as a filter.
 pub(crate) fn check_no_body(body: &impl http_body::Body) -> Answer<()> {
-    const DETAIL: &str = "This request takes no body. Send its options as query parameters. Nothing changed.";
+    const DETAIL: &str =
+        "This request does not accept a body. Send its options as query parameters. Nothing changed.";
     if body.is_end_stream() { Ok(()) } else { Err(Problem::bad_request(DETAIL)) }
 }
 
@@ -83,8 +84,8 @@ pub(crate) fn unknown<'a>(what: &str, name: &str, valid: impl Iterator<Item = &'
     let nearest = valid.iter().min_by_key(distance).filter(|valid| distance(valid) <= 1 + valid.len() / 4);
     let hint = nearest.map_or(String::new(), |nearest| format!(" Did you mean {nearest}?"));
     let valid = match valid.is_empty() {
-        true => format!("It takes no {what}s."),
-        false => format!("The {what}s are {}.", valid.join(", ")),
+        true => format!("The request accepts no {what}s."),
+        false => format!("Valid {what}s are {}.", valid.join(", ")),
     };
     Problem::bad_request(format!(
         "There is no {what} {name} for this request.{hint} {valid} Nothing changed."

@@ -15,7 +15,8 @@ use skein_model::{ContentType, Value};
 use std::time::Duration;
 
 /// How error messages describe a value that must fit in its row.
-pub const JSON_VALUE: &str = "A value without a Content-Type such as application/octet-stream is JSON, and";
+pub const JSON_VALUE: &str =
+    "A JSON value (any value without a Content-Type such as application/octet-stream)";
 /// The number of bytes of an invalid value to quote in an error message.
 const EXCERPT_BYTES: usize = 40;
 /// Values up to this length do not count against the memory budget.
@@ -26,7 +27,7 @@ const SMALL_VALUE_BYTES: usize = 4 << 10;
 pub fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
     let Some(header) = header else { return Ok(ContentType::Json) };
     let text = header.to_str().map_err(|_| {
-        Problem::bad_request("The Content-Type holds characters other than ASCII; nothing was written.")
+        Problem::bad_request("The Content-Type contains non-ASCII characters; nothing was written.")
     })?;
     content_type_of(text)
 }
@@ -45,7 +46,7 @@ pub fn content_type_of(text: &str) -> Answer<ContentType> {
     let named = essence.split_once('/').is_some_and(|(a, b)| !a.is_empty() && !b.is_empty());
     if !named || !text.bytes().all(|b| b == b' ' || b == b'\t' || b.is_ascii_graphic()) {
         return Err(Problem::bad_request(format!(
-            "Bad Content-Type: {:?}. It has the form type/subtype; without one a value counts as JSON.",
+            "Bad Content-Type: {:?}. Use the form type/subtype, or omit the header to store JSON.",
             clip(text)
         )));
     }
@@ -62,8 +63,8 @@ fn not_json(why: &JsonError, bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(EXCERPT_BYTES)]);
     let more = if EXCERPT_BYTES < bytes.len() { "…" } else { "" };
     format!(
-        "The value is not JSON: {why}. It begins {text:?}{more}. Nothing was written. In JSON a text has quotes, as in \"hello\"; a value of \
-         another kind needs a Content-Type such as text/plain."
+        "The value is not JSON: {why}. It begins with {text:?}{more}. Nothing was written. JSON strings \
+         must be quoted, as in \"hello\"; a non-JSON value needs a Content-Type such as text/plain."
     )
 }
 
@@ -84,7 +85,7 @@ pub fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
     }
     let permit = memory.try_reserve_for_answer(len).ok_or_else(|| {
         Problem::overloaded(
-            "Requests under way hold all the memory that they may. Try the read again later.",
+            "The server has reached its memory limit for requests. Try the read again later.",
             Duration::from_secs(1),
         )
     })?;

@@ -24,8 +24,8 @@ pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) ->
         (Some(_), None) => Err(stale(what, current)),
         (None, Some(Tags::Any)) => Ok(Some(0)),
         _ => Err(Problem::bad_request(format!(
-            "A change of {what} takes one condition: If-Match with versions, or If-None-Match: * if there shall be none yet. \
-             Nothing changed."
+            "A change to {what} accepts only one condition: If-Match with versions, or If-None-Match: * to \
+             require that it does not exist yet. Nothing changed."
         ))),
     }
 }
@@ -46,8 +46,7 @@ pub fn unless_known(
 /// The error for a request whose `If-Match` does not include `current`, the current version of
 /// `what`.
 pub fn stale(what: &str, current: u64) -> Box<Problem> {
-    let detail = format!(
-        "The condition of the request is not met: {what} is at version {current}. Nothing changed; GET it again."
-    );
+    let detail =
+        format!("The precondition failed: {what} is at version {current}. Nothing changed; GET it again.");
     Problem::stale(detail, current)
 }

@@ -113,14 +113,14 @@ impl KeyFile {
         }
         let read = found.map_err(|error| error.to_string()).and_then(|found| match found.len() {
             // Reading from a pipe would block.
-            _ if !found.is_file() => Err("it is no regular file".to_owned()),
+            _ if !found.is_file() => Err("it is not a regular file".to_owned()),
             bytes if FILE_BYTES_MAX < bytes => Err(format!("it has {bytes} bytes")),
             _ => std::fs::read(path).map_err(|error| error.to_string()),
         });
         let keys = read.and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
         let keys = keys.map(Arc::new).map_err(|why| {
             let known = before.is_some_and(|before| before.keys.is_some());
-            let then = if known { "its earlier keys stay in use" } else { "its tokens are refused" };
+            let then = if known { "its earlier keys stay in use" } else { "its tokens are rejected" };
             tracing::warn!(path, why, "cannot read the keys of an issuer, so {then}");
         });
         Some(KeyFile { state, keys: keys.ok().or_else(|| before.and_then(|before| before.keys.clone())) })
@@ -194,27 +194,28 @@ impl Issuers {
 
     /// Checks the signature and the claims of a token.
     pub(crate) fn check(&self, access: &AccessState, token: &[u8]) -> Result<Login, Rejection> {
-        let malformed = |_: Error| "it is neither a token of this cell nor a valid JWT";
+        let malformed = |_: Error| "it is neither a token issued by this cell nor a valid JWT";
         let url = insecure_decode_claims::<Unverified>(token).map_err(malformed)?.iss;
         let (issuer, rules) =
-            access.issuer(&url).ok_or("the access list does not name the issuer of this token")?;
+            access.issuer(&url).ok_or("the access list does not include the issuer of this token")?;
         let (keys, keys_version) = {
             let known = read_locked(&self.0);
             (known.files.get(&rules.keys).ok_or(Rejection::KeysPending)?.keys.clone(), known.version)
         };
-        let keys = keys.ok_or("this server cannot read the keys of the issuer; its log says why")?;
+        let keys =
+            keys.ok_or("this server cannot read the keys of the issuer; see the server log for the cause")?;
         let key = match decode_header(token).map_err(malformed)?.kid {
             Some(id) => keys.find(&id),
             None => keys.keys.first().filter(|_| keys.keys.len() == 1),
         };
         let key = key.ok_or("the issuer has no such key")?;
-        let algorithm = algorithm(key).ok_or("the issuer's key is neither RSA, P-256 nor Ed25519")?;
+        let algorithm = algorithm(key).ok_or("the issuer's key is not an RSA, P-256 or Ed25519 key")?;
         let refused = |error: Error| match error.kind() {
             ErrorKind::ExpiredSignature => "it has expired".into(),
             ErrorKind::InvalidAudience => "it is for another audience".into(),
             ErrorKind::ImmatureSignature => "it is not valid yet".into(),
             ErrorKind::MissingRequiredClaim(claim) => {
-                Rejection::Invalid(format!("its claim {claim} is missing"))
+                Rejection::Invalid(format!("its `{claim}` claim is missing"))
             }
             _ => "its signature or a claim is not valid".into(),
         };
@@ -228,7 +229,8 @@ impl Issuers {
         let Claims { sub, exp, others } = decode(token, &decoding, &validation).map_err(refused)?.claims;
         let is_name = sub.trim() == sub && !sub.is_empty() && !sub.chars().any(char::is_control);
         if !is_name || SUBJECT_BYTES_MAX < sub.len() {
-            let why = "its claim sub is empty, too long, or has blanks at its ends or control characters";
+            let why = "its `sub` claim is empty or too long, or contains control characters or leading or \
+                 trailing whitespace";
             return Err(why.into());
         }
         let text = |value: &serde_json::Value| value.as_str().map(str::to_owned);

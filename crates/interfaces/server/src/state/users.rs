@@ -53,7 +53,7 @@ impl State {
         };
         // This depends on the request, so it also applies if the local key was cached.
         if user.is_internal() && !(conn.is_local() && headers.forwarded_for.is_empty()) {
-            return Err(refuse(conn, "this token is valid on the server's own machine only"));
+            return Err(refuse(conn, "this token is only valid on the server's own machine"));
         }
         Ok(user)
     }
@@ -67,7 +67,8 @@ impl State {
         if let Some(limit) = user.limit()
             && !self.rates.admit(user, limit)
         {
-            let detail = format!("User {} may make {limit} requests a second on each peer.", user.name());
+            let detail =
+                format!("User {} is limited to {limit} requests per second on each peer.", user.name());
             return Err(Problem::new(Kind::RateLimited, detail).retry_after(Duration::from_secs(1)));
         }
         Ok(())
@@ -105,12 +106,12 @@ impl State {
         access: &AccessState,
     ) -> Answer<Principal> {
         let Some(value) = headers.authorization else {
-            return Err(unauthenticated("This server asks who you are."));
+            return Err(unauthenticated("This server requires authentication."));
         };
         let bytes = value.as_bytes();
         let token = match bytes.split_at_checked(7) {
             Some((scheme, token)) if scheme.eq_ignore_ascii_case(b"bearer ") => token.trim_ascii(),
-            _ => return Err(refuse(conn, "Authorization has another form")),
+            _ => return Err(refuse(conn, "the Authorization header is malformed")),
         };
         // Only JWTs contain dots.
         if token.contains(&b'.') {
@@ -118,7 +119,7 @@ impl State {
             let login = login.map_err(|rejection| reject(rejection, |why| refuse(conn, why)))?;
             let user = access.log_in(Arc::new(login), self.cell.now());
             let user = user.map_err(|why| refuse(conn, &why.to_string()))?;
-            self.check_encrypted(conn, &user, "Log in again, with https://")?;
+            self.check_encrypted(conn, &user, "Log in again using https://")?;
             conn.credentials.cache(value, &user);
             return Ok(user);
         }
@@ -152,11 +153,13 @@ impl State {
         let https = match self.config.https {
             Some(_) => "Use https:// with this server.",
             None => {
-                "This server has no certificate: give it one with --http-tls-cert, or put a proxy with TLS in front of it \
-                 and start it with --behind-proxy."
+                "This server has no certificate: provide one with --http-tls-cert, or put a TLS proxy in \
+                 front of it and start the server with --behind-proxy."
             }
         };
-        let detail = format!("Others may have read {name} on its way. {way_out}. {https}");
+        let detail = format!(
+            "The connection is not encrypted, so {name} may have been intercepted. {way_out}. {https}"
+        );
         Err(Problem::new(Kind::NeedsTls, detail))
     }
 }
@@ -177,7 +180,7 @@ fn recognise(
             .of_certificate(&shown.name)
             .map(Some)
             .ok_or_else(|| unauthenticated(&format!("No user has the certificate {}.", clip(&shown.name)))),
-        None => Err(unauthenticated("This server asks who you are.")),
+        None => Err(unauthenticated("This server requires authentication.")),
     }
 }
 
@@ -196,7 +199,7 @@ fn renew<'a>(
     }
     match user.is_anonymous() {
         // The cell had no users when the request began.
-        true if is_locked => Err(unauthenticated("This server asks who you are.")),
+        true if is_locked => Err(unauthenticated("This server requires authentication.")),
         true => Ok(Cow::Borrowed(user)),
         false => {
             let renewed = issuers.renewed(access, user, now());
@@ -208,13 +211,16 @@ fn renew<'a>(
 fn unauthenticated(what: &str) -> Box<Problem> {
     Problem::new(
         Kind::Unauthenticated,
-        format!("{what} Send the header Authorization: Bearer TOKEN; `skein user add` makes a token. Nothing changed."),
+        format!(
+            "{what} Send the header Authorization: Bearer TOKEN; `skein user add` creates a token. Nothing \
+             changed."
+        ),
     )
     .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
 }
 
 fn invalid_token(why: &str) -> Box<Problem> {
-    unauthenticated(&format!("The token was refused: {why}."))
+    unauthenticated(&format!("The token was rejected: {why}."))
 }
 
 /// The response to a rejected token. Clients do not retry a 401, so that status is used only for

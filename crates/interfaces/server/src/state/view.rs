@@ -255,7 +255,8 @@ impl View<'_> {
         }
         let name = schema.name_of(table).unwrap_or_default();
         let detail = format!(
-            "Table {name} takes no writes. Nothing changed. `skein table set {name} --writes yes` allows them."
+            "Table {name} is read-only. Nothing changed. To allow writes, run `skein table set {name} \
+             --writes yes`."
         );
         Err(Problem::new(Kind::ReadOnlyTable, detail))
     }
@@ -324,7 +325,7 @@ impl View<'_> {
         let key = String::from_utf8_lossy(&op.key);
         Problem::new(
             Kind::Forbidden,
-            format!("The row {:?} of the table {table}: {why}. Nothing was written.", clip(&key)),
+            format!("Cannot access row {:?} of table {table}: {why}. Nothing was written.", clip(&key)),
         )
     }
 
@@ -335,8 +336,8 @@ impl View<'_> {
         Problem::new(
             Kind::Forbidden,
             format!(
-                "User {user} has no right to this table, or there is none. An administrator can add the right to the access \
-                 list. Nothing changed."
+                "User {user} has no permission for this table, or the table does not exist. An \
+                 administrator can add the permission to the access list. Nothing changed."
             ),
         )
     }
@@ -356,7 +357,8 @@ impl View<'_> {
     pub(crate) async fn settle_transaction(&self, id: &TxId) -> Answer<Result<TxStatus, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() && !user.may_write() {
-            let detail = format!("User {} may write no rows, so it has no transactions.", user.name());
+            let detail =
+                format!("User {} has no write permission, and therefore has no transactions.", user.name());
             return Err(Problem::new(Kind::Forbidden, detail));
         }
         let id_of_user = stored_id(&*self.numbered(user).await?, id)?;
@@ -540,7 +542,7 @@ fn not_installed(feature: &str) -> Box<Problem> {
 fn check_not_reserved(table: TableId) -> Answer<()> {
     if table.is_reserved() {
         return Err(Problem::bad_request(format!(
-            "The table ID {table} is reserved for the server. Use one below 0xFFFFFFFF00000000."
+            "The table ID {table} is reserved for the server. Use an ID below 0xFFFFFFFF00000000."
         )));
     }
     Ok(())

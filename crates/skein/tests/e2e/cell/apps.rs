@@ -117,7 +117,7 @@ fn calls_take_turns_repeat_safely_and_read_the_past() {
 
     assert_eq!(ok(post(&peer, "/lab@list", json!({"phantoms": "allowed"}))), json!(["a", "own"]));
     problem_saying(&post(&peer, "/lab@list", json!({})), 500, "app-failed", "phantoms");
-    problem_saying(&post(&peer, "/lab@twice", json!(1)), 409, "app-refused", "exists already");
+    problem_saying(&post(&peer, "/lab@twice", json!(1)), 409, "app-refused", "already exists");
 }
 
 /// The peer learns from a handler's first call what to prefetch for later calls.
@@ -286,7 +286,7 @@ fn a_trigger_hears_the_size_of_a_large_value_and_a_handler_cannot_read_it() {
         Some(ask(&peer.server.http, "PUT", "/films/dune", &headers, &film)).filter(|it| it.status != 503)
     }));
     becomes(&peer, "/sizes/dune", json!(film.len()));
-    problem_saying(&post(&peer, "/f@read/dune", json!(0)), 413, "too-large", "handlers read at most");
+    problem_saying(&post(&peer, "/f@read/dune", json!(0)), 413, "too-large", "handlers can read at most");
 }
 
 /// There are far fewer workers than workflows.

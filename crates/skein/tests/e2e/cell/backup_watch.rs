@@ -53,8 +53,8 @@ fn backups_are_expected_after_the_flag_is_dropped_until_the_target_is_forgotten(
     peer.server.stop();
     let peer = Peer { host: "", server: clock.start(&["--solo"], Path::new(&dir)) };
     peer.server.raises("backup-late");
-    assert!(ends(1, &["backup", "status", "--admin-url", &peer.server.admin]).contains("no peer reports"));
-    ends(1, &["backup", "forget", "/elsewhere", "--admin-url", &peer.server.admin]);
+    assert!(ends(1, &["backup", "status", "--url", &peer.server.admin]).contains("no peer reports"));
+    ends(1, &["backup", "forget", "/elsewhere", "--url", &peer.server.admin]);
     peer.command(&["backup", "forget", &target]);
     peer.server.clears("backup-late");
     assert!(peer.command(&["audit"]).contains("forgot the backup target"));
@@ -81,9 +81,7 @@ fn a_known_target_that_is_empty_gets_no_file_and_every_peer_reports_it() {
 
     back_up(&first, &[&manual]);
     fs::remove_dir_all(&manual).unwrap();
-    assert!(
-        ends(1, &["backup", "create", &manual, "--admin-url", &first.server.admin]).contains("is empty now")
-    );
+    assert!(ends(1, &["backup", "create", &manual, "--url", &first.server.admin]).contains("is empty now"));
     assert_eq!(back_up(&first, &[&manual, "--full"]).0, "full");
 }
 
@@ -126,17 +124,8 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     put_noise(&peer, 40);
     ends(0, &["backup", "key", &key]);
     fs::create_dir(&target).unwrap();
-    let slowly = [
-        "backup",
-        "create",
-        &target,
-        "--key-file",
-        &key,
-        "--rate",
-        "1MiB",
-        "--admin-url",
-        &peer.server.admin,
-    ];
+    let slowly =
+        ["backup", "create", &target, "--key-file", &key, "--rate", "1MiB", "--url", &peer.server.admin];
     let interrupted = Process(skein().args(slowly).spawn().unwrap());
     within(|| files_in(&target, "unfinished").pop());
     drop(interrupted);
@@ -169,8 +158,8 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
 
     // A restore that has recorded the old users must not be resumed.
     flip_a_bit(&first_run);
-    let token = peer.command(&["user", "add", "root", "--may", "all"]);
-    let create = ["backup", "create", &target, "--key-file", &key, "--admin-url", &peer.server.admin];
+    let token = peer.command(&["user", "add", "root", "--grant", "all"]);
+    let create = ["backup", "create", &target, "--key-file", &key, "--url", &peer.server.admin];
     let token = token.split_whitespace().find(|word| word.starts_with("skein_")).unwrap();
     assert!(skein().args(create).env("SKEIN_TOKEN", token).output().unwrap().status.success());
     assert!(ends(0, &restore_other).contains("starting over"));
@@ -185,7 +174,7 @@ fn a_restore_has_the_newest_users_and_the_schedule_unless_they_are_left_out() {
         let output = command
             .arg("backup")
             .args(words)
-            .args(["--admin-url", &old.server.admin])
+            .args(["--url", &old.server.admin])
             .env("SKEIN_DIR", &old.dir)
             .output()
             .unwrap();
@@ -247,5 +236,5 @@ fn missing_manifests_are_recorded_as_damage_and_never_look_like_a_first_start() 
     assert_eq!(files_in(&target, "damaged").len(), 1);
     files_in(&target, "backups").iter().for_each(|file| fs::remove_file(file).unwrap());
     let output = ends(5, &["serve", "--solo", "--init", "--restore-from", &target, &path(&ground, "new")]);
-    assert!(output.contains("has had some"), "{output}");
+    assert!(output.contains("previously contained backups"), "{output}");
 }

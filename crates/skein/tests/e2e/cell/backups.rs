@@ -114,7 +114,7 @@ fn a_restored_cell_distrusts_the_lost_future_and_can_move_to_other_hosts() {
     let at = back_up(&old, &[&target]).1;
     let lost = written(&old.put("/t/00000001", "1"));
     let made: Value = serde_json::from_str(&ends(0, &["restore", &target, &dir, "--json"])).unwrap();
-    assert!(ends(7, &["restore", &target, &dir]).contains("never replaces"));
+    assert!(ends(7, &["restore", &target, &dir]).contains("never overwrites"));
     ends(0, &["doctor", &dir]);
 
     let new = Peer { host: "", server: Server::start(&[], Path::new(&dir)) };
@@ -209,16 +209,14 @@ fn a_table_returns_from_a_backup_or_from_its_own_history() {
         "restore", &target, "--table", "t", "--as", "part", "--key", "00000150", "--end", "00002500",
     ]);
     assert!(values(&cell, "/whole") == good && values(&cell, "/part") == good[150..2500]);
-    for command in
-        [&["rewind", "--table", "t", "--to", &at][..], &["restore", &target, "--table", "t", "--replace"]]
-    {
+    for command in [&["rewind", "t", "--at", &at][..], &["restore", &target, "--table", "t", "--replace"]] {
         let output = cell.command(command);
         assert!(output.contains("changed 104 rows") && values(&cell, "/t") == good, "{output}");
         cell.command(&output.split_once("skein ").unwrap().1.split_whitespace().collect::<Vec<_>>());
         assert!(values(&cell, "/t") == bad);
     }
     cell.command(&["table", "empty", "t", "--yes"]);
-    cell.command(&["rewind", "--table", "t", "--to", &at]);
+    cell.command(&["rewind", "t", "--at", &at]);
     assert!(values(&cell, "/t") == good);
 }
 
@@ -246,8 +244,7 @@ fn without_history_no_deleted_row_returns_and_a_copy_of_the_cell_is_refused() {
     );
     let copy = solo(&copy, &[]);
     assert!(
-        ends(3, &["backup", "create", &target, "--admin-url", &copy.server.admin_url()])
-            .contains("did not write")
+        ends(3, &["backup", "create", &target, "--url", &copy.server.admin_url()]).contains("did not write")
     );
 }
 
@@ -303,7 +300,7 @@ fn a_server_replaces_a_damaged_chain_and_notices_its_copy_and_a_vanished_target(
         // A file that the server is already writing can recreate the directory.
         remove_in_use(Path::new(&target));
         cell.put("/table/0x2?key=a", "3");
-        cell.command(&["status"]).contains("the directory is gone").then_some(())
+        cell.command(&["status"]).contains("the directory is missing").then_some(())
     });
 }
 
@@ -314,19 +311,19 @@ fn a_backup_has_no_secret_and_a_restore_without_users_keeps_the_authors() {
     let command = |peer: &Peer, token: &str, words: &[&str]| {
         let token = (!token.is_empty()).then_some(("SKEIN_TOKEN", token));
         let output =
-            skein().envs(token).args(words).args(["--admin-url", &peer.server.admin_url()]).output().unwrap();
+            skein().envs(token).args(words).args(["--url", &peer.server.admin_url()]).output().unwrap();
         (output.status.success(), String::from_utf8(output.stdout).unwrap().trim().to_owned())
     };
-    let ann = command(&cell, "", &["user", "add", "ann", "--may", "all"]).1;
+    let ann = command(&cell, "", &["user", "add", "ann", "--grant", "all"]).1;
     let [bob, eve] = [("bob", "backup"), ("eve", "schema")]
-        .map(|(name, right)| command(&cell, &ann, &["user", "add", name, "--may", right]).1);
+        .map(|(name, right)| command(&cell, &ann, &["user", "add", name, "--grant", right]).1);
     let bearer = [("Authorization", &*format!("Bearer {ann}"))];
     let time = written(&cell.ask("PUT", "/table/0x2?key=a", &bearer, "1"));
     assert!(!command(&cell, &eve, &["backup", "create", &target]).0);
     assert!(command(&cell, &bob, &["backup", "create", &target]).0);
     for token in [&bob, &eve] {
         assert!(!command(&cell, token, &["restore", &target, "--table", "0x2", "--as", "mine"]).0);
-        assert!(!command(&cell, token, &["rewind", "--table", "0x2", "--to", &(time - 1).to_string()]).0);
+        assert!(!command(&cell, token, &["rewind", "0x2", "--at", &(time - 1).to_string()]).0);
     }
     assert!(!ends(0, &["backup", "show", &target, "--json"]).contains(&ann[ann.len() - 20..]));
     ends(0, &["restore", &target, &path(&ground, "new"), "--without", "users"]);
@@ -337,7 +334,7 @@ fn a_backup_has_no_secret_and_a_restore_without_users_keeps_the_authors() {
         let bytes = std::fs::read(&file).unwrap_or_default();
         assert!(!String::from_utf8_lossy(&bytes).contains(&ann[ann.len() - 20..]), "{file:?}");
     }
-    assert!(command(&new, "", &["user", "add", "ann", "--may", "all"]).0);
+    assert!(command(&new, "", &["user", "add", "ann", "--grant", "all"]).0);
     assert_eq!(new.ask("GET", "/table/0x2?key=a", &bearer, "").status, 401);
 }
 

@@ -31,7 +31,7 @@ fn run_by_schedule(peers: &[&Peer]) -> String {
         let due = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + ahead;
         let at = format!("{:02}:{:02}:{:02}", due / 3600 % 24, due / 60 % 60, due % 60);
         for peer in peers {
-            let shown = peer.command(&["atlas", "balance", "--at", &at, "--move-max", "25%"]);
+            let shown = peer.command(&["atlas", "balance", "--daily-at", &at, "--move-max", "25%"]);
             assert!(shown.contains("copying at most 25%") && shown.contains("next run"), "{shown}");
         }
         let state = within(|| balancing(peers[0]));
@@ -54,7 +54,7 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
     first.put_atlas(&[one; 4]);
     let peers = [&first, &second, &third];
     let balance = |peer: &Peer, flags: &[&str]| {
-        said(&run(&[&["atlas", "balance", "--admin-url", &peer.server.admin_url()], flags].concat()))
+        said(&run(&[&["atlas", "balance", "--url", &peer.server.admin_url()], flags].concat()))
     };
     for key in 0..20 {
         first.put(&format!("/table/0x1?key={key}"), "1");
@@ -63,10 +63,10 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
         within(|| balance(peer, &[]).contains("would copy 50.0%").then_some(()));
     }
     assert!(first.command(&["atlas", "balance", "--show"]).contains("balancing is off"));
-    assert!(balance(&first, &["--at", "03:00", "--spread", "1,2"]).contains("not a peer of this cell"));
+    assert!(balance(&first, &["--daily-at", "03:00", "--spread", "1,2"]).contains("not a peer of this cell"));
 
     let outcome = run_by_schedule(&peers);
-    assert_eq!(outcome, "moving 1 cohort copies 25.0% of the bytes; 25.0% remain for later runs");
+    assert_eq!(outcome, "moving 1 cohort copies 25.0% of the bytes; 25.0% is left for later runs");
     within(|| (held(&first, FIRST) == 3).then_some(()));
     let logged = || peers.iter().map(|peer| peer.server.complaints().matches(LOGGED).count()).sum::<usize>();
     assert_eq!(within(|| Some(logged()).filter(|lines| 0 < *lines)), 1);
@@ -88,7 +88,7 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
     idle.server.terminate();
     within(|| balance(&first, &[]).contains(&format!("{} is ", idle.host)).then_some(()));
     let outcome = run_by_schedule(&[&first]);
-    assert!(outcome.starts_with(&format!("nothing moves, because {} is ", idle.host)), "{outcome}");
+    assert!(outcome.starts_with(&format!("nothing was moved, because {} is ", idle.host)), "{outcome}");
     assert_eq!(held(&first, FIRST), 2);
 
     let shown = holder.command(&["atlas", "balance", "--off"]);

@@ -46,14 +46,14 @@ fn a_row_is_written_read_watched_and_deleted() {
     fails_with(row("get fruits a"), "skein table list");
     assert_eq!(printed(row("get fruit a")), "null");
     let third = printed(row("delete fruit a"));
-    fails_with(row("get fruit a"), "no value");
+    assert_eq!(row("get fruit a").status.code(), Some(8));
     assert_eq!(printed(row(&format!("get fruit a --at {first}"))), r#"{"n":12345678901234567890123}"#);
     assert_eq!(
         printed(row("history fruit a")),
         format!("{third}  (deleted)\n{second}  null\n{first}  {{\"n\":12345678901234567890123}}")
     );
     assert_eq!(printed(row("history fruit a --limit 1")), format!("{third}  (deleted)"));
-    fails_with(row("history fruit b"), "no version");
+    assert_eq!(row("history fruit b").status.code(), Some(8));
     let lines = BufReader::new(watch.0.stdout.take().unwrap()).lines();
     let mut lines: Vec<String> = lines.take(2).map(Result::unwrap).collect();
     lines.sort();
@@ -79,8 +79,8 @@ fn the_console_of_a_locked_cell_is_opened_with_a_token_for_one_hour() {
     let page = format!("{}/console/", server.admin_url());
     assert_eq!(printed(command("console").env("BROWSER", "false").output().unwrap()), page);
 
-    let ann = printed(command("user add ann --may all").output().unwrap());
-    let bob = printed(with_token("user add bob --may observe", &ann));
+    let ann = printed(command("user add ann --grant all").output().unwrap());
+    let bob = printed(with_token("user add bob --grant observe", &ann));
     fails_with(command("console --print").output().unwrap(), "SKEIN_TOKEN");
     fails_with(command("console --print").env("SKEIN_DIR", &dir).output().unwrap(), "--user");
     assert_eq!(printed(with_token("console --print", &bob)), page);

@@ -57,7 +57,7 @@ fn three_peers_with_one_configuration_become_a_cell_that_refuses_joiners_without
     let (file, _) = secret(&ground, "secret");
     let start = |host| ground.start_with(host, None, &["--find", "lan", "--secret-file", &file]);
     let first = start(FIRST);
-    let alone = run(&["atlas", "apply", "--hosts", FIRST, "--admin-url", &first.server.admin_url()]);
+    let alone = run(&["atlas", "apply", "--hosts", FIRST, "--url", &first.server.admin_url()]);
     assert!(!alone.status.success() && said(&alone).contains("--find"), "{}", said(&alone));
     let peers = [first, start(SECOND), start(THIRD)];
     within(|| peers.iter().all(|peer| known(peer) == 3).then_some(()));
@@ -138,7 +138,7 @@ fn forged_replayed_and_foreign_packets_get_no_answer_and_lead_to_no_connection()
             (FIRST.into(), peer.server.peer.clone())
         );
     }
-    within(|| peer.status()["alerts"].to_string().contains("finds no peer").then_some(()));
+    within(|| peer.status()["alerts"].to_string().contains("no peers found").then_some(()));
     assert!(trap.accept().is_err());
 }
 
@@ -165,7 +165,7 @@ fn three_machines_find_each_other(has_ipv4: bool) {
     let prefix = if has_ipv4 { "10.213." } else { "[fd62:78::" };
     assert!(peers.iter().all(|peer| peer.server.peer.starts_with(prefix)), "{}", peers[0].server.peer);
     let words =
-        ["atlas", "apply", "--yes", "--hosts", &hosts.join(","), "--admin-url", &peers[0].server.admin_url()];
+        ["atlas", "apply", "--yes", "--hosts", &hosts.join(","), "--url", &peers[0].server.admin_url()];
     within(|| said(&skein(0).args(words).output().unwrap()).contains("settled: 1 cohort").then_some(()));
 }
 

@@ -17,7 +17,7 @@ fn knows(peer: &Peer, count: usize) {
 }
 
 fn apply(peer: &Peer, flags: &[&str]) -> std::process::Output {
-    run(&[&["atlas", "apply", "--yes", "--admin-url", &peer.server.admin_url()], flags].concat())
+    run(&[&["atlas", "apply", "--yes", "--url", &peer.server.admin_url()], flags].concat())
 }
 
 #[test]
@@ -26,11 +26,11 @@ fn a_peer_creates_no_cell_before_the_hailed_address_answers_unless_that_is_its_o
     let addr = format!("{}:{PORT}", own_loopback());
     let second = ground.start_with(SECOND, None, &["--hail", &addr]);
     let refused = apply(&second, &["--hosts", SECOND]);
-    assert!(said(&refused).contains("none of the peers named with --hail"), "{}", said(&refused));
+    assert!(said(&refused).contains("no peer specified with --hail"), "{}", said(&refused));
     within(|| unanswered(&second).then_some(()));
 
     // This peer advertises a different address from the one at which it hails itself.
-    let flags = ["--hail", &addr, "--peer-addr", &addr, "--share-peer-addr", "127.0.0.1:9"];
+    let flags = ["--hail", &addr, "--peer-addr", &addr, "--advertise-peer-addr", "127.0.0.1:9"];
     second.server.stop();
     let first = ground.start_with(FIRST, None, &flags);
     let applied = apply(&first, &["--hosts", FIRST]);
@@ -82,10 +82,10 @@ fn a_hail_file_is_read_again_and_its_faults_are_alerts() {
     let first = ground.start(FIRST, None);
     let second = ground.start_with(SECOND, None, &["--hail-file", file.to_str().unwrap()]);
     let alerts = || second.status()["alerts"].to_string();
-    within(|| alerts().contains("--hail-file, and cannot be read").then_some(()));
+    within(|| alerts().contains("--hail-file, but cannot be read").then_some(()));
     std::fs::write(&file, format!("# the cell\nno address\n{}\n", first.server.peer)).unwrap();
     knows(&first, 2);
-    within(|| alerts().contains("its line 2 is not HOST:PORT").then_some(()));
+    within(|| alerts().contains("line 2 is not HOST:PORT").then_some(()));
     std::fs::write(&file, &first.server.peer).unwrap();
     knows(&second, 2);
 }

@@ -243,7 +243,7 @@ fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
     let put = run_with_input(&["put", "films", "dune", "--type", FILM.1, "--url", &url], &film);
     assert!(put.status.success(), "{}", said(&put));
     assert!(run(&["get", "films", "dune", "--url", &url]).stdout == film);
-    assert!(ends(1, &["export", "--table", "films", "--url", &url]).contains("has a large value"));
+    assert!(ends(1, &["export", "films", "--url", &url]).contains("has a large value"));
     back_up(&peer, &[&target]);
     written(&send(&peer, "PATCH", &format!("{ROW}?append"), &[FILM], b"end"));
     let (film, at) = ([&film[..], b"end"].concat(), back_up(&peer, &[&target]).1);
@@ -256,7 +256,7 @@ fn backups_have_each_part_once_and_every_way_back_brings_the_film() {
 
     written(&send(&peer, "DELETE", ROW, &[], b""));
     within(|| (deleted_chunks(&peer.server) == 18).then_some(()));
-    peer.command(&["rewind", "--table", "films", "--to", &at.to_string()]);
+    peer.command(&["rewind", "films", "--at", &at.to_string()]);
     has(&peer, ROW, &[], &film);
     peer.command(&["table", "drop", "films", "--yes"]);
     let other = path(&ground, "other");

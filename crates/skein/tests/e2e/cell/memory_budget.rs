@@ -28,7 +28,7 @@ fn imports_index_builds_uploads_and_backups_stay_within_the_budget() {
     };
     std::fs::write(&file, (0..10_000).map(row).collect::<String>()).unwrap();
     peer.command(&["table", "create", "t"]);
-    ends(0, &["import", "--table", "t", "--key", "id", "--url", &server.url(), &file]);
+    ends(0, &["import", "t", "--key", "id", "--url", &server.url(), &file]);
     check("the import");
     assert_eq!(ask(&server.admin, "PATCH", "/admin/tables/t", &[], br#"{"index":{"id":"/id"}}"#).status, 200);
     within(|| (peer.get("/t?by=id&is=1").status == 200).then_some(()));

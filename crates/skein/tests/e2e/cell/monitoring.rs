@@ -27,11 +27,13 @@ fn of_peer(status: &Value, host: &str) -> Value {
 fn one_peer_answers_for_the_others_and_says_which_are_missing() {
     let ground = Ground::new();
     let [first, second, third] = three(&ground);
-    within(|| first.command(&["status"]).starts_with("All is well. One more peer may fail.\n").then_some(()));
+    within(|| {
+        first.command(&["status"]).starts_with("Healthy. Can tolerate the loss of 1 peer.\n").then_some(())
+    });
 
     for (path, draining) in [("drain", true), ("rejoin", false)] {
-        let answer = ok(&first, "POST", &format!("/admin/{path}?host={SECOND}"), "");
-        assert_eq!(answer, json!({"host": SECOND, "draining": draining}));
+        let response = ok(&first, "POST", &format!("/admin/{path}?host={SECOND}"), "");
+        assert_eq!(response, json!({"host": SECOND, "draining": draining}));
         assert_eq!(of_peer(&second.status(), SECOND)["draining"], draining);
         assert_eq!(of_peer(&first.status(), FIRST)["draining"], false);
     }
@@ -66,7 +68,7 @@ fn one_peer_answers_for_the_others_and_says_which_are_missing() {
         json!([[SECOND, 41.5], [FIRST, 20]])
     );
     assert_eq!(complete("top 3 disk.free")["rows"].as_array().unwrap().len(), 3);
-    let printed = first.command(&["flock", "query", "bottom 1 temperature"]);
+    let printed = first.command(&["gossip", "query", "bottom 1 temperature"]);
     assert_eq!(
         printed,
         format!("HOST                TEMPERATURE\n{FIRST}  20\ncomplete: 3 of 3 known peers\n")
@@ -81,8 +83,8 @@ fn one_peer_answers_for_the_others_and_says_which_are_missing() {
 
     // A peer that shuts down cleanly leaves the gossip network, but not the cell.
     third.server.stop();
-    let partial = run(&["flock", "query", "count", "--admin-url", &first.server.admin]);
-    let coverage = format!("partial: 2 of 3 known peers; nothing from {THIRD}");
+    let partial = run(&["gossip", "query", "count", "--url", &first.server.admin]);
+    let coverage = format!("partial: 2 of 3 known peers; no response from {THIRD}");
     assert!(partial.status.code() == Some(1) && said(&partial).contains(&coverage), "{}", said(&partial));
     assert_eq!(ok(&first, "GET", "/admin/stats?of=hot&host=all", "")["missing"], json!([THIRD]));
     problem_saying(
@@ -92,14 +94,15 @@ fn one_peer_answers_for_the_others_and_says_which_are_missing() {
         THIRD,
     );
     let status = within(|| {
-        Some(first.status()).filter(|it| it["summary"] == "1 peer down. No further peer may fail.")
+        Some(first.status())
+            .filter(|it| it["summary"] == "1 peer down. Cannot tolerate the loss of another peer.")
     });
     let problem = &status["problems"][0];
     assert_eq!(
         (&status["mayFail"], &problem["name"], &problem["subject"]),
         (&json!(0), &json!("peer-down"), &json!(THIRD))
     );
-    assert!(problem["action"].as_str().unwrap().starts_with("start it again"), "{problem}");
+    assert!(problem["action"].as_str().unwrap().starts_with("restart the peer"), "{problem}");
 }
 
 #[test]
@@ -117,7 +120,7 @@ fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
         (plan["text"] == first.command(&["atlas", "plan", "--spread", "all", "--cohorts", "4"])).then_some(())
     });
     for (body, why) in [
-        (r#"{"spread":["all"],"replicas":5}"#, "there are 3"),
+        (r#"{"spread":["all"],"replicas":5}"#, "only 3 are available"),
         (r#"{"spread":["all"],"cohorts":1099511627776}"#, "too many"),
         (r#"{"spread":["all"],"cohrts":2}"#, "cohrts"),
         (r#"{"atlas":[]}"#, "power of two"),
@@ -209,13 +212,13 @@ fn any_peer_lists_the_jobs_of_all_and_names_a_peer_that_does_not_respond() {
         let jobs = builders();
         (jobs.len() == 3 && jobs.iter().filter(|job| job["state"] == "standby").count() == 2).then_some(())
     });
-    let listed = said(&run(&["job", "list", "--host", THIRD, "--admin-url", &second.server.admin]));
+    let listed = said(&run(&["job", "list", "--host", THIRD, "--url", &second.server.admin]));
     let line =
         listed.lines().find(|line| line.starts_with("manage-replicas")).unwrap_or_else(|| panic!("{listed}"));
     assert!(line.contains(THIRD) && line.contains(" replicas") && !listed.contains(FIRST), "{listed}");
 
     drop(third);
-    let listed = said(&run(&["job", "list", "--admin-url", &first.server.admin]));
+    let listed = said(&run(&["job", "list", "--url", &first.server.admin]));
     assert!(listed.contains(&format!("peer {THIRD} did not respond")) && listed.contains(SECOND), "{listed}");
 }
 
@@ -239,4 +242,24 @@ fn a_program_adds_a_category_of_statistics_that_other_peers_can_ask_for() {
     assert_eq!((send("DELETE", "raid", &[], ""), stats("&of=raid").status), (204, 400));
     assert_eq!(send("PUT", "raid", &[("Expires-In", "1")], "{}"), 204);
     within(|| (stats("&of=raid").status == 400).then_some(()));
+}
+
+#[test]
+fn the_status_shows_peer_names_even_for_a_peer_that_is_down() {
+    let ground = Ground::new();
+    let [first, second, third] = ground.cell_of_three(&["--name", "db1"]);
+    within(|| (of_peer(&second.status(), FIRST)["name"] == "db1").then_some(()));
+    assert_eq!(of_peer(&first.status(), SECOND)["name"], Value::Null);
+    let text = first.command(&["status"]);
+    assert!(text.contains("as seen by db1\n") && text.contains(&format!("db1 ({FIRST})")), "{text}");
+
+    // The name survives both the departure of its peer and a restart of the observer.
+    first.server.stop();
+    second.server.stop();
+    let second = ground.start(SECOND, Some(&third));
+    assert_eq!(of_peer(&second.status(), FIRST)["name"], "db1");
+    within(|| second.command(&["status"]).contains("peer-down db1: ").then_some(()));
+
+    let _first = ground.start_with(FIRST, Some(&third), &["--name", "renamed"]);
+    within(|| (of_peer(&second.status(), FIRST)["name"] == "renamed").then_some(()));
 }

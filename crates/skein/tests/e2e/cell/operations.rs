@@ -100,16 +100,16 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
     let hail = format!("{FIRST}={}", first.server.peer);
     let flags = ["--init", "--host", THIRD, "--cell", crate::support::peers::CELL, "--hail", &hail];
     // The server may start, but the other peers reject its connections, so it learns nothing.
-    let stranger = try_start(&flags, &ground.dir(THIRD));
-    if let Ok(stranger) = stranger {
-        within(|| stranger.complaints().contains("skein forget").then_some(()));
-        assert_eq!(ask(&stranger.http, "GET", "/atlas", &[], b"").text(), r#"[{"state":"empty"}]"#);
-        stranger.kill();
+    let replacement = try_start(&flags, &ground.dir(THIRD));
+    if let Ok(replacement) = replacement {
+        within(|| replacement.complaints().contains("skein forget").then_some(()));
+        assert_eq!(ask(&replacement.http, "GET", "/atlas", &[], b"").text(), r#"[{"state":"empty"}]"#);
+        replacement.kill();
     }
 
     // A host that is still connected cannot have lost its data directory.
     let url = second.server.admin_url();
-    let refused = run(&["forget", FIRST, "--yes", "--admin-url", &url]);
+    let refused = run(&["forget", FIRST, "--yes", "--url", &url]);
     assert!(
         !refused.status.success() && said(&refused).contains("running and connected"),
         "{}",

@@ -193,7 +193,7 @@ fn one_cohort_becomes_two_then_four_then_one_under_load_and_nobody_notices() {
         if let Err(panic) = changed {
             std::panic::resume_unwind(panic);
         }
-        assert!(0 < looked, "nobody looked");
+        assert!(0 < looked, "no check was made");
         (moved, versions)
     });
     assert!(0 < moved, "nothing was moved");
@@ -226,7 +226,7 @@ fn a_change_of_the_number_that_waits_for_a_dead_peer_says_so_and_can_be_cancelle
     assert!(planned.contains("nothing to change"), "{planned}");
     let cancelled = second.command(&["atlas", "cancel"]);
     assert!(cancelled.contains("cancelled: back to 1 cohort"), "{cancelled}");
-    let watched = run(&["atlas", "watch", "--admin-url", &first.server.admin_url()]);
+    let watched = run(&["atlas", "watch", "--url", &first.server.admin_url()]);
     assert!(said(&watched).contains("settled: 1 cohort"), "{}", said(&watched));
     let rows = within(|| Some(second.get("/table/0x2")).filter(|reply| reply.status == 200));
     assert_eq!(rows.json().as_array().unwrap().len(), 1000);

@@ -127,14 +127,14 @@ fn a_restore_with_history_reads_the_past_but_not_the_undone_span() {
         assert_eq!(read(&new, row, time).0, 410, "{row} at {time}");
     }
     for query in ["until", "since", "pick=between&since", "watch&since"] {
-        assert!(new.get(&format!("/t?{query}={lost}")).text().contains("undone by a restore"), "{query}");
+        assert!(new.get(&format!("/t?{query}={lost}")).text().contains("discarded by a restore"), "{query}");
     }
     let condition = [("Condition-TxClock", &*lost.to_string())];
     assert_eq!(
         ["a%00", "new"].map(|key| new.ask("PUT", &format!("/t/{key}"), &condition, "3").status),
         [412; 2]
     );
-    new.command(&["rewind", "--table", "t", "--to", &full.to_string()]);
+    new.command(&["rewind", "t", "--at", &full.to_string()]);
     assert_eq!([new.get("/t/00000003").status, new.get("/t/a%00").status], [200, 404]);
 }
 

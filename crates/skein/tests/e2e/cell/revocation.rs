@@ -97,12 +97,12 @@ fn a_peer_that_has_missed_a_revocation_forwards_no_call() {
         command
             .arg("user")
             .args(words)
-            .args(["--admin-url", &first.server.admin])
+            .args(["--url", &first.server.admin])
             .env("SKEIN_DIR", ground.dir(FIRST));
         bearer(String::from_utf8(command.output().unwrap().stdout).unwrap().trim())
     };
-    user(&["add", "bank", "--may", "all"]);
-    let token = user(&["add", "thief", "--may", "call bank"]);
+    user(&["add", "bank", "--grant", "all"]);
+    let token = user(&["add", "thief", "--grant", "call bank"]);
     let headers = [("Authorization", &token[..])];
     let mut calls = [(); 8].map(|()| Connection::open(&second.server.http));
     calls.iter_mut().for_each(|call| {
@@ -179,7 +179,7 @@ fn files_are_private_and_the_browser_gets_no_token_as_an_argument() {
     fs::create_dir(&out).unwrap();
     cell.data(&cell.root, "PUT", "/orders/a", "1");
     let script = r#"umask 022 && "$0" backup create backups && "$0" restore backups new &&
-        "$0" export --table orders --out rows && "$0" console"#;
+        "$0" export orders --out rows && "$0" console"#;
     let mut shell = std::process::Command::new("sh");
     shell
         .args(["-c", script])
@@ -206,7 +206,7 @@ fn files_are_private_and_the_browser_gets_no_token_as_an_argument() {
 fn a_token_warns_before_it_expires_until_it_has_a_successor() {
     let Some(clock) = Clock::new("+80d") else { return };
     let mut cell = Locked::new();
-    assert!(cell.command(&["add", "web", "--may", "observe", "--ends", "90d"]).0);
+    assert!(cell.command(&["add", "web", "--grant", "observe", "--ttl", "90d"]).0);
     assert!(cell.command(&["token", "web"]).0);
     cell.server.terminate();
     cell.server.wait();

@@ -15,9 +15,9 @@ async fn https(ca: &Path, addr: &str, head: &str) -> std::io::Result<String> {
     let request = format!("{head} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).into_owned())
 }
 
 /// Joins using a ticket, listening on the address in the ticket.
@@ -63,14 +63,13 @@ async fn a_restore_with_a_ticket_makes_a_locked_cell_with_tls() {
     let hint = std::iter::repeat_with(|| server.wait_for_line("")).find(|line| !line.starts_with(' '));
     assert!(!hint.unwrap().contains("http://"));
 
-    let stranger = https(&Path::new(&acme).join("ca.pem"), &format!("{ip}:7070"), "GET /table/2?key=a").await;
-    assert!(stranger.unwrap().starts_with("HTTP/1.1 401 "));
+    let anonymous =
+        https(&Path::new(&acme).join("ca.pem"), &format!("{ip}:7070"), "GET /table/2?key=a").await;
+    assert!(anonymous.unwrap().starts_with("HTTP/1.1 401 "));
     let env = std::fs::read_to_string(format!("{acme}/admin.env")).unwrap();
     let variables = env.lines().filter_map(|line| line.strip_prefix("export ")?.split_once('='));
     let mut export = skein();
-    export
-        .envs(variables.map(|(name, value)| (name, value.trim_matches('\''))))
-        .args(["export", "--table", "0x2"]);
+    export.envs(variables.map(|(name, value)| (name, value.trim_matches('\'')))).args(["export", "0x2"]);
     let exported = within(|| Some(export.output().unwrap()).filter(|output| output.status.success()));
     assert!(said(&exported).contains("\"value\":7"), "{}", said(&exported));
 }
@@ -105,15 +104,15 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     let applied = admin(&["atlas", "apply", "--spread", "all"]);
     assert!(applied.0, "{}", applied.1);
     let rows = concat!(env!("CARGO_MANIFEST_DIR"), "/../../data/airports.jsonl");
-    let (done, told) = admin(&["import", "--create-table", "--table", "airports", "--key", "iata", rows]);
+    let (done, told) = admin(&["import", "--create-table", "airports", "--key", "iata", rows]);
     assert!(done, "{told}");
-    let (done, token) = admin(&["user", "add", "web", "--may", "read *; write *"]);
+    let (done, token) = admin(&["user", "add", "web", "--grant", "read *; write *"]);
     assert!(done, "{token}");
     let token = token.lines().find(|line| line.starts_with("skein_")).unwrap().to_owned();
 
     let ca: PathBuf = acme.join("ca.pem");
-    let stranger = https(&ca, &format!("{a}:7070"), "GET /table/1?key=a").await.unwrap();
-    assert!(stranger.starts_with("HTTP/1.1 401 "), "{stranger}");
+    let anonymous = https(&ca, &format!("{a}:7070"), "GET /table/1?key=a").await.unwrap();
+    assert!(anonymous.starts_with("HTTP/1.1 401 "), "{anonymous}");
     // The client learns the other addresses from the cell, and uses TLS with all peers.
     let config = Config {
         ca: Some(ca.clone()),
@@ -162,7 +161,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
     let old =
         try_start(&join_flags(&ticket(c), c).iter().map(String::as_str).collect::<Vec<_>>(), &dir("old"));
     if let Ok(old) = &old {
-        within(|| old.complaints().contains("is barred").then_some(()));
+        within(|| old.complaints().contains("is no longer accepted").then_some(()));
     }
     drop(old);
     std::fs::remove_file(ticket(c)).unwrap();

@@ -41,7 +41,7 @@ fn an_import_goes_on_though_its_contact_dies_and_rows_move_and_writes_each_row_o
     let input = ground.path("in.jsonl");
     std::fs::write(&input, lines).unwrap();
     let (url, admin) = (third.server.url(), third.server.admin_url());
-    let import = ["import", "--table", "orders", "--create-table=0x7", "--key", "id", "--batch", "5"];
+    let import = ["import", "orders", "--create-table=0x7", "--key", "id", "--batch", "5"];
     let child = skein()
         .args(import)
         .args(["--parallel", "4", "--url", &url, "--admin-url", &admin])
@@ -84,7 +84,7 @@ fn an_import_into_a_table_that_exists_needs_no_admin_port() {
     let input = ground.path("in.jsonl");
     std::fs::write(&input, (0..100).map(|n| format!("{{\"id\":{n}}}\n")).collect::<String>()).unwrap();
     let input = input.to_str().unwrap();
-    let import = ["import", "--table", "orders", "--key", "id", "--url", &url, input, "--admin-url"];
+    let import = ["import", "orders", "--key", "id", "--url", &url, input, "--admin-url"];
     // No process listens on port 1 by default.
     let unused = "http://127.0.0.1:1";
     let created = run(&[&import[..], &[&admin, "--create-table=0x7"]].concat());

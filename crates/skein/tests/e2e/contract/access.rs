@@ -37,8 +37,8 @@ fn what_is_no_valid_token_is_refused_and_not_repeated() {
     problem(&ask(&cell.server.http, "GET", &target, &basic, b""), 401, "unauthenticated");
     // The server closes the connection after ten invalid tokens.
     let mut connection = Connection::open(&cell.server.http);
-    let answers = (0..10).map(|_| connection.ask("GET", "/airports/OSL", &basic[..1], b""));
-    let closed: Vec<bool> = answers.map(|it| it.header("connection") == Some("close")).collect();
+    let responses = (0..10).map(|_| connection.ask("GET", "/airports/OSL", &basic[..1], b""));
+    let closed: Vec<bool> = responses.map(|it| it.header("connection") == Some("close")).collect();
     assert_eq!(closed.iter().position(|closed| *closed), Some(9));
 }
 
@@ -56,7 +56,7 @@ fn a_bad_token_is_refused_before_the_body_arrives() {
 #[test]
 fn an_expired_token_is_refused_and_removed() {
     let cell = Locked::new();
-    let (done, token, trouble) = cell.command(&["token", "root", "--ends", "2s"]);
+    let (done, token, trouble) = cell.command(&["token", "root", "--ttl", "2s"]);
     assert!(done, "{trouble}");
     assert_eq!(cell.data(&token, "GET", "/airports", "").status, 200);
     within(|| (cell.data(&token, "GET", "/airports", "").status == 401).then_some(()));
@@ -241,8 +241,8 @@ fn a_table_with_another_id_under_an_old_name_takes_no_right_along() {
     problem(&cell.data(&web, "GET", "/orders", ""), 403, "forbidden");
     assert_eq!(cell.data(&web, "GET", "/airports", "").status, 200);
     // Nor does a later change of the list, whose author may not know of the swap.
-    let (done, _, trouble) = cell.command(&["add", "other", "--may", "read orders"]);
-    assert!(!done && trouble.contains("uses the name orders for another table"), "{trouble}");
+    let (done, _, trouble) = cell.command(&["add", "other", "--grant", "read orders"]);
+    assert!(!done && trouble.contains("the name orders now refers to a different table"), "{trouble}");
     problem(&cell.data(&web, "GET", "/orders", ""), 403, "forbidden");
 }
 
@@ -306,7 +306,7 @@ fn a_cell_with_users_lets_no_peer_in_without_a_certificate() {
     assert_eq!(atlas.status, 200, "{atlas:?}");
     let add = || {
         let mut add = skein();
-        add.args(["user", "add", "me", "--may", "all", "--admin-url", &server.admin]).env("SKEIN_DIR", &dir);
+        add.args(["user", "add", "me", "--grant", "all", "--url", &server.admin]).env("SKEIN_DIR", &dir);
         add.output().unwrap()
     };
     let refused = add();
@@ -317,7 +317,7 @@ fn a_cell_with_users_lets_no_peer_in_without_a_certificate() {
     std::fs::remove_file(dir.join("skein.toml")).unwrap();
     let server = Server::start(&["--solo"], &dir);
     let mut command = skein();
-    command.args(["user", "add", "me", "--may", "all", "--admin-url", &server.admin]).env("SKEIN_DIR", &dir);
+    command.args(["user", "add", "me", "--grant", "all", "--url", &server.admin]).env("SKEIN_DIR", &dir);
     assert!(command.output().unwrap().status.success());
     server.stop();
     let refused = crate::support::start::try_start(&[], &dir).err().unwrap();
@@ -352,8 +352,8 @@ fn a_shared_connection_belongs_to_the_user_that_opened_it() {
                 .unwrap();
         let status = async |table: &str, user: &str| {
             let message = format!("GET /{table}?limit=1 HTTP/1.1\r\n{user}\r\n");
-            let answer = connection.ask(|out| out.extend_from_slice(message.as_bytes())).await.unwrap();
-            String::from_utf8_lossy(&answer[9..12]).into_owned()
+            let response = connection.ask(|out| out.extend_from_slice(message.as_bytes())).await.unwrap();
+            String::from_utf8_lossy(&response[9..12]).into_owned()
         };
         assert_eq!(status("orders", "").await, "200");
         assert_eq!(status("airports", "").await, "403");
@@ -442,7 +442,7 @@ fn the_local_key_is_for_the_owner_and_ends_with_the_server() {
     assert_eq!(ask(&http, "PUT", "/table/1?key=a", &as_local, b"1").status, 200);
     // In a container, this is `docker exec`.
     let mut add = skein();
-    add.args(["user", "add", "me", "--may", "all", "--admin-url", &admin]).env("SKEIN_DIR", &dir);
+    add.args(["user", "add", "me", "--grant", "all", "--url", &admin]).env("SKEIN_DIR", &dir);
     let added = add.output().unwrap();
     let token = String::from_utf8_lossy(&added.stdout).trim().to_owned();
     assert!(added.status.success(), "{}", said(&added));
@@ -512,7 +512,7 @@ fn the_cell_remembers_who_changed_it() {
     assert_eq!(cell.admin(&web, "PUT", "/admin/tables/fruit", "").status, 201);
     assert_eq!(cell.admin(&web, "PUT", "/admin/schema", "nonsense").status, 400);
     let mut command = skein();
-    command.args(["audit", "--admin-url", &cell.server.admin]).env("SKEIN_DIR", &cell.dir);
+    command.args(["audit", "--url", &cell.server.admin]).env("SKEIN_DIR", &cell.dir);
     let output = command.output().unwrap();
     let told = said(&output);
     assert!(output.status.success(), "{told}");
@@ -561,14 +561,14 @@ fn the_log_says_who_changed_the_cell() {
 #[test]
 fn the_command_says_what_is_wrong_and_how_to_get_in() {
     let cell = Locked::new();
-    let refused = run(&["status", "--admin-url", &cell.server.admin]);
+    let refused = run(&["status", "--url", &cell.server.admin]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(
         said(&refused).contains("SKEIN_TOKEN") && said(&refused).contains("SKEIN_DIR"),
         "{}",
         said(&refused)
     );
-    let (done, _, trouble) = cell.command(&["add", "web", "--may", "reed orders"]);
+    let (done, _, trouble) = cell.command(&["add", "web", "--grant", "reed orders"]);
     assert!(!done && trouble.contains("reed"), "{trouble}");
     let (done, _, trouble) = cell.command(&["token", "nobody"]);
     assert!(!done && trouble.contains("skein user add"), "{trouble}");

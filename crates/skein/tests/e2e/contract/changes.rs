@@ -26,7 +26,7 @@ fn add_answers_the_new_number_and_stays_within_its_bounds() {
     table.put("a", "{\"sku\": 12345678901234567890, \"left\": 3}");
     assert_eq!(patch(&table, "add=-1&min=0&at=/left", &[], "").text(), "2");
     assert_eq!(table.get("a").text(), "{\"sku\": 12345678901234567890, \"left\": 2}");
-    problem_saying(&patch(&table, "add=1&at=/sku/x", &[], ""), 409, "change-refused", "member");
+    problem_saying(&patch(&table, "add=1&at=/sku/x", &[], ""), 409, "change-refused", "field");
     for (query, what) in [
         ("add=x", "add"),
         ("add=1.5", "add"),

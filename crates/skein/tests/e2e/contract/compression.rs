@@ -85,7 +85,7 @@ fn a_compressed_table_has_the_same_values_after_a_restart_and_without_the_settin
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
     let table = |server: &Server, words: &[&str]| {
-        let output = run(&[&["table"], words, &["--admin-url", &server.admin_url()]].concat());
+        let output = run(&[&["table"], words, &["--url", &server.admin_url()]].concat());
         assert!(output.status.success(), "{}", said(&output));
     };
     table(&server, &["create", "packed", "--compress", "zstd"]);

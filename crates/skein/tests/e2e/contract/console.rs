@@ -51,7 +51,7 @@ fn the_admin_port_serves_rows_to_scripts_but_never_as_pages_or_scripts() {
 #[test]
 fn each_port_takes_changes_from_pages_of_its_own_name() {
     let dir = tempfile::tempdir().unwrap();
-    let names = ["--share-http-addr", "rows.example:80", "--share-admin-addr", "admin.example:80"];
+    let names = ["--advertise-http-addr", "rows.example:80", "--advertise-admin-addr", "admin.example:80"];
     let server = Server::start(&[&["--solo", "--init"][..], &names].concat(), dir.path());
     let put = |port: &str, name: &str| {
         let origin = format!("http://{name}");

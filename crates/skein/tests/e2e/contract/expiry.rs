@@ -150,7 +150,7 @@ fn a_counter_keeps_the_ttl_of_its_creation() {
 fn a_read_only_table_does_not_stop_the_repair_of_the_others() {
     let (Some(clock), dir) = (Clock::new("+0"), tempfile::tempdir().unwrap()) else { return };
     let server = clock.start(&["--solo", "--init"], dir.path());
-    let command = |words: &[&str]| run(&[words, &["--admin-url", &server.admin_url()]].concat());
+    let command = |words: &[&str]| run(&[words, &["--url", &server.admin_url()]].concat());
     for table in ["a", "b"] {
         assert!(command(&["table", "create", table, "--expire", "30d"]).status.success());
         written(&ask(&server.http, "PUT", &format!("/{table}/k"), &[], b"1"));
@@ -188,7 +188,7 @@ fn rows_that_a_bulk_deletion_would_have_deleted_are_not_restored() {
     send("POST", &format!("/admin/tables/rewound/rewind?to={}", first_writes[2]), "");
     clock.set("+0");
     within(|| send("GET", "/admin/status", "").text().contains("rewind --expired").then_some(()));
-    assert!(run(&["rewind", "--expired", "--admin-url", &server.admin_url()]).status.success());
+    assert!(run(&["rewind", "--expired", "--url", &server.admin_url()]).status.success());
     let keys = tables.map(|table| {
         let rows = send("GET", &format!("/table/{table}?keys"), "").json();
         rows.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect::<String>()
@@ -239,7 +239,7 @@ fn one_command_restores_the_rows_that_a_wrong_clock_has_expired() {
             .contains("skein rewind --expired")
             .then_some(())
     });
-    let rewind = || run(&["rewind", "--expired", "--admin-url", &server.admin_url()]);
+    let rewind = || run(&["rewind", "--expired", "--url", &server.admin_url()]);
     let output = rewind();
     let names_the_duplicate =
         said(&output).contains("4 rows") && said(&output).contains("cannot restore u/old");

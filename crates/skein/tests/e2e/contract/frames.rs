@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Sends a request and returns head and body of the response as text.
-async fn answer(connection: &SharedConnection, request: String) -> (String, String) {
+async fn round_trip(connection: &SharedConnection, request: String) -> (String, String) {
     let message = connection.ask(|out| out.extend_from_slice(request.as_bytes())).await.unwrap();
     let text = String::from_utf8(message.to_vec()).unwrap();
     let (head, body) = text.split_once("\r\n\r\n").unwrap();
@@ -28,7 +28,7 @@ async fn each_of_many_requests_at_a_time_gets_its_own_answer() {
             asked.spawn(async move {
                 let value = if method == "PUT" { n.to_string() } else { String::new() };
                 let (head, body) =
-                    answer(&connection, format!("{method} {row} HTTP/1.1\r\n\r\n{value}")).await;
+                    round_trip(&connection, format!("{method} {row} HTTP/1.1\r\n\r\n{value}")).await;
                 assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
                 assert_eq!(body, if method == "GET" { n.to_string() } else { String::new() });
             });
@@ -52,14 +52,14 @@ async fn what_cannot_be_answered_there_is_refused_and_the_connection_goes_on() {
             "400 Bad Request",
             "Transfer-Encoding",
         ),
-        (format!("GET {path} HTTP/1.1\r\n\r\n"), "400 Bad Request", "connection of their own"),
-        (format!("GET {path}?watch HTTP/1.1\r\n\r\n"), "400 Bad Request", "connection of their own"),
+        (format!("GET {path} HTTP/1.1\r\n\r\n"), "400 Bad Request", "dedicated connection"),
+        (format!("GET {path}?watch HTTP/1.1\r\n\r\n"), "400 Bad Request", "dedicated connection"),
         (format!("PUT {row} HTTP/1.1\r\n\r\n{{"), "400 Bad Request", "not JSON"),
         (format!("GET {path}?limit=5 HTTP/1.1\r\nAccept: application/x-ndjson\r\n\r\n"), "200 OK", "1234"),
         (format!("HEAD {row} HTTP/1.1\r\n\r\n"), "200 OK", ""),
         (format!("GET {row} HTTP/1.1\r\n\r\n"), "200 OK", "1234"),
     ] {
-        let (head, body) = answer(&connection, request.clone()).await;
+        let (head, body) = round_trip(&connection, request.clone()).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{request}: {head}");
         assert!(body.contains(said) && (!said.is_empty() || body.is_empty()), "{request}: {body}");
         assert!(!request.starts_with("HEAD") || head.contains("content-length: 4"), "{head}");
@@ -98,11 +98,11 @@ async fn a_server_that_stops_says_so_and_answers_what_it_has() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::solo(dir.path());
     let connection = SharedConnection::open(&Connector::default(), &server.http, None).await.unwrap();
-    answer(&connection, "PUT /table/0x1?key=a HTTP/1.1\r\n\r\n1".to_owned()).await;
+    round_trip(&connection, "PUT /table/0x1?key=a HTTP/1.1\r\n\r\n1".to_owned()).await;
     let asked = connection.clone();
     let under_way =
         tokio::spawn(
-            async move { answer(&asked, "PUT /table/0x1?key=a HTTP/1.1\r\n\r\n2".to_owned()).await },
+            async move { round_trip(&asked, "PUT /table/0x1?key=a HTTP/1.1\r\n\r\n2".to_owned()).await },
         );
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;

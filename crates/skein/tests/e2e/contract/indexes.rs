@@ -23,7 +23,7 @@ impl Shop {
     }
 
     fn table(&self, words: &[&str]) -> String {
-        let output = run(&[&["table"], words, &["--admin-url", &self.server.admin_url()]].concat());
+        let output = run(&[&["table"], words, &["--url", &self.server.admin_url()]].concat());
         assert!(output.status.success(), "{}", said(&output));
         said(&output)
     }
@@ -303,7 +303,7 @@ fn an_import_reports_each_duplicate_and_continues() {
     let import = |text: &str| {
         std::fs::write(&path, text).unwrap();
         let (url, path) = (shop.server.url(), path.to_str().unwrap());
-        run(&["import", "--table", "t", "--key", "id", "--parallel", "1", "--url", &url, path])
+        run(&["import", "t", "--key", "id", "--parallel", "1", "--url", &url, path])
     };
     let repeated_column = import("id,n,n\na,1,2\n");
     assert!(said(&repeated_column).contains("more than one column \"n\""), "{}", said(&repeated_column));
@@ -311,7 +311,7 @@ fn an_import_reports_each_duplicate_and_continues() {
 
     let done = import("id,n\na,1\nb,1\nc,2\nd,2\ne,3\n");
     assert_eq!((done.status.code(), &*shop.keys("")), (Some(6), "ace"), "{}", said(&done));
-    for line in ["line 3: the server refused it: 409", "line 5: the server refused it: 409"] {
+    for line in ["line 3: the server rejected the row: 409", "line 5: the server rejected the row: 409"] {
         assert!(said(&done).contains(line), "{}", said(&done));
     }
 }

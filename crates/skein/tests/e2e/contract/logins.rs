@@ -35,7 +35,7 @@ fn a_client_certificate_identifies_a_user() {
     }
     let scratch = tempfile::tempdir().unwrap();
     let dir = scratch.path();
-    certify(dir, &["spiffe://acme/till", "spiffe://acme/stranger"]);
+    certify(dir, &["spiffe://acme/till", "spiffe://acme/outsider"]);
     let (data, ca) = (dir.join("db"), dir.join("clients.pem"));
     let own = skein().args(["cert", "ca", dir.to_str().unwrap()]).output().unwrap();
     assert!(own.status.success(), "{}", said(&own));
@@ -74,10 +74,10 @@ fn a_client_certificate_identifies_a_user() {
     let read = curl("till", &[]);
     assert!(read.contains("value-by: till"), "{read}");
     assert!(curl("", &[]).starts_with("HTTP/1.1 401"));
-    let stranger = curl("stranger", &[]);
+    let outsider = curl("outsider", &[]);
     assert!(
-        stranger.starts_with("HTTP/1.1 401") && stranger.contains("spiffe://acme/stranger"),
-        "{stranger}"
+        outsider.starts_with("HTTP/1.1 401") && outsider.contains("spiffe://acme/outsider"),
+        "{outsider}"
     );
     // A peer certificate is issued by a different CA and does not identify a user.
     let peer = curl("peer-0000000000000001", &[]);

@@ -89,13 +89,13 @@ fn facts_show_in_metrics_status_and_queries_until_they_end() {
         assert_eq!(admin("POST", "/admin/query", query).json()["rows"], rows, "{query}");
     }
     assert_eq!(
-        problem_saying(&admin("POST", "/admin/query", "top x"), 400, "bad-request", "example")["at"],
+        problem_saying(&admin("POST", "/admin/query", "top x"), 400, "bad-request", "a query such as")["at"],
         4
     );
 
     for (name, value, why) in [
-        ("drain", "1", "publishes this fact itself"),
-        ("Temp", "1", "begins with a letter"),
+        ("drain", "1", "reserved for the server"),
+        ("Temp", "1", "must begin with a letter"),
         ("temp", "", "finite number"),
         ("temp", "nan", "finite number"),
         ("temp", "a\nb", "one line"),
@@ -112,7 +112,7 @@ fn facts_show_in_metrics_status_and_queries_until_they_end() {
     assert!(!admin("GET", "/metrics", "").text().contains("\"temp\""));
     assert_eq!(admin("POST", "/admin/query", "count where exists temp").json()["rows"], json!([[0]]));
     assert!((1..32).all(|number| put(&format!("f{number}"), "1").status == 204));
-    problem_saying(&put("f32", "1"), 413, "too-large", "32 facts");
+    problem_saying(&put("f32", "1"), 413, "too-large", "32 attributes");
     assert_eq!(put("f31", "2").status, 204);
 }
 

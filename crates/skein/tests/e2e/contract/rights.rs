@@ -69,7 +69,7 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
 #[test]
 fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
     let cell = Locked::new();
-    let rights = [
+    let permissions = [
         "observe",
         "operate",
         "schema",
@@ -80,7 +80,7 @@ fn every_route_and_method_asks_for_its_right_and_no_other_opens_it() {
         "copy zoo",
         "call shop",
     ];
-    let users = rights.map(|right| (right, cell.user(&right.replace(' ', "_"), right)));
+    let users = permissions.map(|right| (right, cell.user(&right.replace(' ', "_"), right)));
     let revoked = cell.user("gone", "all");
     assert!(cell.command(&["revoke", "gone"]).0);
     let mut tried = 0;

@@ -65,9 +65,14 @@ fn a_request_that_reads_no_body_rejects_one() {
     let [first, _] = ["1", "2"].map(|value| written(&send("PUT", "/table/t?key=a", value)));
     for (method, rest) in [("DELETE", "/rows"), ("DELETE", ""), ("POST", &format!("/rewind?to={first}"))] {
         let response = send(method, &format!("/admin/tables/t{rest}"), r#"{"prefix":"b"}"#);
-        problem_saying(&response, 400, "bad-request", "takes no body");
+        problem_saying(&response, 400, "bad-request", "does not accept a body");
     }
-    problem_saying(&send("GET", "/table/t", r#"{"prefix":"b"}"#), 400, "bad-request", "takes no body");
+    problem_saying(
+        &send("GET", "/table/t", r#"{"prefix":"b"}"#),
+        400,
+        "bad-request",
+        "does not accept a body",
+    );
     assert_eq!(send("GET", "/table/t?key=a", "").text(), "2");
 }
 
@@ -109,7 +114,7 @@ fn a_parameter_of_another_operation_on_rows_is_rejected() {
     let time = table.put("a", "{}");
     let (row, scan) = (table.named_row("a"), format!("/{}", table.name()));
     let listed = table.solo.ask("DELETE", &format!("{scan}?prefix="), &[], r#"["b"]"#);
-    assert!(listed.status == 400 && listed.text().contains("takes no body"), "{listed:?}");
+    assert!(listed.status == 400 && listed.text().contains("does not accept a body"), "{listed:?}");
     for (method, path, query, says) in [
         ("PUT", &row, "append", "append"),
         ("PUT", &row, "add=1", "add"),

@@ -87,7 +87,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     let server = Server::start(&["--solo", "--init"], dir.path());
     let run = |args: &[&str]| {
         let ran = skein()
-            .args(["table", "--admin-url", &format!("http://{}", server.admin)])
+            .args(["table", "--url", &format!("http://{}", server.admin)])
             .args(args)
             .output()
             .unwrap();
@@ -105,7 +105,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     assert!(done(&["list"]).contains("skein table create"));
     assert!(done(&["create", "sessions", "--expire", "30m idle"]).contains("created sessions (0x"));
     done(&["create", "orders", "--id", "0x77"]);
-    failed(&["create", "orders"], "exists already");
+    failed(&["create", "orders"], "already exists");
     failed(&["set", "nowhere", "--retain", "7d"], "nowhere");
     failed(&["set", "orders"], "--retain");
     failed(&["set", "orders", "--retain", "soon"], "retain");
@@ -119,7 +119,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
         "{listed}"
     );
     assert!(listed.contains("expire 30m idle"), "{listed}");
-    failed(&["rename", "orders", "sessions"], "exists already");
+    failed(&["rename", "orders", "sessions"], "already exists");
     done(&["rename", "orders", "sales"]);
     assert_eq!(ask(&server.http, "GET", "/sales/1", &[], b"").status, 200);
     assert_eq!(ask(&server.http, "GET", "/orders/1", &[], b"").status, 404);
@@ -130,7 +130,7 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     done(&["set", "sales", "--writes", "no"]);
     assert_eq!(repeat(), first);
     problem_saying(&put("/sales/1"), 403, "read-only-table", "--writes yes");
-    failed(&["empty", "sales", "--yes"], "takes no writes");
+    failed(&["empty", "sales", "--yes"], "is read-only");
     done(&["set", "sales", "--writes", "default"]);
     failed(&["set", "sales", "--keep", "memory", "--size", "1m"], "between memory and disk");
     failed(&["create", "cache", "--keep", "memory"], "size");
@@ -148,10 +148,10 @@ fn skein_table_creates_changes_empties_and_drops_tables() {
     let rows = get("/sales").json();
     assert!(done(&["drop", "sales", "--yes"]).contains("skein table restore sales"));
     assert_eq!(get("/sales/1").status, 404);
-    problem_saying(&get("/table/0x77"), 404, "table-not-found", "is dropped");
-    problem_saying(&put("/table/0x77?key=a"), 404, "table-not-found", "is dropped");
+    problem_saying(&get("/table/0x77"), 404, "table-not-found", "has been dropped");
+    problem_saying(&put("/table/0x77?key=a"), 404, "table-not-found", "has been dropped");
     assert!(done(&["list"]).contains("dropped, and kept until"));
-    problem_saying(&get(&format!("/table/0x77?until={before}")), 404, "table-not-found", "is dropped");
+    problem_saying(&get(&format!("/table/0x77?until={before}")), 404, "table-not-found", "has been dropped");
     failed(&["create", "other", "--id", "0x77"], "a dropped table");
     done(&["create", "sales"]);
     failed(&["restore", "sales"], "--as");

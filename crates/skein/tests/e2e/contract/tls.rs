@@ -52,17 +52,17 @@ async fn get(tls: &Path, addr: &str, path: &str) -> std::io::Result<String> {
         .write_all(format!("GET {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n").as_bytes())
         .await?;
     stream.flush().await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 #[tokio::test]
 async fn both_ports_take_tls_and_plain_http() {
     let secure = Secure::start(&[]);
     for addr in [&secure.server.http, &secure.server.admin] {
-        let answer = get(&secure.tls, addr, "/health/live").await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+        let response = get(&secure.tls, addr, "/health/live").await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
         assert_eq!(ask(addr, "GET", "/health/live", &[], b"").status, 200);
     }
     // A value that spans many TLS records.
@@ -70,8 +70,8 @@ async fn both_ports_take_tls_and_plain_http() {
     let put = ask(&secure.server.http, "PUT", "/table/1?key=a", &[], format!("\"{large}\"").as_bytes());
     assert_eq!(put.status, 200);
     assert!(secure.get("/table/1?key=a").await.unwrap().ends_with(&format!("\"{large}\"")));
-    let stranger = run(&["status", "--admin-url", &format!("https://{}", secure.server.admin)]);
-    assert!(said(&stranger).contains("SKEIN_CA"), "{}", said(&stranger));
+    let without_ca = run(&["status", "--url", &format!("https://{}", secure.server.admin)]);
+    assert!(said(&without_ca).contains("SKEIN_CA"), "{}", said(&without_ca));
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn nonsense_after_the_first_byte_of_tls_closes_that_connection_only() {
 
 #[tokio::test]
 async fn a_changed_certificate_is_used_at_once_and_a_wrong_one_never() {
-    let secure = Secure::start(&["--share-http-addr", "127.0.0.1:7070"]);
+    let secure = Secure::start(&["--advertise-http-addr", "127.0.0.1:7070"]);
     let hang_up = || {
         let pid = rustix::process::Pid::from_raw(i32::try_from(secure.server.pid()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
@@ -105,7 +105,7 @@ async fn a_changed_certificate_is_used_at_once_and_a_wrong_one_never() {
     assert!(secure.get("/health/live").await.is_ok());
     certify(&secure.tls, "db2.example");
     hang_up();
-    said("does not name 127.0.0.1");
+    said("is not valid for 127.0.0.1");
     assert!(secure.get("/health/live").await.is_ok());
     certify(&secure.tls, "127.0.0.1");
     hang_up();
@@ -117,7 +117,7 @@ async fn a_changed_certificate_is_used_at_once_and_a_wrong_one_never() {
 fn a_server_without_a_certificate_says_what_it_needs() {
     let scratch = tempfile::tempdir().unwrap();
     let server = Server::solo(&scratch.path().join("db"));
-    let refused = run(&["status", "--admin-url", &format!("https://{}", server.admin)]);
+    let refused = run(&["status", "--url", &format!("https://{}", server.admin)]);
     assert!(!refused.status.success());
     // Plain HTTP still works.
     problem(&ask(&server.http, "GET", "/table/1?key=a", &[], b""), 404, "row-not-found");
@@ -134,9 +134,9 @@ async fn a_public_server_makes_a_certificate_for_itself_and_keeps_it() {
         let mut stream =
             Connector::new(true, Some(&dir.join("https/ca.pem"))).unwrap().connect(&addr).await.unwrap();
         stream.write_all(b"GET /health/live HTTP/1.0\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.contains(" 200 "), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains(" 200 "), "{response}");
         server.stop();
         // An incomplete certificate is replaced, but a complete certificate is kept.
         std::fs::write(dir.join("https/host.key"), "").unwrap();
@@ -144,4 +144,13 @@ async fn a_public_server_makes_a_certificate_for_itself_and_keeps_it() {
     // The certificate is for clients only. Peer certificates must come from a CA that other peers
     // can also use.
     assert!(!dir.join("tls").exists());
+}
+
+#[test]
+fn the_admin_port_is_discovered_over_tls() {
+    let secure = Secure::start(&[]);
+    let mut command = crate::support::skein();
+    command.args(["console", "--print", "--url", &format!("https://{}", secure.server.http)]);
+    let text = said(&command.env("SKEIN_CA", secure.tls.join("ca.pem")).output().unwrap());
+    assert!(text.contains(&format!("https://{}/console/", secure.server.admin)), "{text}");
 }

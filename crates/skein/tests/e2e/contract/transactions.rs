@@ -72,7 +72,7 @@ fn looking_at_an_unknown_transaction_changes_nothing() {
     let table = Table::new();
     let look = |id: &str| table.solo.ask("GET", "/tx-status?look", &[("Transaction-ID", id)], "");
     let (written_to, refused) = (id(&table, "beef"), id(&table, "bad"));
-    problem_saying(&look(&written_to), 404, "transaction-undecided", "under way");
+    problem_saying(&look(&written_to), 404, "transaction-undecided", "in progress");
     let time = written(&table.ask("PUT", "a", &[("Transaction-ID", &written_to)], "1"));
     assert_eq!(written(&look(&written_to)), time);
     problem(&table.ask("POST", "a", &[("Transaction-ID", &refused)], "1"), 409, "collision");

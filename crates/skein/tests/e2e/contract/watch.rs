@@ -113,12 +113,12 @@ fn a_browser_is_told_events_whose_ids_are_closed_times() {
 fn a_watch_that_makes_no_sense_is_refused_before_it_begins() {
     let table = Table::new();
     let ask = |query: &str| table.scan(&format!("watch&{query}"));
-    for stranger in ["until", "limit", "pick", "time"] {
+    for unsupported in ["until", "limit", "pick", "time"] {
         problem_saying(
-            &ask(&format!("{stranger}=1")),
+            &ask(&format!("{unsupported}=1")),
             400,
             "bad-request",
-            &format!("no parameter {stranger}"),
+            &format!("no parameter {unsupported}"),
         );
     }
     problem_saying(&ask("since=x"), 400, "bad-request", "Bad time for since: x");
@@ -140,5 +140,5 @@ fn a_watcher_sees_the_deletion_of_each_row_when_the_table_is_emptied() {
     table.put("a", "2");
     assert_eq!(watcher.rows(1).0[0]["value"], 2);
     table.solo.admin("DELETE", &format!("/admin/tables/{}", table.name()), &[], "");
-    assert!((0..100).any(|_| watcher.json().to_string().contains("is dropped")));
+    assert!((0..100).any(|_| watcher.json().to_string().contains("has been dropped")));
 }

@@ -15,7 +15,7 @@ fn ready(server: &Server) -> (u16, String) {
 
 /// Exit code and output of `skein status --check`.
 fn checked(server: &Server) -> (i32, String) {
-    let output = run(&["status", "--check", "--admin-url", &server.admin_url()]);
+    let output = run(&["status", "--check", "--url", &server.admin_url()]);
     (output.status.code().unwrap(), said(&output))
 }
 
@@ -31,14 +31,17 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     let [first, second, third] = ground.cell_of_three(&[]);
     first.put("/table/0x1?key=a", "1");
     within(|| (checked(&first.server).0 == 0).then_some(()));
-    assert!(checked(&first.server).1.starts_with("All is well. One more peer may fail.\n"));
+    assert!(checked(&first.server).1.starts_with("Healthy. Can tolerate the loss of 1 peer.\n"));
     assert_eq!(first.server.metric("skein_peers_unhealthy"), 0.0);
 
     third.server.kill();
     within(|| (first.server.metric("skein_peers_unhealthy") == 1.0).then_some(()));
     first.server.raises("peer-down");
     let (code, text) = checked(&first.server);
-    assert!(code == 1 && text.starts_with("DEGRADED: 1 peer down. No further peer may fail.\n"), "{text}");
+    assert!(
+        code == 1 && text.starts_with("DEGRADED: 1 peer down. Cannot tolerate the loss of another peer.\n"),
+        "{text}"
+    );
     let row = |line: &str| line.starts_with(THIRD) && line.contains(" down ");
     assert!(text.lines().any(row), "{text}");
     // Two of the three peers are enough to serve all rows.
@@ -47,7 +50,7 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
 
     second.server.kill();
     let (_, why) = within(|| Some(ready(&first.server)).filter(|(status, _)| *status == 503));
-    assert!(why.contains("leader of no cohort"), "{why}");
+    assert!(why.contains("cannot reach any cohort leader"), "{why}");
     within(|| (first.server.metric("skein_alerts{name=\"no-majority\"}") == 2.0).then_some(()));
     assert_eq!(first.server.metric("skein_replicas_leaderless"), 1.0);
     assert_eq!(first.server.metric("skein_replicas_led"), 0.0);
@@ -75,10 +78,7 @@ fn a_dead_peer_and_a_lost_majority_are_reported_until_they_are_back() {
     // After `skein forget`, the host is considered permanently lost, and its slot in the cohort is
     // vacant.
     within(|| {
-        run(&["forget", THIRD, "--yes", "--admin-url", &first.server.admin_url()])
-            .status
-            .success()
-            .then_some(())
+        run(&["forget", THIRD, "--yes", "--url", &first.server.admin_url()]).status.success().then_some(())
     });
     within(|| (first.server.metric("skein_peers_unhealthy") == 0.0).then_some(()));
     first.server.raises("host-missing");
@@ -147,7 +147,7 @@ fn an_address_that_does_not_answer_is_reported_everywhere() {
 #[test]
 fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
     let ground = Ground::new();
-    let peer = ground.start_with(FIRST, None, &["--share-peer-addr", "db-0.no-such-host.invalid:6278"]);
+    let peer = ground.start_with(FIRST, None, &["--advertise-peer-addr", "db-0.no-such-host.invalid:6278"]);
     assert!(
         peer.server.complaints().contains("db-0.no-such-host.invalid:6278"),
         "{}",
@@ -156,14 +156,14 @@ fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
     peer.server.raises("address-unresolved");
     // The peer works normally otherwise.
     within(|| {
-        run(&["atlas", "apply", "--hosts", FIRST, "--yes", "--admin-url", &peer.server.admin_url()])
+        run(&["atlas", "apply", "--hosts", FIRST, "--yes", "--url", &peer.server.admin_url()])
             .status
             .success()
             .then_some(())
     });
     peer.put("/table/0x1?key=a", "1");
     peer.server.stop();
-    let peer = ground.start_with(FIRST, None, &["--share-peer-addr", "localhost:6278"]);
+    let peer = ground.start_with(FIRST, None, &["--advertise-peer-addr", "localhost:6278"]);
     peer.put("/table/0x1?key=a", "2");
     peer.server.clears("address-unresolved");
 }
@@ -228,15 +228,15 @@ fn an_unknown_host_cannot_be_forgotten_and_nothing_is_claimed_before_it_is_done(
         peers.iter().any(|peer| peer["host"] == SECOND && peer["store"].is_string()).then_some(())
     });
     let url = first.server.admin_url();
-    let unknown = run(&["forget", "0xBAD", "--yes", "--admin-url", &url]);
+    let unknown = run(&["forget", "0xBAD", "--yes", "--url", &url]);
     assert_eq!(unknown.status.code(), Some(1), "{}", said(&unknown));
     assert!(said(&unknown).contains("does not know this host"), "{}", said(&unknown));
     second.server.kill();
     within(|| (first.server.metric("skein_peers_connected") == 0.0).then_some(()));
     // Without a terminal the command cannot ask for confirmation, so it changes nothing.
-    let asked = run(&["forget", SECOND, "--admin-url", &url]);
+    let asked = run(&["forget", SECOND, "--url", &url]);
     assert!(
-        asked.status.code() == Some(3) && said(&asked).contains("will permanently give up"),
+        asked.status.code() == Some(2) && said(&asked).contains("will permanently mark"),
         "{}",
         said(&asked)
     );
@@ -329,8 +329,8 @@ fn the_rules_about_backups_have_metrics_that_follow_the_target() {
 #[ignore = "takes ten seconds or more; .ci/run includes it"]
 fn the_rules_about_peers_fire_when_peers_are_killed() {
     let ground = Ground::new();
-    let nobody = "0xBAD=127.0.0.1:1";
-    let [first, second, third] = ground.cell_of_three(&["--hail", nobody]);
+    let dead_seed = "0xBAD=127.0.0.1:1";
+    let [first, second, third] = ground.cell_of_three(&["--hail", dead_seed]);
     let prometheus = Prometheus::start(&ground, &[&first, &second, &third]);
     let metrics = || ask(&first.server.admin, "GET", "/metrics", &[], b"").text().to_owned();
     let mut rules = rules();
@@ -342,7 +342,7 @@ fn the_rules_about_peers_fire_when_peers_are_killed() {
     };
     let is_for_later = |name: &str| ["SkeinFault", "SkeinDown"].contains(&name);
     for (name, expression) in rules.iter().filter(|(name, _)| !is_for_later(name)) {
-        assert!(!holds(expression, &metrics()), "{name} fires while all is well");
+        assert!(!holds(expression, &metrics()), "{name} fires while the cell is healthy");
     }
     third.server.kill();
     for row in 0..1100 {

@@ -134,8 +134,7 @@ fn a_peer_whose_clock_is_a_year_ahead_leads_nothing_and_gives_no_wrong_times() {
     let admin = |peer: &Server, what: &str| ask(&peer.admin, "POST", what, &[], b"").status;
     within(|| {
         let url = peers[0].admin_url();
-        let done =
-            run(&["atlas", "apply", "--yes", "--hosts", &hosts.join(","), "--admin-url", &url, "--detach"]);
+        let done = run(&["atlas", "apply", "--yes", "--hosts", &hosts.join(","), "--url", &url, "--detach"]);
         done.status.success().then_some(()).or_else(|| {
             eprintln!("{}", said(&done));
             None

@@ -89,7 +89,7 @@ fn try_write(peer: &Peer) -> bool {
 
 /// Waits until a peer has rebuilt its replica and has no rebuilds pending.
 fn rebuilt(peer: &Peer) {
-    within(|| peer.server.complaints().contains("the replica is rebuilt").then_some(()));
+    within(|| peer.server.complaints().contains("the replica has been rebuilt").then_some(()));
     within(|| {
         let alerts = peer.status()["alerts"].to_string();
         (!alerts.contains("rebuil")).then_some(())
@@ -127,7 +127,7 @@ fn a_follower_that_lost_the_end_of_its_log_is_rebuilt_and_counts_again() {
     let follower = cell.start(host);
     // A leader elected in the meantime does not know which entries the follower had, and sends them
     // again.
-    let is_rebuilt = || follower.server.complaints().contains("the replica is rebuilt");
+    let is_rebuilt = || follower.server.complaints().contains("the replica has been rebuilt");
     within(|| (is_rebuilt() || term(&peers[0]) != before).then_some(()));
     within(|| {
         let status = peers[0].status();
@@ -184,7 +184,7 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
 
 /// Runs `skein recover` against a peer. Returns whether it succeeded, and its output.
 fn recover(peer: &Peer, flags: &[&str]) -> (bool, String) {
-    let output = run(&[&["recover", "--admin-url", &peer.server.admin_url()], flags].concat());
+    let output = run(&[&["recover", "--url", &peer.server.admin_url()], flags].concat());
     (output.status.success(), said(&output))
 }
 
@@ -199,7 +199,7 @@ fn alert(peer: &Peer, name: &str) -> String {
 
 fn wait_until_healthy(peer: &Peer) {
     let url = peer.server.admin_url();
-    within(|| run(&["status", "--check", "--admin-url", &url]).status.success().then_some(()));
+    within(|| run(&["status", "--check", "--url", &url]).status.success().then_some(()));
 }
 
 #[test]
@@ -262,8 +262,7 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
     first.server.kill();
     let first = cell.start(FIRST);
     let audit = within(|| {
-        Some(said(&run(&["audit", "--admin-url", &first.server.admin_url()])))
-            .filter(|it| it.contains("forced"))
+        Some(said(&run(&["audit", "--url", &first.server.admin_url()]))).filter(|it| it.contains("forced"))
     });
     assert!(audit.contains(&format!("cohort 0 continues from {FIRST}")), "{audit}");
     let old = cell.start(SECOND);
@@ -276,7 +275,7 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
         fs::remove_dir_all(cell.dir(host)).unwrap();
         cell.ground.start(host, Some(&first))
     });
-    within(|| first.command(&["status"]).contains("One more peer may fail").then_some(()));
+    within(|| first.command(&["status"]).contains("Can tolerate the loss of 1 peer").then_some(()));
     first.server.kill();
     assert_rows(&second, 0..30);
 }
@@ -326,7 +325,9 @@ fn overruled_writes_survive_an_atlas_of(cohorts: usize) {
     within(|| third.server.complaints().contains("removed the replica").then_some(()));
 
     let first = cell.start(FIRST);
-    within(|| first.server.complaints().contains("a replica has diverged, and is kept").then_some(()));
+    within(|| {
+        first.server.complaints().contains("a replica has diverged; preserving its data").then_some(())
+    });
     first.server.raises("recovery-needed");
     within(|| recover(&first, &["--keep", FIRST, "--yes"]).0.then_some(()));
     first.server.clears("recovery-needed");

@@ -187,7 +187,7 @@ fn hands_over_when_its_disk_hangs(cohorts: usize) {
     assert!(why.contains("has been running"), "{why}");
     leader.server.raises("disk-slow");
     assert!(1.2 <= leader.server.metric("skein_log_waiting_seconds"));
-    let output = said(&run(&["status", "--check", "--admin-url", &other.server.admin]));
+    let output = said(&run(&["status", "--check", "--url", &other.server.admin]));
     assert!(output.starts_with("DEGRADED: ") && output.contains("disk-slow"), "{output}");
     leader.put("/table/0x1?key=0", "2");
     assert_eq!(other.get("/table/0x1?key=0").text(), "2");
@@ -225,7 +225,7 @@ fn stops_though_its_disk_hangs(leads: bool, is_written: bool) {
         let status = peer.server.wait();
         assert_latency(began.elapsed(), Duration::from_secs(12));
         let why = peer.server.complaints();
-        assert!(status.code() == Some(1) && why.contains("the disk does not respond"), "{status:?}: {why}");
+        assert!(status.code() == Some(1) && why.contains("the disk is not responding"), "{status:?}: {why}");
     };
     match is_written {
         true => drop(while_writing(&cell.peers[0], stop)),
@@ -364,7 +364,7 @@ fn a_peer_without_room_for_the_rows_that_it_is_to_get_says_so() {
         alerts.contains("replica-rebuilding").then_some(alerts)
     });
     assert!(
-        alerts.contains("attempts to copy the rows have failed") && alerts.contains("no room"),
+        alerts.contains("attempts to copy the rows have failed") && alerts.contains("out of space"),
         "{alerts}"
     );
     assert!(!alerts.contains("no-majority"), "{alerts}");

@@ -91,9 +91,7 @@ fn a_dead_disk_costs_only_its_own_replicas_and_the_other_peers_refill_them() {
         assert_eq!((peer.server.metric("skein_drives_failed"), ready(peer).0), (1.0, 503));
         follow_the_guide("### Replace a disk\n", peer, &cell.ground);
         peer.server.clears("drive-failed");
-        within(|| {
-            run(&["status", "--check", "--admin-url", &peer.server.admin]).status.success().then_some(())
-        });
+        within(|| run(&["status", "--check", "--url", &peer.server.admin]).status.success().then_some(()));
     });
     assert_latency(longest, Duration::from_secs(5));
     assert_eq!((&drives(peer)[1]["replicas"], ready(peer).0), (&json!(2), 200));
@@ -143,7 +141,7 @@ fn a_wrong_request_gets_all_its_errors_and_changes_nothing() {
             &format!("Already draining: {a:?}"),
         ],
     );
-    refused(json!({"drain": [a]}), 409, &["No working drive would be left; attach another one first"]);
+    refused(json!({"drain": [a]}), 409, &["No working drive would be left; attach another drive first"]);
     assert_eq!((send("/admin/drives", "{").status, send("/admin/drives", "{}").status), (400, 200));
     assert!(!b.exists() && !a.join("drives").exists());
 
@@ -154,9 +152,9 @@ fn a_wrong_request_gets_all_its_errors_and_changes_nothing() {
     assert_eq!((&drive["path"], &drive["geometry"]), (&json!(b), &attach["attach"][0]["geometry"]));
     assert_eq!((&drive["allocated"], &drive["draining"]), (&json!(2), &json!(false)));
     assert!(drive["freeBytes"].as_u64().unwrap() <= 1 << 30);
-    let stranger = Server::solo(&ground.path("stranger"));
-    let output = run(&["drive", "attach", b.to_str().unwrap(), "--admin-url", &stranger.admin]);
-    assert!(said(&output).contains("a drive of another peer"), "{}", said(&output));
+    let unrelated = Server::solo(&ground.path("unrelated"));
+    let output = run(&["drive", "attach", b.to_str().unwrap(), "--url", &unrelated.admin]);
+    assert!(said(&output).contains("belongs to another peer"), "{}", said(&output));
 }
 
 #[test]
@@ -164,18 +162,18 @@ fn copies_and_nested_directories_are_refused() {
     let ground = Ground::new();
     let [a, b, old, copy, link] = ["a", "b", "old", "copy", "link"].map(|name| ground.path(name));
     let attach = |server: &Server, path: &Path| {
-        run(&["drive", "attach", path.to_str().unwrap(), "--admin-url", &server.admin])
+        run(&["drive", "attach", path.to_str().unwrap(), "--url", &server.admin])
     };
     let refusal = |dir| try_start(&["--solo"], dir).map(drop).unwrap_err().said;
     let server = Server::solo(&a);
     assert!(attach(&server, &b).status.success());
     std::os::unix::fs::symlink(&b, &link).unwrap();
-    assert!(said(&attach(&server, &link.join("cohorts/inner"))).contains("which a server uses"));
+    assert!(said(&attach(&server, &link.join("cohorts/inner"))).contains("in use by a server"));
     server.stop();
 
     for (from, to) in [(&a, &old), (&b, &copy)] {
         assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
-        assert!(refusal(to).contains("it is a copy"));
+        assert!(refusal(to).contains("the directory is a copy"));
     }
     // Each start increments the drive's mark. A difference of one could be due to a crash.
     (0..2).for_each(|_| Server::solo(&a).kill());
@@ -208,9 +206,9 @@ fn a_peer_whose_data_directory_has_died_keeps_the_replicas_on_its_other_drives()
     let line = line.replace("/mnt/new", ground.dir(FIRST).to_str().unwrap());
     let line = line.replace("/mnt/", ground.path("").to_str().unwrap());
     let output = run(&line.split_whitespace().collect::<Vec<_>>());
-    assert!(said(&output).contains("other peers will refill cohort"), "{}", said(&output));
+    assert!(said(&output).contains("will be rebuilt from other peers"), "{}", said(&output));
     let peer = ground.start(FIRST, peers.first());
-    within(|| run(&["status", "--check", "--admin-url", &peer.server.admin]).status.success().then_some(()));
+    within(|| run(&["status", "--check", "--url", &peer.server.admin]).status.success().then_some(()));
     within(|| (peer.server.metric("skein_replicas") == 2.0).then_some(()));
     assert!(ids(&ground.path("b")).contains(&kept[0]));
     assert_eq!(peer.get("/table/0x2").json().as_array().unwrap().len(), 100);
@@ -243,7 +241,7 @@ fn a_single_server_reports_a_lost_table_or_data_directory_and_recovers_it_from_a
     assert!(try_start(&["--solo"], &b).map(drop).unwrap_err().said.contains("skein drive recover"));
     assert_eq!(run(&["doctor", a.to_str().unwrap()]).status.code(), Some(5));
     std::fs::remove_file(a.join("has-drives")).unwrap();
-    assert!(said(&run(&["doctor", a.to_str().unwrap()])).contains("a drive that is gone"));
+    assert!(said(&run(&["doctor", a.to_str().unwrap()])).contains("a drive that is missing"));
     // A copy that cannot be read may be the newest one, so it does not count as missing.
     let [copy, moved] = [b.join("recovery"), ground.path("copy")];
     std::fs::rename(&copy, &moved).unwrap();
@@ -255,7 +253,7 @@ fn a_single_server_reports_a_lost_table_or_data_directory_and_recovers_it_from_a
 
     let old = ground.path("old");
     std::fs::rename(&a, &old).unwrap();
-    assert!(said(&recover(&b.join("inner"))).contains("part of the drive"));
+    assert!(said(&recover(&b.join("inner"))).contains("inside the drive"));
     assert!(recover(&new).status.success());
     has_all(&new);
     assert!(try_start(&["--solo"], &old).map(drop).unwrap_err().said.contains("an older copy"));

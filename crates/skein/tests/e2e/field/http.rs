@@ -209,7 +209,7 @@ fn mistakes_are_answered_with_what_to_do() {
     let update = table.ask("PUT", "b", &[("If-Match", "*")], "2");
     problem_saying(&update, 412, "stale", "has no value, so If-Match: * is not met");
     problem_saying(&table.ask("PUT", "a", &[], ""), 400, "bad-request", "the body is empty");
-    problem_saying(&table.ask("PUT", "a", &[], "hello"), 400, "bad-request", "a text has quotes");
+    problem_saying(&table.ask("PUT", "a", &[], "hello"), 400, "bad-request", "strings must be quoted");
     let batch = format!(r#"[{{"table":"{}","key":"a","op":"set","value":1}}]"#, table.name());
     problem_saying(&table.solo.batch(&[], &batch), 400, "bad-request", "create, put");
     for schema in ["table user-sessions { id: 1; };", "table users { id: 1; }", "users"] {
@@ -229,7 +229,7 @@ fn a_browser_gets_a_page_and_a_program_a_problem() {
     let accept = [("Accept", "text/html,application/xhtml+xml,*/*;q=0.8")];
     let page = ask(&table.solo.server.http, "GET", "/", &accept, b"");
     assert_eq!((page.status, page.said("content-type")), (200, "text/html; charset=utf-8"));
-    for part in ["serves rows", "t1?limit=20", "curl -X PUT", "/console/"] {
+    for part in ["is serving rows", "t1?limit=20", "curl -X PUT", "/console/"] {
         assert!(page.text().contains(part), "{part} in {}", page.text());
     }
     for addr in [&table.solo.server.http, &table.solo.server.admin] {

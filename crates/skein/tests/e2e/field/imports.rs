@@ -38,7 +38,7 @@ impl Place {
 
     fn import(&self) -> std::process::Command {
         let mut command = skein();
-        command.args(["import", "--table", "0x1", "--key", "id", "--batch", "1", "--parallel", "1", "--url"]);
+        command.args(["import", "0x1", "--key", "id", "--batch", "1", "--parallel", "1", "--url"]);
         command.arg(format!("http://{}", self.addr)).arg(self.root.path().join("people.jsonl"));
         command
     }
@@ -152,7 +152,7 @@ fn a_resumed_import_reports_no_row_as_lost_that_it_wrote_itself() {
     let url = server.url();
     let import = || {
         let mut command = skein();
-        command.args(["import", "--table", "0x4", "--key", "id", "--url", &url]).arg(&file);
+        command.args(["import", "0x4", "--key", "id", "--url", &url]).arg(&file);
         command
     };
     for rows in [5_000, 20_000, 35_000] {
@@ -177,8 +177,8 @@ fn after_rows_were_deleted_the_user_says_whether_to_write_them_again() {
     let ops: Vec<_> =
         written.map(|key| serde_json::json!({"table": "0x1", "key": key, "op": "delete"})).collect();
     let deleted = ops.len();
-    let answer = http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string());
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string());
+    assert_eq!(response.status, 200, "{response:?}");
 
     let asked = place.import().output().unwrap();
     assert_eq!((code(&asked), place.rows()), (1, 0), "{}", said(&asked));
@@ -229,8 +229,8 @@ fn an_import_asks_also_when_others_loaded_some_of_the_deleted_rows_again() {
     place.import_some(50);
     let written = rows(&place.addr, "0x1");
     let write = |ops: Vec<serde_json::Value>| {
-        let answer = http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string());
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string());
+        assert_eq!(response.status, 200, "{response:?}");
     };
     write(
         written.keys().map(|key| serde_json::json!({"table": "0x1", "key": key, "op": "delete"})).collect(),
@@ -265,8 +265,8 @@ fn rows_that_were_written_without_a_note_and_deleted_are_not_taken_for_imported(
     let written = rows(&place.addr, "0x1");
     let ops: Vec<_> =
         written.keys().map(|key| serde_json::json!({"table": "0x1", "key": key, "op": "delete"})).collect();
-    let answer = http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string());
-    assert_eq!(answer.status, 200, "{answer:?}");
+    let response = http(&place.addr, "POST", "/batch-write", &[], &serde_json::json!(ops).to_string());
+    assert_eq!(response.status, 200, "{response:?}");
     let asked = place.import().output().unwrap();
     assert_eq!(code(&asked), 1, "{}", said(&asked));
     assert!(said(&asked).contains("has since been deleted"), "{}", said(&asked));
@@ -280,8 +280,7 @@ fn a_corrected_file_is_imported_at_the_second_try() {
     let server = place.start();
     let file = place.root.path().join("q.csv");
     let url = server.url();
-    let import =
-        ["import", "--table", "0x3", "--key", "id", "--parallel", "1", "--url", &url, file.to_str().unwrap()];
+    let import = ["import", "0x3", "--key", "id", "--parallel", "1", "--url", &url, file.to_str().unwrap()];
     fs::write(&file, "id,name\n1,Ann\n2,\"Bob\n").unwrap();
     let refused = run(&import);
     assert!(code(&refused) == 1 && said(&refused).contains("has no closing quote"), "{}", said(&refused));
@@ -316,7 +315,7 @@ fn rows_without_a_key_of_their_own_are_reported() {
     let import = |table: &str, key: &str, name: &str, content: &str, more: &[&str]| {
         let file = place.root.path().join(name);
         fs::write(&file, content).unwrap();
-        let args = ["import", "--table", table, "--key", key, "--url", &url, file.to_str().unwrap()];
+        let args = ["import", table, "--key", key, "--url", &url, file.to_str().unwrap()];
         let done = run(&[&args[..], more].concat());
         assert_eq!(code(&done), 6, "{}", said(&done));
         said(&done)
@@ -331,7 +330,7 @@ fn rows_without_a_key_of_their_own_are_reported() {
     let text = import("0x3", "id", "b.jsonl", &lines, &[]);
     assert!(text.contains("2699 rows replaced earlier rows"), "{text}");
     assert!(
-        text.contains("lines 2, 3, 4, 5, 6 and 2694 more: key \"2699\" is also in an earlier line"),
+        text.contains("lines 2, 3, 4, 5, 6 and 2694 more: key \"2699\" also appears on an earlier line"),
         "{text}"
     );
     assert_latency(began.elapsed(), Duration::from_secs(8));
@@ -359,15 +358,14 @@ fn an_export_is_imported_as_it_was_without_further_flags() {
     put(&place.addr, "/table/0x2?key=%FF%00%22", "{\"contentType\":\"text/plain\",\"base64\":\"aGk=\"}");
     let plain = [("Content-Type", "text/plain; charset=latin1")];
     http(&place.addr, "PUT", "/table/0x2?key=plain", &plain, "hi\n");
-    let exported = run(&["export", "--table", "0x2", "--url", &url]);
+    let exported = run(&["export", "0x2", "--url", &url]);
     assert_eq!(code(&exported), 0, "{}", said(&exported));
     let file = place.root.path().join("out");
     fs::write(&file, &exported.stdout).unwrap();
 
     let flags = ["--url", &url, "--admin-url", &admin, "--create-table"];
     let import = |table: &str, more: &[&str]| {
-        let done =
-            run_with_input(&[&["import", "--table", table], &flags[..], more].concat(), &exported.stdout);
+        let done = run_with_input(&[&["import", table], &flags[..], more].concat(), &exported.stdout);
         assert_eq!(code(&done), 0, "{}", said(&done));
     };
     import("piped", &["-"]);
@@ -387,9 +385,9 @@ fn an_export_is_imported_as_it_was_without_further_flags() {
         assert_eq!(row("plain").header("content-type").as_deref(), Some("text/plain; charset=latin1"));
     }
     // An empty table results in an empty file.
-    let nothing = run(&["export", "--table", "0x99", "--url", &url]);
+    let nothing = run(&["export", "0x99", "--url", &url]);
     assert_eq!(nothing.stdout, b"");
-    let done = run_with_input(&["import", "--table", "0x98", "--url", &url, "-"], b"");
+    let done = run_with_input(&["import", "0x98", "--url", &url, "-"], b"");
     assert!(code(&done) == 0 && said(&done).contains("imported 0 rows"), "{}", said(&done));
     server.stop();
 }
@@ -411,7 +409,7 @@ fn a_command_that_cannot_be_meant_changes_nothing() {
         (&[file], &["use --key to name the member", "iata, name"]),
         (&["--key", "id", "--format", "csv", file], &["cannot import"]),
     ] {
-        let import = ["import", "--create-table", "--table", "nope", "--url", &url, "--admin-url", &admin];
+        let import = ["import", "--create-table", "nope", "--url", &url, "--admin-url", &admin];
         let refused = run(&[&import[..], args].concat());
         assert_eq!(code(&refused), 1, "{}", said(&refused));
         for part in said_then {
@@ -429,7 +427,7 @@ fn a_new_table_never_gets_the_id_of_rows_or_of_an_earlier_table() {
     let server = place.start();
     let (url, admin) = (server.url(), server.admin_url());
     let create = |table: &str, row: &str| {
-        let flags = ["import", "--create-table", "--table", table, "--key", "id", "--url", &url];
+        let flags = ["import", "--create-table", table, "--key", "id", "--url", &url];
         let done = run_with_input(&[&flags[..], &["--admin-url", &admin, "-"]].concat(), row.as_bytes());
         assert_eq!(code(&done), 0, "{}", said(&done));
         rows(&place.addr, table).into_keys().collect::<Vec<_>>()
@@ -453,8 +451,8 @@ fn a_new_table_never_gets_the_id_of_rows_or_of_an_earlier_table() {
         ("two%20words", "", 400),
         ("x%20%7B%20id%3A%209%3B%20%7D%3B%20table%20y", "", 400),
     ] {
-        let answer = ask(&server.admin, "PUT", &format!("/admin/tables/{name}"), &[], body.as_bytes());
-        assert_eq!(answer.status, status, "{answer:?}");
+        let response = ask(&server.admin, "PUT", &format!("/admin/tables/{name}"), &[], body.as_bytes());
+        assert_eq!(response.status, status, "{response:?}");
     }
     server.stop();
 }

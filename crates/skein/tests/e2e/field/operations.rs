@@ -18,7 +18,7 @@ const FIFTH: &str = "0xFFFFFFFFFFFFFF05";
 /// Runs a command against a peer, without `--yes` and without a terminal. Returns exit code and
 /// output.
 fn command(peer: &Peer, words: &[&str]) -> (Option<i32>, String) {
-    let output = run(&[words, &["--admin-url", &peer.server.admin]].concat());
+    let output = run(&[words, &["--url", &peer.server.admin]].concat());
     (output.status.code(), said(&output))
 }
 
@@ -55,7 +55,7 @@ fn growing_from_three_peers_to_five_explains_itself_and_keeps_the_copies() {
     assert!(text.contains("nothing to change") && text.contains(&advice), "{text}");
     let more = ["atlas", "apply", "--spread", "all", "--replicas", "5"];
     let (code, text) = command(&first, &more);
-    assert!(code == Some(3) && text.contains("--yes"), "{code:?}: {text}");
+    assert!(code == Some(2) && text.contains("--yes"), "{code:?}: {text}");
     let (code, text) = command(&first, &[&more[..], &["--yes"]].concat());
     assert!(code == Some(0) && text.contains("settled: 1 cohort"), "{code:?}: {text}");
     let (_, text) = command(&first, &["atlas", "plan", "--spread", "all", "--cohorts", "4", "--json"]);
@@ -97,13 +97,13 @@ fn a_host_id_that_is_used_twice_begins_no_second_database() {
     first.put("/table/1?key=a", "1");
     let hail = format!("{FIRST}={}", first.server.peer);
     let flags = ["--init", "--cell", CELL, "--host", FIRST, "--hail", &hail];
-    let stray = Server::start(&flags, &ground.dir("stray"));
+    let isolated = Server::start(&flags, &ground.dir("isolated"));
     let status = within(|| {
-        let output = run(&["status", "--admin-url", &stray.admin]);
+        let output = run(&["status", "--url", &isolated.admin]);
         said(&output).contains("another process uses this peer's host ID").then(|| said(&output))
     });
     assert!(!status.contains("atlas apply"), "{status}");
-    let output = run(&["atlas", "apply", "--hosts", FIRST, "--admin-url", &stray.admin]);
+    let output = run(&["atlas", "apply", "--hosts", FIRST, "--url", &isolated.admin]);
     assert!(!output.status.success() && said(&output).contains("host ID"), "{}", said(&output));
     assert_eq!(first.get("/table/1?key=a").status, 200);
 }
@@ -187,10 +187,10 @@ fn addresses_need_no_http_and_the_wrong_port_names_the_right_one() {
     let admin = port(&server.admin);
     let right: [&[&str]; 5] = [
         // The admin port also serves rows, for use by the console.
-        &["export", "--table", "0x1", "--url", &server.admin],
-        &["status", "--admin-url", &server.admin],
+        &["export", "0x1", "--url", &server.admin],
+        &["status", "--url", &server.admin],
         &["status", "--url", &format!(":{admin}")],
-        &["export", "--table", "0x1", "--url", &server.http],
+        &["export", "0x1", "--url", &server.http],
         &["bench", "--clients", "1", "--ops", "1", "--warmup", "0s", "--url", &server.http],
     ];
     for words in right {
@@ -201,11 +201,8 @@ fn addresses_need_no_http_and_the_wrong_port_names_the_right_one() {
         };
         assert_eq!(output.status.code(), Some(0), "{words:?}: {}", said(&output));
     }
-    for command in ["status", "drain"] {
-        let output = run(&[command, "--admin-url", &server.http]);
-        let text = said(&output);
-        assert!(!output.status.success() && text.contains(&format!("on port {admin}")), "{command}: {text}");
-    }
+    let misdirected = crate::support::get(&server.http, "/admin/status");
+    assert!(misdirected.body.contains(&format!("port {admin}")), "{misdirected:?}");
 }
 
 #[test]
@@ -301,7 +298,7 @@ fn exports_as_of_one_time_fit_together_and_can_be_restored() {
     // The cell receives writes during the backup.
     let export = |table: &str| {
         let file = scratch.path().join(table).display().to_string();
-        let words = ["export", "--url", &server.http, "--table", table, "--until", &time, "--out", &file];
+        let words = ["export", "--url", &server.http, "--table", table, "--at", &time, "--out", &file];
         let output = run(&words);
         assert_eq!(output.status.code(), Some(0), "{}", said(&output));
         file
@@ -311,7 +308,7 @@ fn exports_as_of_one_time_fit_together_and_can_be_restored() {
     let files = [first, export("0x2")];
     let restored = Server::solo(&scratch.path().join("restored"));
     for (table, file) in ["0x1", "0x2"].iter().zip(&files) {
-        let urls = ["--url", &restored.http, "--admin-url", &restored.admin];
+        let urls = ["--url", &restored.http];
         let output = run(&[&["import", "--format", "rows", "--table", table, file], &urls[..]].concat());
         assert_eq!(output.status.code(), Some(0), "{}", said(&output));
         assert_eq!(get(&restored.http, &format!("/table/{table}?key=total")).body, "49");

@@ -29,7 +29,7 @@ impl Region<'_> {
     fn start<'a>(nets: &'a Nets, number: usize, root: &Path) -> Region<'a> {
         let (dir, cell, shared) = (root.join(NAMES[number]), (1 + number).to_string(), nets.address(number));
         let shared = format!("{shared}:7070");
-        let mut flags = vec!["--solo", "--init", "--cell", &cell, "--share-http-addr", &shared];
+        let mut flags = vec!["--solo", "--init", "--cell", &cell, "--advertise-http-addr", &shared];
         flags.extend(["--http-addr", "0.0.0.0:7070", "--admin-addr", "0.0.0.0:9990"]);
         let server = Starting::spawn_as(Region::binary(nets, number), &flags, &dir).ready().unwrap();
         Region { nets, number, dir, _server: server }
@@ -70,8 +70,8 @@ fn a_region_is_cut_off_replaced_and_made_the_writer_again() {
     for (region, other) in [(&ams, &osl), (&osl, &ams)] {
         region.says(&["table", "create", "orders", "--id", "1"]);
         region.says(&["table", "create", "carts", "--id", "2"]);
-        tokens.push(region.says(&["user", "add", "root", "--may", "all"]).trim().to_owned());
-        let token = region.says(&["user", "add", NAMES[other.number], "--may", "copy shop"]);
+        tokens.push(region.says(&["user", "add", "root", "--grant", "all"]).trim().to_owned());
+        let token = region.says(&["user", "add", NAMES[other.number], "--grant", "copy shop"]);
         let ca = std::fs::read_to_string(region.dir.join("https/ca.pem")).unwrap();
         let file = other.dir.join("groups").join(NAMES[region.number]);
         std::fs::create_dir(other.dir.join("groups")).unwrap();
@@ -116,9 +116,9 @@ fn a_region_is_cut_off_replaced_and_made_the_writer_again() {
     osl.says(&["put", "carts", "bob", "2"]);
     assert!(!osl.run(&["put", "orders", "17", "45"]).unwrap().status.success());
     osl.comes_to_say(&["group", "status"], "waits");
-    let taken = osl.says(&["group", "take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]);
+    let taken = osl.says(&["group", "failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]);
     assert!(
-        taken.starts_with("osl accepts writes of orders. It has all that ams acknowledged up to"),
+        taken.starts_with("osl now accepts writes to orders. It has every write that ams acknowledged up to"),
         "{taken}"
     );
     osl.says(&["put", "orders", "17", "45"]);
@@ -127,13 +127,16 @@ fn a_region_is_cut_off_replaced_and_made_the_writer_again() {
     within(|| (ams.says(&["get", "orders", "17"]).trim() == "45").then_some(()));
     within(is_calm);
     assert!(!ams.run(&["put", "orders", "19", "1"]).unwrap().status.success());
-    osl.says(&["group", "hand-over", "shop", "--to", "ams"]);
+    osl.says(&["group", "switchover", "shop", "--to", "ams"]);
     ams.says(&["put", "orders", "19", "7"]);
     for region in [&ams, &osl] {
         for (table, key, value) in [("orders", "19", "7"), ("carts", "ann", "1"), ("carts", "bob", "2")] {
             within(|| (said(&region.run(&["get", table, key]).unwrap()).trim() == value).then_some(()));
         }
-        assert!(!region.run(&["get", "orders", "18"]).unwrap().status.success(), "a stray write was merged");
+        assert!(
+            !region.run(&["get", "orders", "18"]).unwrap().status.success(),
+            "a divergent write was merged"
+        );
     }
 }
 

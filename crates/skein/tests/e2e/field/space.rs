@@ -123,7 +123,7 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
         hail.iter().for_each(|hail| flags.extend(["--hail", hail]));
         peers.push(Server::start(&flags, dir.path()));
     }
-    let admin = ["--admin-url", &peers[0].admin_url()];
+    let admin = ["--url", &peers[0].admin_url()];
     // A peer that has just started may not have joined yet.
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
@@ -142,7 +142,7 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
     let output = run(&[&["table", "reclaim", "t"], &admin[..]].concat());
     assert_eq!(output.status.code(), Some(0), "{}", said(&output));
     assert!(
-        said(&output).contains("can still be read; all of it can be freed after 20"),
+        said(&output).contains("can still be read; this space can be freed after 20"),
         "{}",
         said(&output)
     );
@@ -153,7 +153,7 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
     put_schema(&peers[0], "table t { id: 3; retain: 1s; };");
     let deadline = Instant::now() + FREED_WITHIN;
     loop {
-        let output = run(&["table", "reclaim", "t", "--json", "--admin-url", &peers[2].admin_url()]);
+        let output = run(&["table", "reclaim", "t", "--json", "--url", &peers[2].admin_url()]);
         assert_eq!(output.status.code(), Some(0), "{}", said(&output));
         let output: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(output["peers"].as_array().unwrap().len(), 3, "{output}");
@@ -169,7 +169,7 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
     for dir in &dirs {
         assert!(disk_use(&dir.path().join("cohorts")) < 1 << 20);
     }
-    let unknown = run(&["table", "reclaim", "nope", "--admin-url", &peers[2].admin_url()]);
+    let unknown = run(&["table", "reclaim", "nope", "--url", &peers[2].admin_url()]);
     assert!(!unknown.status.success() && said(&unknown).contains("nope"), "{}", said(&unknown));
     peers.into_iter().for_each(Server::stop);
 }

@@ -11,7 +11,7 @@ fn smuggled(table: &Table) -> String {
 }
 
 /// Sends these bytes and returns all responses until the connection ends.
-fn answers(table: &Table, bytes: &[u8]) -> Vec<Reply> {
+fn replies_to(table: &Table, bytes: &[u8]) -> Vec<Reply> {
     let mut connection = Connection::open(&table.solo.server.http);
     let _ = connection.send(bytes);
     connection.finish();
@@ -32,7 +32,7 @@ fn a_body_that_is_cut_short_writes_nothing() {
             "Transfer-Encoding: chunked\r\n\r\n2\r\n12\r\n",
         ] {
             let request = format!("{method} {path} HTTP/1.1\r\nHost: x\r\n{framing}");
-            let replies = answers(&table, request.as_bytes());
+            let replies = replies_to(&table, request.as_bytes());
             assert!(replies.len() <= 1);
             for reply in replies {
                 problem_saying(&reply, 400, "bad-request", "Nothing was written");
@@ -63,7 +63,7 @@ fn broken_chunks_write_nothing_and_end_the_connection() {
             table.row("smuggled")
         );
         let request = format!("{head}{chunks}{}", smuggled(&table));
-        for reply in answers(&table, request.as_bytes()) {
+        for reply in replies_to(&table, request.as_bytes()) {
             assert_eq!(reply.status, 400, "{chunks:?}: {reply:?}");
         }
         assert_eq!(table.get("smuggled").status, 404, "{chunks:?}");
@@ -82,7 +82,7 @@ fn sound_chunks_are_read_with_extensions_and_trailers() {
     ] {
         let head =
             format!("PUT {} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", table.row("a"));
-        let replies = answers(&table, format!("{head}{chunks}").as_bytes());
+        let replies = replies_to(&table, format!("{head}{chunks}").as_bytes());
         assert_eq!(replies.len(), 1);
         assert_eq!(replies[0].status, 200, "{chunks:?}: {replies:?}");
         assert_eq!(table.get("a").text(), "123");
@@ -98,7 +98,7 @@ fn sound_chunks_are_read_with_extensions_and_trailers() {
             table.row("smuggled")
         );
         assert!(
-            answers(&table, format!("{head}{chunks}").as_bytes()).iter().all(|reply| reply.status == 400)
+            replies_to(&table, format!("{head}{chunks}").as_bytes()).iter().all(|reply| reply.status == 400)
         );
     }
     unharmed(&table);
@@ -128,7 +128,7 @@ fn lengths_that_contradict_each_other_are_no_way_in() {
         "Transfer-Encoding\r\n: chunked\r\n".to_owned(),
     ] {
         let request = format!("PUT {} HTTP/1.1\r\nHost: x\r\n{headers}\r\n{inner}", table.row("other"));
-        let replies = answers(&table, request.as_bytes());
+        let replies = replies_to(&table, request.as_bytes());
         assert!(replies.len() <= 1, "{headers:?}: {replies:?}");
         assert!(replies.iter().all(|reply| reply.status == 400), "{headers:?}: {replies:?}");
         assert_eq!(table.get("smuggled").status, 404, "{headers:?}");
@@ -150,7 +150,7 @@ fn a_length_beside_chunks_is_no_way_in() {
         for version in ["1.1", "1.0"] {
             let request =
                 format!("PUT {} HTTP/{version}\r\nHost: x\r\n{headers}\r\n{body}", table.row("other"));
-            let replies = answers(&table, request.as_bytes());
+            let replies = replies_to(&table, request.as_bytes());
             // A proxy may have relied on `Content-Length`, so the server must not respond to the
             // bytes that follow.
             assert!(replies.len() <= 1, "HTTP/{version} {headers:?}: {replies:?}");
@@ -185,7 +185,7 @@ fn the_body_of_a_refused_request_is_never_taken_for_the_next_one() {
             };
             let request = format!("{method} {target} HTTP/1.1\r\nHost: x\r\n{headers}{framed}");
             let next = format!("GET {} HTTP/1.1\r\nHost: x\r\n\r\n", table.row("honest"));
-            let replies = answers(&table, format!("{request}{next}").as_bytes());
+            let replies = replies_to(&table, format!("{request}{next}").as_bytes());
             assert_eq!(replies[0].status, status, "{request:?}");
             // The server handles the next request, or closes the connection.
             assert!(replies.len() <= 2, "{request:?}: {replies:?}");

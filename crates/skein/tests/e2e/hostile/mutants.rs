@@ -64,7 +64,7 @@ fn no_mutant_of_a_request_makes_the_server_fail() {
         assert!(matches!(reply.status, 200 | 404 | 410 | 412), "{i}: {reply:?}");
     }
     let mut rng = Rng(42);
-    let mut answered = 0;
+    let mut responded = 0;
     for _ in 0..1500 {
         let pick = rng.next(SOUND.len());
         let request = mutate(&mut rng, SOUND[pick]);
@@ -76,10 +76,10 @@ fn no_mutant_of_a_request_makes_the_server_fail() {
             let output = String::from_utf8_lossy(&request).into_owned();
             assert!((200..500).contains(&reply.status), "{output:?}: {reply:?}");
             assert!(reply.whole, "{output:?}: {reply:?}");
-            answered += 1;
+            responded += 1;
         }
     }
-    assert!(500 < answered, "{answered}");
+    assert!(500 < responded, "{responded}");
     // The table is intact and readable.
     let rows = ask(&server.http, "GET", "/table/0x1", &[], b"");
     assert!(rows.status == 200 && rows.whole);

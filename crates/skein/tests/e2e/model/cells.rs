@@ -56,7 +56,7 @@ impl Cells {
             [("root", "all"), ("ann", "all"), ("bob", "all"), ("notes", "all"), ("link", "copy both")]
         {
             let token =
-                String::from_utf8(cells.succeed(&["user", "add", user, "--may", may]).stdout).unwrap();
+                String::from_utf8(cells.succeed(&["user", "add", user, "--grant", may]).stdout).unwrap();
             cells.tokens.push((user, token.trim().to_owned()));
         }
         let credentials = cells.scratch.path().join("copy/groups");

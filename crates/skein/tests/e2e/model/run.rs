@@ -480,7 +480,7 @@ impl Run {
     fn export_and_import(&mut self, table: Table) {
         self.cover("export and import", |key| key.0 == table);
         let (name, began) = (&self.cells.name(table), self.cells.now);
-        let exported = self.cells.command(&["export", "--table", name, "--out", "dump"]);
+        let exported = self.cells.command(&["export", name, "--out", "dump"]);
         let done = self.cells.tick();
         let is_hindered = |at| {
             table == Table::Cache
@@ -493,7 +493,7 @@ impl Run {
             if table != Table::Shared {
                 self.cells.succeed(&["table", "empty", name, "--yes"]);
             }
-            self.cells.succeed(&["import", "--table", name, "dump"]);
+            self.cells.succeed(&["import", name, "dump"]);
             self.model.import(table);
         }
     }

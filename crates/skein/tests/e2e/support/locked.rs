@@ -44,7 +44,7 @@ impl Locked {
     /// Runs `skein user` on the server's machine.
     pub fn command(&self, words: &[&str]) -> (bool, String, String) {
         let mut command = skein();
-        command.arg("user").args(words).args(["--admin-url", &self.server.admin]).env("SKEIN_DIR", &self.dir);
+        command.arg("user").args(words).args(["--url", &self.server.admin]).env("SKEIN_DIR", &self.dir);
         let output = command.output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
         (output.status.success(), text(&output.stdout), text(&output.stderr))
@@ -52,7 +52,7 @@ impl Locked {
 
     /// Adds a user with these permissions, and returns its token.
     pub fn user(&self, name: &str, may: &str) -> String {
-        let (done, token, trouble) = self.command(&["add", name, "--may", may]);
+        let (done, token, trouble) = self.command(&["add", name, "--grant", may]);
         assert!(done, "{trouble}");
         token
     }

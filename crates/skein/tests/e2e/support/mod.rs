@@ -207,8 +207,8 @@ impl Server {
 pub fn within<T>(mut ask: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(response) = ask() {
+            return response;
         }
         assert!(Instant::now() < deadline, "nothing happened within {PATIENCE:?}");
         std::thread::sleep(Duration::from_millis(10));
@@ -260,9 +260,9 @@ pub fn get(addr: &str, path: &str) -> Answer {
 
 /// Writes a row and returns its timestamp.
 pub fn put(addr: &str, path: &str, value: &str) -> u64 {
-    let answer = http(addr, "PUT", path, &[], value);
-    assert_eq!(answer.status, 200, "{answer:?}");
-    answer.header("value-txclock").unwrap().parse().unwrap()
+    let response = http(addr, "PUT", path, &[], value);
+    assert_eq!(response.status, 200, "{response:?}");
+    response.header("value-txclock").unwrap().parse().unwrap()
 }
 
 /// Removes a file or a directory, if it exists, while a running server may be changing it.

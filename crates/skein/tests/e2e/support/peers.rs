@@ -168,7 +168,7 @@ impl Peer {
     /// Runs a command against the admin port, checks that it succeeds, and returns its output.
     pub fn command(&self, words: &[&str]) -> String {
         let url = self.server.admin_url();
-        let output = run(&[words, &["--admin-url", &url]].concat());
+        let output = run(&[words, &["--url", &url]].concat());
         assert_eq!(output.status.code(), Some(0), "{words:?}: {}", said(&output));
         said(&output)
     }

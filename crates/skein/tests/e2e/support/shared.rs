@@ -27,7 +27,7 @@ pub fn solo() -> Arc<Solo> {
         return solo;
     }
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(&["--solo", "--init", "--share-http-addr", "db.example:80"], dir.path());
+    let server = Server::start(&["--solo", "--init", "--advertise-http-addr", "db.example:80"], dir.path());
     let schema: String =
         (1..=TABLES).map(|n| format!("table t{n} {{ id : {:#x}; }};\n", FIRST_TABLE + n)).collect();
     let put = ask(&server.admin, "PUT", "/admin/schema", &[], schema.as_bytes());

@@ -111,7 +111,7 @@ impl Connection {
     /// Sends a request and reads the response.
     pub fn ask(&mut self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Reply {
         let sent = self.send(&head(method, target, headers, body)).and_then(|()| self.send(body));
-        self.reply_to(method).unwrap_or_else(|| panic!("no answer to {method} {target} ({sent:?})"))
+        self.reply_to(method).unwrap_or_else(|| panic!("no response to {method} {target} ({sent:?})"))
     }
 
     /// Reads the next response. Returns `None` if the connection closes first.
@@ -133,7 +133,7 @@ impl Connection {
             return;
         }
         if reply.header("transfer-encoding") == Some("chunked") {
-            assert_eq!(reply.header("content-length"), None, "an answer with two framings: {reply:?}");
+            assert_eq!(reply.header("content-length"), None, "a response with two framings: {reply:?}");
             reply.whole = loop {
                 let Some(end) = self.until(|buffer| find(buffer, b"\r\n")) else { break false };
                 let line: Vec<u8> = self.buffer.drain(..end + 2).collect();
@@ -148,7 +148,7 @@ impl Connection {
             return;
         }
         let length = reply.header("content-length").map(|l| l.parse().unwrap());
-        let length: usize = length.unwrap_or_else(|| panic!("an answer without framing: {reply:?}"));
+        let length: usize = length.unwrap_or_else(|| panic!("a response without framing: {reply:?}"));
         match self.take(length) {
             Some(body) => reply.body = body,
             None => (reply.body, reply.whole) = (std::mem::take(&mut self.buffer), false),
@@ -206,7 +206,7 @@ impl Connection {
     /// Waits for the first byte of a response, and returns what has arrived.
     pub fn wait_for_bytes(&mut self) -> &[u8] {
         let began = self.until(|buffer| (!buffer.is_empty()).then_some(()));
-        assert!(began.is_some(), "the connection ended before an answer began");
+        assert!(began.is_some(), "the connection ended before a response began");
         &self.buffer
     }
 
@@ -243,12 +243,12 @@ pub fn frame(number: u32, message: &[u8]) -> Vec<u8> {
 }
 
 fn parse_head(head: &[u8]) -> Reply {
-    let text = std::str::from_utf8(head).unwrap_or_else(|e| panic!("{e} in the head of an answer"));
+    let text = std::str::from_utf8(head).unwrap_or_else(|e| panic!("{e} in the head of a response"));
     let mut lines = text.split("\r\n");
     let first = lines.next().unwrap();
     let mut words = first.splitn(3, ' ');
     let version = words.next().unwrap();
-    assert!(matches!(version, "HTTP/1.1" | "HTTP/1.0"), "{first:?} begins no answer");
+    assert!(matches!(version, "HTTP/1.1" | "HTTP/1.0"), "{first:?} is not a status line");
     let status =
         words.next().and_then(|s| s.parse().ok()).unwrap_or_else(|| panic!("no status in {first:?}"));
     let headers = lines

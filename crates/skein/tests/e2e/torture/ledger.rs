@@ -83,7 +83,7 @@ pub struct Ledger {
 /// The number of the attempt that wrote this value.
 fn number_of(value: &str) -> u64 {
     let number = value.strip_prefix("{\"n\":").and_then(|rest| rest.split(',').next());
-    number.and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("nobody wrote the value {value:?}"))
+    number.and_then(|n| n.parse().ok()).unwrap_or_else(|| panic!("no client wrote the value {value:?}"))
 }
 
 /// Finds a row that differs, and describes its state in both histories.
@@ -183,7 +183,7 @@ impl Ledger {
                     let mut changes = attempts.iter().flat_map(|attempt| &attempt.changes);
                     changes.any(|change| change.row == *row && change.value.is_none())
                 });
-                assert!(wanted, "nobody deleted {row:?} at {time}");
+                assert!(wanted, "no client deleted {row:?} at {time}");
             }
         }
     }

@@ -269,7 +269,7 @@ impl<'a> Client<'a> {
         if self.load.of_a_cell {
             return self.turned_away();
         }
-        assert!(self.may_remove(), "the server went away by itself");
+        assert!(self.may_remove(), "the server exited unexpectedly");
         Next::Stop
     }
 }

@@ -42,8 +42,8 @@ pub async fn prefill<T: Target>(
                     return;
                 }
                 let fill = Op::Fill { first, count: chunk.min(keys - first) };
-                let answer = tokio::time::timeout(TIMEOUT, client.perform(fill, &mut values)).await;
-                if let Err(failure) = answer.unwrap_or(Err(Failure::Named("timed out"))) {
+                let response = tokio::time::timeout(TIMEOUT, client.perform(fill, &mut values)).await;
+                if let Err(failure) = response.unwrap_or(Err(Failure::Named("timed out"))) {
                     locked(&failures).push(failure);
                     return;
                 }

@@ -10,25 +10,25 @@ fn read_all<'a>(
     pieces: impl IntoIterator<Item = &'a [u8]>,
 ) -> Result<(Answers, ResponseReader), ResponseError> {
     let mut reader = ResponseReader::new();
-    let (mut pending, mut answers, mut body) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut pending, mut responses, mut body) = (Vec::new(), Vec::new(), Vec::new());
     for piece in pieces {
         pending.extend_from_slice(piece);
         loop {
             let (used, head) = reader.feed(&pending, &mut |bytes| body.extend_from_slice(bytes))?;
             pending.drain(..used);
             match head {
-                Some(head) => answers.push((head, std::mem::take(&mut body))),
+                Some(head) => responses.push((head, std::mem::take(&mut body))),
                 None => break,
             }
         }
     }
-    Ok((answers, reader))
+    Ok((responses, reader))
 }
 
 fn read_one(stream: &[u8]) -> Result<(Head, Vec<u8>), ResponseError> {
-    let (mut answers, _) = read_all([stream])?;
-    assert_eq!(answers.len(), 1, "{}", String::from_utf8_lossy(stream));
-    Ok(answers.remove(0))
+    let (mut responses, _) = read_all([stream])?;
+    assert_eq!(responses.len(), 1, "{}", String::from_utf8_lossy(stream));
+    Ok(responses.remove(0))
 }
 
 const TWO: &[u8] =
@@ -80,8 +80,8 @@ fn a_server_that_closes_is_not_asked_again() {
 
 #[test]
 fn a_body_without_length_ends_with_the_connection() {
-    let (answers, mut reader) = read_all([&b"HTTP/1.1 200 OK\r\n\r\nall of"[..], b" this"]).unwrap();
-    assert!(answers.is_empty());
+    let (responses, mut reader) = read_all([&b"HTTP/1.1 200 OK\r\n\r\nall of"[..], b" this"]).unwrap();
+    assert!(responses.is_empty());
     let head = reader.finish().unwrap().unwrap();
     assert_eq!((head.status, head.reusable), (200, false));
 }
@@ -93,8 +93,8 @@ fn an_answer_cut_short_is_an_error_and_silence_is_not() {
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nab",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nab",
     ] {
-        let (answers, mut reader) = read_all([stream.as_bytes()]).unwrap();
-        assert!(answers.is_empty());
+        let (responses, mut reader) = read_all([stream.as_bytes()]).unwrap();
+        assert!(responses.is_empty());
         assert_eq!(reader.finish(), Err(ResponseError::CutShort));
     }
 }
@@ -147,8 +147,8 @@ fn garbage_never_panics() {
             stream[at] = rng.next_u64() as u8;
         }
         let cut = rng.below(stream.len() as u64) as usize;
-        if let Ok((answers, mut reader)) = read_all([&stream[..cut], &stream[cut..]]) {
-            let bytes: usize = answers.iter().map(|(_, body)| body.len()).sum();
+        if let Ok((responses, mut reader)) = read_all([&stream[..cut], &stream[cut..]]) {
+            let bytes: usize = responses.iter().map(|(_, body)| body.len()).sum();
             assert!(bytes <= stream.len());
             let _ = reader.finish();
         }

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-/// Runs gossip scenarios in the simulator and prints each measure with its target and result.
+/// Runs gossip scenarios in the simulator and prints each metric with its target and result.
 ///
 /// Exit codes: 0 if every target is met, 1 if one is missed, 2 if a scenario cannot be read.
 #[derive(Parser)]
@@ -28,13 +28,13 @@ struct Args {
     /// Seeds to run instead of those in the file, such as 1,2,3.
     #[arg(long, value_delimiter = ',')]
     seeds: Vec<u64>,
-    /// Number of peers instead of the one in the file.
+    /// Number of peers, overriding the scenario file.
     #[arg(long)]
     peers: Option<usize>,
     /// Print one JSON object per scenario instead of tables.
     #[arg(long)]
     json: bool,
-    /// Print the messages sent by kind, and the inputs refused.
+    /// Print the number of messages sent of each kind, and the rejected inputs.
     #[arg(long)]
     counters: bool,
     /// Only measure the speed of the engine, with a flood over a random graph.
@@ -139,7 +139,7 @@ fn measure(name: &str, scenario: &Scenario, args: &Args, out: &mut impl Write) -
         if !args.json {
             writeln!(
                 out,
-                "  seed {seed}: {:.1} M events, {:.0} s simulated in {took:.1} s of processor time ({:.2} M events/s), trace {:016x}",
+                "  seed {seed}: {:.1} M events, {:.0} s simulated in {took:.1} s of CPU time ({:.2} M events/s), trace {:016x}",
                 outcome.events as f64 / 1e6,
                 outcome.simulated.as_secs_f64(),
                 outcome.events as f64 / 1e6 / took,
@@ -185,7 +185,7 @@ fn measure(name: &str, scenario: &Scenario, args: &Args, out: &mut impl Write) -
             row.print(out)?;
         }
         if let Some(memory) = memory() {
-            writeln!(out, "  {:<52}{:>14}{memory:>12.0} MB", "memory of the process at its most", "")?;
+            writeln!(out, "  {:<52}{:>14}{memory:>12.0} MB", "peak memory of the process", "")?;
         }
         if !met {
             let seeds: Vec<String> = seeds.iter().map(u64::to_string).collect();
@@ -213,7 +213,7 @@ fn rows(scenario: &Scenario, outcomes: &[Outcome]) -> Vec<Row> {
             measures.push(*measure);
         }
     }
-    // A target whose measure no phase takes counts as missed.
+    // A target counts as missed if no phase measures it.
     measures
         .extend(scenario.targets.keys().filter(|measure| !measures.contains(measure)).collect::<Vec<_>>());
     let row = |measure: &Measure| {
@@ -260,8 +260,8 @@ fn short(value: f64) -> String {
     }
 }
 
-/// The processor time of this thread, so that other load on the machine does not distort the
-/// figures; the elapsed time where the system does not provide it.
+/// The CPU time of this thread, so that other load on the machine does not distort the
+/// figures. Falls back to elapsed time if the system does not report CPU time.
 fn busy() -> Duration {
     static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
     let stats = std::fs::read_to_string("/proc/thread-self/schedstat").ok();

@@ -7,7 +7,7 @@ use super::Node;
 const INLINE: usize = 6;
 
 /// Marks a free slot.
-const NOBODY: u32 = u32::MAX;
+const NO_PEER: u32 = u32::MAX;
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,7 +56,7 @@ impl Connection {
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(super) struct Connections {
-    /// Used slots come first, the others are [`NOBODY`].
+    /// Used slots come first, the others are [`NO_PEER`].
     peers: [u32; INLINE],
     /// Additional connections when the inline slots are full.
     #[expect(clippy::box_collection, reason = "every peer has one, and hardly any needs it")]
@@ -68,7 +68,7 @@ const _: () = assert!(size_of::<Connections>() == 128, "two cache lines are what
 
 impl Default for Connections {
     fn default() -> Self {
-        Self { peers: [NOBODY; INLINE], more: None, first: [Connection::default(); INLINE] }
+        Self { peers: [NO_PEER; INLINE], more: None, first: [Connection::default(); INLINE] }
     }
 }
 
@@ -83,7 +83,7 @@ impl Connections {
 
     /// The number of connections stored inline.
     fn count(&self) -> usize {
-        self.peers.iter().position(|one| *one == NOBODY).unwrap_or(INLINE)
+        self.peers.iter().position(|one| *one == NO_PEER).unwrap_or(INLINE)
     }
 
     /// Adds a connection to `peer`, which must not already be connected.
@@ -116,7 +116,7 @@ impl Connections {
             self.tidy();
         } else {
             (self.peers[at], self.first[at]) = (self.peers[count - 1], self.first[count - 1]);
-            self.peers[count - 1] = NOBODY;
+            self.peers[count - 1] = NO_PEER;
         }
         true
     }

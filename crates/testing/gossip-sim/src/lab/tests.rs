@@ -69,7 +69,7 @@ fn the_tree_of_an_origin_has_a_way_to_everybody_and_a_slow_peer_ends_up_at_its_r
     };
     let state = shown("a20.t8000.bF.t2000.bF.t2000");
     let pushes: u32 = state.edges.iter().map(|edge| (edge.2 & 3).count_ones()).sum();
-    assert_eq!(pushes, 19, "one parent for everybody but the origin");
+    assert_eq!(pushes, 19, "one parent for every peer except the origin");
     assert!(state.peers.iter().all(|peer| peer.hops.is_some()));
     let children_of = |state: &View, at: u16| state.peers.iter().filter(|peer| peer.from == Some(at)).count();
     let busy = (0..20_u16).filter(|at| *at != 5).max_by_key(|at| children_of(&state, *at)).unwrap();
@@ -84,7 +84,7 @@ fn the_tree_of_an_origin_has_a_way_to_everybody_and_a_slow_peer_ends_up_at_its_r
 fn the_dead_are_noticed_and_the_survivors_find_together() {
     let before = view("a30.t8000.K50.t100");
     assert_eq!(before.up, 15);
-    assert!(before.edges.iter().any(|edge| edge.2 & 4 != 0), "nobody can know yet");
+    assert!(before.edges.iter().any(|edge| edge.2 & 4 != 0), "no peer can have noticed yet");
     let after = view("a30.t8000.K50.t10000");
     assert_eq!((after.up, after.parts), (15, 1));
     assert!(after.edges.iter().all(|edge| edge.2 & 4 == 0));

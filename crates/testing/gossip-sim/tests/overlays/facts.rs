@@ -50,7 +50,7 @@ fn what_anyone_says_is_known_to_all_within_seconds_and_never_forgotten() {
     assert_eq!(ignorant(&cluster, Node(7), "disk_free", Some("16")), None);
     assert!(agreed(&mut cluster, Duration::from_secs(60)).is_some());
     cluster.settle(600);
-    assert!(facts(&cluster).all(|(_, it)| it.hosts_len() == 100), "nobody is taken for dead");
+    assert!(facts(&cluster).all(|(_, it)| it.hosts_len() == 100), "no peer is presumed dead");
 }
 
 #[test]

@@ -142,26 +142,26 @@ impl Site {
         self.shared.trace.say(|| format!("request {position}: {request:?}"));
         let within = Duration::from_millis(if rng.one_in(8) { rng.between(10, 200) } else { 1500 });
         let mode = request.mode;
-        let mut answer = self.apps.call(request, Instant::now() + within).await;
+        let mut response = self.apps.call(request, Instant::now() + within).await;
         // Replies that arrive while the run may still be in progress must also be complete.
-        if let Ok(Called::Began(run)) = answer
+        if let Ok(Called::Began(run)) = response
             && rng.one_in(2)
             && let Ok(Some(replies)) = self.apps.replies(APP, run, None, Instant::now() + within / 3).await
         {
-            answer = Ok(Called::Replied(replies));
+            response = Ok(Called::Replied(replies));
         }
-        self.shared.trace.say(|| format!("request {position}: -> {answer:?}"));
-        self.shared.count(match (&answer, mode) {
+        self.shared.trace.say(|| format!("request {position}: -> {response:?}"));
+        self.shared.count(match (&response, mode) {
             (Err(_), _) => "calls refused or failed",
             (Ok(_), CallMode::Queued { .. }) => "events acknowledged",
-            (Ok(_), _) => "calls answered",
+            (Ok(_), _) => "calls completed",
         });
         if self.cell.atlas().cohorts.len() == 16 {
             self.shared.count("calls with 16 cohorts");
         }
         let mut ledger = self.ledger.borrow_mut();
-        ledger.acknowledged.extend(answer.is_ok().then_some(position));
-        ledger.asked[position].answers[sending] = Some(answer);
+        ledger.acknowledged.extend(response.is_ok().then_some(position));
+        ledger.asked[position].answers[sending] = Some(response);
     }
 
     /// A value for the table with the triggers. Some are too large to be copied into their events.

@@ -82,7 +82,7 @@ impl Conversation<'_> {
             return None;
         }
         match reported.await {
-            Reported::Answer(json) => Some(parsed(&json)).filter(|answer| answer["stop"] != true),
+            Reported::Answer(json) => Some(parsed(&json)).filter(|response| response["stop"] != true),
             Reported::Ended | Reported::Unknown => None,
             Reported::Malformed(why) => {
                 shared.break_with(why);
@@ -92,11 +92,11 @@ impl Conversation<'_> {
     }
 
     async fn get(&mut self, key: &str) -> Option<Json> {
-        let mut answer = self.ask(json!({ "get": { "table": "state", "key": key } })).await?;
-        if !answer["error"].is_null() {
-            self.site.shared.break_with(format!("a handler cannot read {key}: {answer}"));
+        let mut response = self.ask(json!({ "get": { "table": "state", "key": key } })).await?;
+        if !response["error"].is_null() {
+            self.site.shared.break_with(format!("a handler cannot read {key}: {response}"));
         }
-        Some(answer["value"].take())
+        Some(response["value"].take())
     }
 
     fn put(&mut self, table: &str, key: &str, value: Json) {

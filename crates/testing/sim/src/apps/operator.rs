@@ -48,7 +48,7 @@ impl Site {
         }
         self.upload(true, false).await;
         while 0 < self.ledger.borrow().under_way {
-            self.wait_for("the requests under way".into()).await;
+            self.wait_for("the requests in progress".into()).await;
         }
         self.drain().await;
         let evidence = self.insist("the rows and the replies", async || self.gather().await).await;

@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-/// A campaign with this many seeds of a whole cell reaches every rare code path.
+/// This many whole-cell simulations are expected to reach every rare code path.
 const CAMPAIGN: u64 = 20_000;
 
-/// Runs a simulated cell from seeds, each in a process of its own, and prints one line for each.
+/// Simulates a cell once per seed, each time in a separate process, and prints the results.
 #[derive(Debug, Parser)]
 #[command(name = "skein-sim", version)]
 struct Args {
@@ -36,10 +36,10 @@ struct Args {
     /// Skip these seeds.
     #[arg(long, value_delimiter = ',')]
     except: Vec<u64>,
-    /// The number of concurrent runs; 0 for one per processor.
+    /// The number of concurrent runs; 0 for one per CPU.
     #[arg(long, default_value_t = 0)]
     jobs: u64,
-    /// Run each seed twice. It fails if the two runs differ.
+    /// Run each seed twice, and fail if the two runs differ.
     #[arg(long)]
     twice: bool,
     /// Print events as they happen. RUST_LOG adds the log of the servers, as in
@@ -54,7 +54,7 @@ struct Args {
     #[arg(long, value_enum, default_value_t = What::Cell)]
     what: What,
     /// Plant a bug that must be found: the command stops at the first seed that fails, and fails if
-    /// there is none. The search is blind: the seed must pass without the bug.
+    /// there is none. The search is unguided, and the seed must pass without the bug.
     #[arg(long, value_parser = bug)]
     planted: Option<Bug>,
     /// Choose faults and requests that provoke the planted bug. This tests only the checkers.
@@ -67,7 +67,7 @@ struct Args {
 
 fn bug(name: &str) -> Result<Bug, String> {
     let names = || Bug::ALL.iter().map(|bug| bug.name()).collect::<Vec<_>>().join(", ");
-    Bug::by_name(name).ok_or_else(|| format!("there are {}", names()))
+    Bug::by_name(name).ok_or_else(|| format!("expected one of: {}", names()))
 }
 
 /// The results of all seeds.
@@ -138,7 +138,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs one seed and prints its line.
+/// Runs one seed and prints a one-line summary.
 fn one(args: &Args, seed: u64, print: Print, sum: &Mutex<Sum>) {
     let mut arguments =
         vec!["--apart".into(), format!("--first={seed}"), format!("--what={}", args.what.name())];
@@ -150,7 +150,7 @@ fn one(args: &Args, seed: u64, print: Print, sum: &Mutex<Sum>) {
         let again = run_apart(&arguments, print, args.planted, guide);
         if (report.trace, report.simulated_millis) != (again.trace, again.simulated_millis) {
             report.why.get_or_insert(format!(
-                "it does not repeat itself: trace {:016x}, then {:016x}",
+                "the run is not deterministic: trace {:016x}, then {:016x}",
                 report.trace, again.trace
             ));
         }
@@ -201,19 +201,19 @@ fn report(what: What, sum: &Sum, took: Duration) -> ExitCode {
     let missed = Probe::ALL.iter().map(|probe| probe.name()).filter(|path| sum.tally.get(*path) == Some(&0));
     let missed: Vec<&str> = missed.collect();
     if !missed.is_empty() && what == What::Cell {
-        say!("never came about: {}", missed.join("; "));
+        say!("never reached: {}", missed.join("; "));
     }
     let complete = missed.is_empty() || what != What::Cell || sum.ran < CAMPAIGN;
     let simulated = sum.simulated.as_secs_f64();
     say!(
-        "{} of {} seeds failed; {simulated:.0} s of the cell's time in {:.1} s, {:.0} s for each second of a processor's",
+        "{} of {} seeds failed; {simulated:.0} s simulated in {:.1} s, {:.0} s per CPU-second",
         sum.failed.len(),
         sum.ran,
         took.as_secs_f64(),
         simulated / sum.worked.as_secs_f64().max(1e-9),
     );
     if !complete {
-        say!("a campaign of {CAMPAIGN} seeds or more has failed if something never came about");
+        say!("a campaign of {CAMPAIGN} seeds or more fails unless it reaches every rare code path");
     }
     if !sum.failed.is_empty() {
         say!("failed: {:?}", sum.failed);

@@ -121,9 +121,9 @@ impl GroupClient {
         self.stage.regions[self.region].history.borrow_mut().begin(0, self.stage.micros(), asked)
     }
 
-    fn end(&self, call: CallId, answer: Answer) {
+    fn end(&self, call: CallId, response: Answer) {
         let history = &self.stage.regions[self.region].history;
-        history.borrow_mut().end(call, self.stage.micros() + TICK_MICROS, answer);
+        history.borrow_mut().end(call, self.stage.micros() + TICK_MICROS, response);
     }
 
     async fn read(&mut self) {
@@ -224,7 +224,7 @@ impl GroupClient {
         let wanted = if stage.draw(3) == 0 { CopiesWanted::All } else { CopiesWanted::Count(2) };
         let copies = self.cell.plan_copies(&ops, wanted).ok().filter(|_| stage.draw(6) == 0);
         let tx = Transaction { id, id_from_client: true, condition, author: None, ops };
-        let answer = match Box::pin(self.cell.write(tx, deadline())).await.map_err(|it| trouble(it, true)) {
+        let response = match Box::pin(self.cell.write(tx, deadline())).await.map_err(|it| trouble(it, true)) {
             Ok(TxOutcome::Committed(time)) => Answer::Committed(time),
             Ok(TxOutcome::Refused(Refusal::Stale { latest, .. })) => Answer::Stale(latest),
             Ok(TxOutcome::Refused(_)) => Answer::Collision,
@@ -235,9 +235,9 @@ impl GroupClient {
         };
         {
             let write = &mut stage.writes.borrow_mut()[number];
-            stage.trace.say(|| format!("{} writes {:?}: {answer:?}", region.name, write.changes));
-            write.is_open = matches!(answer, Answer::Unknown(_));
-            if let Answer::Committed(time) = answer {
+            stage.trace.say(|| format!("{} writes {:?}: {response:?}", region.name, write.changes));
+            write.is_open = matches!(response, Answer::Unknown(_));
+            if let Answer::Committed(time) = response {
                 (write.origin, write.answered) = (Some(Origin { time, site }), stage.micros() + TICK_MICROS);
                 stage.count("commits");
                 if let Some(plan) = copies {
@@ -246,6 +246,6 @@ impl GroupClient {
                 }
             }
         }
-        call.into_iter().for_each(|call| self.end(call, answer.clone()));
+        call.into_iter().for_each(|call| self.end(call, response.clone()));
     }
 }

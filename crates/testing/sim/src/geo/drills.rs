@@ -243,10 +243,13 @@ impl Stage {
             for _ in 0..8 {
                 let (sent, key) = (EPOCH_MICROS + self.micros(), writes.borrow().len().to_string());
                 let write = self.put(0, (ORDERS, key), None, None).await?;
-                let (answered, time) = (EPOCH_MICROS + self.micros(), write.origin.time);
+                let (acknowledged_at, time) = (EPOCH_MICROS + self.micros(), write.origin.time);
                 writes.borrow_mut().push(write);
-                let is_timely = (sent - 1_000_000..=answered + 1000 * ahead_millis).contains(&time.0);
-                ensure!(is_timely, "between {sent} and {answered} a write has got {time}");
+                let is_timely = (sent - 1_000_000..=acknowledged_at + 1000 * ahead_millis).contains(&time.0);
+                ensure!(
+                    is_timely,
+                    "between {sent} and {acknowledged_at} a write received the timestamp {time}"
+                );
             }
             Ok(())
         };
@@ -289,8 +292,8 @@ impl Stage {
                 copies.reached == is_reached && (0..3).all(|region| written(region) == Some(region != away))
             });
             ensure!(is_right, "region {away} is cut off, and a write ends with {write:?}");
-            ensure!(is_reached == (waited < COPIES_WITHIN), "the answer came after {waited:?}: {write:?}");
-            self.in_time("the answer", began, COPIES_WITHIN.as_secs() + 1)?;
+            ensure!(is_reached == (waited < COPIES_WITHIN), "the response came after {waited:?}: {write:?}");
+            self.in_time("the response", began, COPIES_WITHIN.as_secs() + 1)?;
             writes.push(write);
         }
         self.wan.heal();

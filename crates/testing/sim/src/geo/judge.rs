@@ -146,7 +146,7 @@ impl Judge<'_> {
             let shown = writes.iter().find(|it| head.is_some_and(|head| head.origin == it.origin));
             ensure!(
                 shown.is_none_or(|it| !it.is_divergent),
-                "a stray write of {row:?} was merged: {shown:?}"
+                "a divergent write of {row:?} was merged: {shown:?}"
             );
             let has_to_last = |it: &&RowWrite<'_>| {
                 let region = &self.stage.regions[it.of.region];
@@ -196,7 +196,7 @@ impl Judge<'_> {
             for (at, write) in writes.iter().enumerate() {
                 if let Some(value) = listed(write) {
                     ensure!(value.as_ref() == write.value, "{row:?} is listed as {value:?}: {write:?}");
-                    self.stage.count("strays listed");
+                    self.stage.count("divergent writes listed");
                 }
                 if !write.is_divergent {
                     continue;
@@ -205,7 +205,7 @@ impl Judge<'_> {
                     || facts.taken_over_at.is_none_or(|at| {
                         !facts.has_given_up_two && write.of.copied_at.is_some_and(|it| it < at)
                     });
-                ensure!(!is_promised, "a write of {row:?} has become a stray: {write:?}");
+                ensure!(!is_promised, "a write of {row:?} has become divergent: {write:?}");
                 let is_gone =
                     |it: &RowWrite<'_>| self.stage.plan.forgets && it.is_divergent && it.value.is_none();
                 ensure!(
@@ -214,7 +214,7 @@ impl Judge<'_> {
                         || writes[at..]
                             .iter()
                             .any(|it| listed(it).is_some() || is_gone(it) || it.of.is_adopted),
-                    "a stray write of {row:?} is not listed: {write:?}"
+                    "a divergent write of {row:?} is not listed: {write:?}"
                 );
             }
         }

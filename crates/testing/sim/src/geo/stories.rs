@@ -295,7 +295,7 @@ impl Stage {
         self.calm().await;
         self.wan.heal();
         for region in self.living() {
-            self.until("the end of the strays", async || self.linked(region).await).await?;
+            self.until("the replacement of divergent writes", async || self.linked(region).await).await?;
         }
         self.insist_on_hand_over().await
     }

@@ -87,7 +87,7 @@ impl Links for WanLinks {
         request: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, String>> {
         Box::pin(async move {
-            let (source, (sender, answer)) = (member.cell.0 as usize, oneshot::channel());
+            let (source, (sender, response)) = (member.cell.0 as usize, oneshot::channel());
             self.wan.travel((self.region, source)).await?;
             {
                 let WanState { rng, listeners, .. } = &mut *locked(&self.wan.0);
@@ -95,8 +95,8 @@ impl Links for WanLinks {
                 let peers: Vec<_> = peers.map(|(_, it)| it).collect();
                 rng.pick(&peers).and_then(|it| it.send((request, sender)).ok()).ok_or("no peer runs")?;
             }
-            let answer = answer.await.map_err(|_| "the peer has stopped")?;
-            self.wan.travel((self.region, source)).await.map(|()| answer)
+            let response = response.await.map_err(|_| "the peer has stopped")?;
+            self.wan.travel((self.region, source)).await.map(|()| response)
         })
     }
 }

@@ -64,7 +64,7 @@ impl MemoryMeter {
         let values = rows.iter_mut().filter_map(|row| row.value.as_mut());
         for value in values.filter(|value| reserved_bytes < value.bytes.len()) {
             value.bytes = self.count(value.bytes.clone()).ok_or_else(|| RequestError::Overloaded {
-                detail: "there is no request memory for the next rows".into(),
+                detail: "not enough request memory to read more rows".into(),
                 retry_after: Duration::from_secs(1),
             })?;
         }

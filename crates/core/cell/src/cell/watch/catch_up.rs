@@ -171,7 +171,7 @@ impl CatchUp {
                         self.begin_again(delivered, until, next);
                         if AHEAD_MAX < self.ahead.len() {
                             return Err(RequestError::Overloaded {
-                                detail: "the rows change faster than the watch can send them".into(),
+                                detail: "rows are changing faster than the watch can send them".into(),
                                 retry_after: TIMEOUT,
                             });
                         }

@@ -66,7 +66,7 @@ impl DriveTable {
         match read(disk, TABLE_FILE, TABLE)? {
             None => match disk.open(WITNESS_FILE) {
                 Ok(_) => {
-                    let detail = "it is missing, and this server has additional drives".to_owned();
+                    let detail = "the file is missing, but this server has additional drives".to_owned();
                     Err(FileError::Damaged { file: disk.describe(TABLE_FILE), detail })
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -106,13 +106,15 @@ impl DriveTable {
         drive: u64,
         files: impl Fn(&Path) -> io::Result<Arc<dyn Disk>>,
     ) -> Result<PathBuf, String> {
-        let entry = self.drives.get(&drive).ok_or("it is not attached")?;
+        let entry = self.drives.get(&drive).ok_or("the drive is not attached")?;
         let at = |path: &PathBuf| -> Result<PathBuf, String> {
             let disk = files(path).map_err(|error| format!("it is missing: {error}"))?;
             match DriveLabel::read(&*disk).map_err(|error| super::in_words(&error))? {
                 None => Err(format!("it is missing: the directory has no {LABEL_FILE}")),
-                Some(label) if label.store != store => Err("a drive of another peer is in its place".into()),
-                Some(label) if label.drive != drive => Err("another drive is in its place".into()),
+                Some(label) if label.store != store => {
+                    Err("the path now contains another peer's drive".into())
+                }
+                Some(label) if label.drive != drive => Err("the path now contains another drive".into()),
                 Some(label) => label.check_mark(entry.mark).map(|()| path.clone()),
             }
         };

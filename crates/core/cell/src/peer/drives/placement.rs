@@ -87,7 +87,7 @@ impl PeerState {
         set.settle().await.map_err(disk_failed)?;
         if self.has_lost_the_only_copy(group).await {
             let name = self.catalog_state().group_name(group);
-            let detail = format!("the only replica of {name} was on a drive that is gone; restore a backup");
+            let detail = format!("the only replica of {name} was on a lost drive; restore a backup");
             return Err(RequestError::Damaged { detail });
         }
         let table = set.table();
@@ -114,7 +114,8 @@ impl PeerState {
                 .map_err(|e| in_words(&e))
         });
         if found.await.map_err(disk_failed)? != Some(ReplicaRecord::Exists(replica_id)) {
-            let detail = format!("the drive {} lacks the replica of group {group}", drive.path.display());
+            let detail =
+                format!("the replica of group {group} is missing from drive {}", drive.path.display());
             return Err(RequestError::Damaged { detail });
         }
         Ok(Some(drive))

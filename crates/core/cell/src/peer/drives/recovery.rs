@@ -106,7 +106,7 @@ impl FoundDrive {
     fn at(path: &Path, files: &impl Fn(&Path) -> io::Result<Arc<dyn Disk>>) -> Result<FoundDrive, String> {
         let disk = files(path).map_err(|error| error.to_string())?;
         let label = DriveLabel::read(&*disk).map_err(|error| in_words(&error))?;
-        let label = label.ok_or("it is not a further drive of a server")?;
+        let label = label.ok_or("the directory is not an additional drive of a server")?;
         let copy =
             RecoveryCopy::read(&*disk).and_then(|copy| Ok(copy.zip(file::read(&*disk, RECOVERY_CATALOG)?)));
         // A file that cannot be read now may be the newest copy.
@@ -147,19 +147,19 @@ impl DirectoryRecovery {
             let copies = found.values().flatten().filter_map(|it| it.copy.as_ref());
             let newest = copies.max_by_key(|(copy, _)| (copy.table.generation, copy.catalog_at));
             let none =
-                || format!("{} has no readable file {RECOVERY_FILE}; name another drive", path.display());
+                || format!("{} has no readable file {RECOVERY_FILE}; specify another drive", path.display());
             let newest = newest.ok_or_else(none)?;
             // Another drive may be mounted at the path of a dead one, so all paths are tried.
             let mut paths = newest.0.table.additional().into_iter().map(|(_, path)| path);
             let Some(next) = paths.find(|it| !found.contains_key(it)) else { break newest.clone() };
             let drive = FoundDrive::at(&next, &files).and_then(|it| match it.label.store == store {
                 true => Ok(it),
-                false => Err("a drive of another peer is in its place".to_owned()),
+                false => Err("the path now contains another peer's drive".to_owned()),
             });
             found.insert(next, drive);
         };
         if !copy.table.drives.contains_key(&own) {
-            return Err(format!("{} is a former drive", path.display()));
+            return Err(format!("{} is a former drive, which is no longer attached", path.display()));
         }
         let (mut drives, mut dead) = (Vec::new(), dead.to_vec());
         for (id, listed) in copy.table.additional() {
@@ -182,13 +182,12 @@ impl DirectoryRecovery {
                 None => found.remove(&listed).and_then(Result::err).unwrap_or("it is missing".to_owned()),
             };
             let listed = listed.display();
-            return Err(format!("{listed}: {why}; bring it back, or give it up with --without {listed}"));
+            return Err(format!(
+                "{listed}: {why}; reconnect the drive, or abandon it with --without {listed}"
+            ));
         }
         if let Some(path) = dead.first() {
-            return Err(format!(
-                "{} is not a lost drive of this server; leave --without out",
-                path.display()
-            ));
+            return Err(format!("{} is not a lost drive of this server; omit --without", path.display()));
         }
         Ok(DirectoryRecovery { store, copy, catalog, drives })
     }
@@ -255,7 +254,10 @@ impl DirectoryRecovery {
                 directory.replica_record(*group).map_err(|error| in_words(&error))?
             {
                 let name = self.catalog.content.state.group_name(*group);
-                return Err(format!("{name} was moving, and the drives do not tell which copy counts"));
+                return Err(format!(
+                    "{name} was being moved between drives, and it is not possible to \
+                     determine which copy is current"
+                ));
             }
         }
         for FoundDrive { disk, mut label, .. } in self.drives {

@@ -1,14 +1,16 @@
-//! The small file that keeps gossip state across restarts.
+//! The small files that keep gossip state across restarts.
 
 use crate::rules::wire;
 use serde::{Deserialize, Serialize};
 use skein_model::HostId;
 use skein_storage::disk::{Disk, MemDisk};
 use skein_storage::small_file::{self, FileError, Kind};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 const NAME: &str = "flock";
 const KIND: Kind = Kind { name: NAME, format: 2, bytes_max: 1 << 20 };
+const PEER_NAMES: Kind = Kind { name: "peer-names", format: 1, bytes_max: 2 << 20 };
 /// The maximum number of addresses that are kept with the host's ID. Others are found through these
 /// hosts.
 pub(super) const BOOK_MAX: usize = 4096;
@@ -24,6 +26,10 @@ pub(super) struct Memory {
     pub(super) addrs: Vec<SocketAddr>,
     /// The known hosts, with their peer and HTTP addresses.
     pub(super) book: Vec<(HostId, SocketAddr, Option<String>)>,
+    /// The display names of other peers. They are stored in a separate file, which builds without
+    /// peer names ignore.
+    #[serde(skip)]
+    pub(super) names: BTreeMap<HostId, String>,
 }
 
 /// Reads the saved addresses of other peers. Works before gossip has started.
@@ -43,23 +49,39 @@ impl Memory {
             Ok(Some(body)) => body,
             Ok(None) => return Ok(Memory::default()),
             Err(error @ FileError::Damaged { .. }) => {
-                tracing::warn!(%error, "the saved addresses of the other peers are unusable; --hail finds the peers again");
+                tracing::warn!(%error, "the saved peer addresses are unusable; use --hail to find the \
+                     peers again");
                 return Ok(Memory::default());
             }
             Err(error) => return Err(error),
         };
-        Ok(wire::decode("saved gossip state", &body).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the saved addresses of the other peers are unusable; --hail finds the peers again");
+        let memory = wire::decode("saved gossip state", &body).unwrap_or_else(|error| {
+            tracing::warn!(%error, "the saved peer addresses are unusable; use --hail to find the peers \
+                 again");
             Memory::default()
-        }))
+        });
+        Ok(Memory { names: load_names(disk), ..memory })
     }
 
     /// Saves the state durably. Blocks.
     pub(super) fn store(&self, disk: &dyn Disk) -> Result<(), FileError> {
         let body = wire::encode(self)
             .map_err(|error| FileError::Damaged { file: disk.describe(NAME), detail: error.to_string() })?;
-        small_file::replace(disk, NAME, KIND, &body)
+        small_file::replace(disk, NAME, KIND, &body)?;
+        let names: BTreeMap<HostId, String> = self.names.clone().into_iter().take(BOOK_MAX).collect();
+        if names == load_names(disk) {
+            return Ok(());
+        }
+        // Encoding a map of strings cannot fail.
+        small_file::replace(disk, PEER_NAMES.name, PEER_NAMES, &wire::encode(&names).unwrap_or_default())
     }
+}
+
+/// Loads the saved peer names. An unreadable file is treated as empty, because names are only used
+/// for display.
+fn load_names(disk: &dyn Disk) -> BTreeMap<HostId, String> {
+    let body = small_file::read(disk, PEER_NAMES.name, PEER_NAMES).ok().flatten();
+    body.and_then(|body| wire::decode("saved peer names", &body).ok()).unwrap_or_default()
 }
 
 /// Loads arbitrary bytes as the file, and as the body of a file with a valid header line. No file
@@ -70,7 +92,7 @@ pub(crate) fn fuzz(bytes: &[u8]) {
     assert!(written.is_ok());
     match Memory::load(&as_it_is) {
         Ok(_) | Err(FileError::Newer { .. }) => {}
-        Err(error) => panic!("a peer does not start: {error}"),
+        Err(error) => panic!("a peer failed to start: {error}"),
     }
     let behind_a_line = MemDisk::new();
     assert!(small_file::replace(&behind_a_line, NAME, KIND, bytes).is_ok());
@@ -79,7 +101,7 @@ pub(crate) fn fuzz(bytes: &[u8]) {
             assert!(memory.store(&behind_a_line).is_ok());
             assert!(Memory::load(&behind_a_line).is_ok_and(|again| again == memory));
         }
-        Err(error) => panic!("a peer does not start: {error}"),
+        Err(error) => panic!("a peer failed to start: {error}"),
     }
 }
 
@@ -97,6 +119,7 @@ mod tests {
             draining: true,
             addrs: vec![addr],
             book: vec![(HostId(7), addr, Some("seven:7070".into()))],
+            names: BTreeMap::from([(HostId(7), "seven".to_owned())]),
         };
         memory.store(&disk).unwrap();
         assert_eq!(Memory::load(&disk.crash_losing_all()).unwrap(), memory);

@@ -1,8 +1,10 @@
 //! This peer's eventually consistent view of the other peers, from gossip. Any of it may be out of
 //! date, so correctness must not depend on it.
 
+use crate::peer::gossip::memory::BOOK_MAX;
 use crate::rules::facts::{decode_fact, fact};
 use bytes::Bytes;
+use skein_api::peer_names;
 use skein_api::status::{FactValue, Health};
 use skein_gossip::GossipNode;
 use skein_gossip::health::State;
@@ -70,6 +72,8 @@ impl PeerFacts {
 pub(crate) struct View {
     /// Each peer's node attributes.
     pub(crate) peers: BTreeMap<HostId, PeerFacts>,
+    /// The last known display names. Unlike other attributes, a name is kept after its peer leaves.
+    pub(crate) names: BTreeMap<HostId, String>,
     /// The unhealthy peers.
     pub(crate) unwell: BTreeMap<HostId, Health>,
     /// The newest summary of the catalog, with its version.
@@ -152,6 +156,15 @@ impl View {
             published: Arc::new(published.collect()),
         };
         self.peers.insert(host, facts);
+        if let Some(name) = text(fact::NAME).filter(|name| peer_names::is_valid(name)) {
+            self.names.insert(host, name.to_owned());
+        } else {
+            self.names.remove(&host);
+        }
+        // Limit the memory used for the names of departed peers.
+        if self.peers.len() + BOOK_MAX < self.names.len() {
+            self.names.retain(|host, _| self.peers.contains_key(host));
+        }
     }
 
     /// Updates the summary of the catalog.

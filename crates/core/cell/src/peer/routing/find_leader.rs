@@ -185,7 +185,7 @@ impl Leaders {
                 Ok(Attempt::Final(error)) => return Err(heard.at_the_end(error, id)),
                 Ok(Attempt::Elsewhere(hint)) => {
                     self.unlearn(group, host);
-                    heard.last.get_or_insert_with(|| format!("{host} does not lead the cohort"));
+                    heard.last.get_or_insert_with(|| format!("{host} is not the cohort's leader"));
                     round.hint(hint.filter(|hint| *hint != host));
                 }
                 Ok(Attempt::NotDone(why)) => {
@@ -201,7 +201,7 @@ impl Leaders {
                 }
                 Err(_) => {
                     self.unlearn(group, host);
-                    heard.ambiguous = Some(format!("{host} did not answer within {timeout:?}"));
+                    heard.ambiguous = Some(format!("{host} did not respond within {timeout:?}"));
                 }
             }
             if until <= Instant::now() {
@@ -265,7 +265,7 @@ impl Attempts {
             (Some(why), Some(id), ..) => RequestError::Unknown { id: id.clone(), why },
             (_, _, Some(busy), _) => busy,
             (_, _, None, Some(last)) => RequestError::Unreachable {
-                detail: format!("no leader of the cohort answered within {waited:.1?}: {last}"),
+                detail: format!("no leader of the cohort responded within {waited:.1?}: {last}"),
             },
             _ => RequestError::TimedOut { waited },
         }

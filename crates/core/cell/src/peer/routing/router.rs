@@ -172,7 +172,7 @@ impl Router {
         loop {
             match self.ask_there_or_here(&place, &request, id, deadline, ambiguous.take()).await {
                 Err(RequestError::Moved { ambiguous: why }) => ambiguous = why,
-                answer => return answer,
+                reply => return reply,
             }
             let now = self.routes.borrow().place_for(&request, place.slice).map(|place| self.near(place));
             let Some(now) = now else { return Err(RequestError::Moved { ambiguous }) };
@@ -228,7 +228,7 @@ impl Router {
                         return Attempt::Moved;
                     }
                     if only_once && may_be_done.swap(true, Ordering::Relaxed) {
-                        let detail = "a write to a table in memory cannot be repeated safely".to_owned();
+                        let detail = "a write to an in-memory table cannot be retried safely".to_owned();
                         return Attempt::Final(RequestError::Unreachable { detail });
                     }
                     let attempt = if host == self.me {
@@ -299,20 +299,20 @@ impl Router {
             Err(error) => return Attempt::NotDone(error.to_string()),
         };
         match self.client.request(host, Service::Rows, body, deadline).await {
-            Ok(answer) => {
-                match wire::decode::<Result<RowResponse, RequestError>>("answer about rows", &answer) {
+            Ok(reply) => {
+                match wire::decode::<Result<RowResponse, RequestError>>("row response", &reply) {
                     Ok(Ok(response)) => Attempt::Done(response),
                     // That host is the only voter, so no other peer will take over.
                     Ok(Err(error)) if error.is_fatal() && place.hosts.len() == 1 => Attempt::Final(error),
                     Ok(Err(error)) => attempt(error, host),
-                    Err(error) => Attempt::Ambiguous(format!("the answer of {host} is {error}")),
+                    Err(error) => Attempt::Ambiguous(format!("the response from {host} is {error}")),
                 }
             }
             Err(CallError::NotSent { why, .. }) => {
                 Attempt::NotDone(format!("{host} cannot be reached: {why}"))
             }
             Err(CallError::NoAnswer { why, .. }) => {
-                Attempt::Ambiguous(format!("{host} did not answer: {why}"))
+                Attempt::Ambiguous(format!("{host} did not respond: {why}"))
             }
             Err(CallError::Failed(error)) if error.code == failure::NOT_READY => {
                 Attempt::NotDone(format!("{host}: {error}"))
@@ -544,5 +544,5 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
 
 /// The error for a response that does not match the request.
 pub(crate) fn unexpected(response: &RowResponse) -> RequestError {
-    RequestError::Unreachable { detail: format!("a peer sent a response of the wrong kind: {response:?}") }
+    RequestError::Unreachable { detail: format!("a peer sent an unexpected response type: {response:?}") }
 }

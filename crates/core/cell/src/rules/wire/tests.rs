@@ -72,8 +72,8 @@ fn an_envelope_keeps_what_is_in_it() {
 fn what_follows_a_message_makes_it_none() {
     let mut bytes = encode(&RowResponse::Promised(TxClock(3))).unwrap().to_vec();
     bytes.push(0);
-    let error = decode::<RowResponse>("answer", &bytes).unwrap_err();
-    assert!(error.to_string().contains("1 bytes follow"), "{error}");
+    let error = decode::<RowResponse>("response", &bytes).unwrap_err();
+    assert!(error.to_string().contains("1 trailing bytes"), "{error}");
 }
 
 #[test]
@@ -135,8 +135,8 @@ proptest! {
         if let Ok(ask) = decode::<RowCall>("request", &bytes) {
             prop_assert_eq!(round(&ask), ask);
         }
-        if let Ok(answer) = decode::<Result<RowResponse, RequestError>>("answer", &bytes) {
-            prop_assert_eq!(round(&answer), answer);
+        if let Ok(reply) = decode::<Result<RowResponse, RequestError>>("response", &bytes) {
+            prop_assert_eq!(round(&reply), reply);
         }
         if let Ok((envelope, body)) = Envelope::open(Bytes::from(bytes.clone())) {
             prop_assert_eq!(&envelope.seal(&body)[..], &bytes[..]);

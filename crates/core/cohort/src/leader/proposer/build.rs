@@ -266,8 +266,8 @@ impl Proposer {
         let max = self.log.entry_bytes_max();
         if max < bytes {
             let detail = format!(
-                "this write needs {bytes} bytes in one log entry; the limit is {max}. Larger log segments \
-                 raise it (--log-segment)"
+                "this write needs {bytes} bytes in one log entry; the limit is {max}. To raise the \
+                 limit, increase --log-segment"
             );
             return Err(RequestError::TooLarge { detail });
         }
@@ -300,7 +300,7 @@ impl Proposer {
                 );
             }
             Verdict::Undecided => {
-                let why = "it runs over several cohorts and is still undecided".to_owned();
+                let why = "the transaction spans several cohorts and is still undecided".to_owned();
                 let _ = reply.send(Reply::Failed(RequestError::Unknown { id, why }));
             }
             Verdict::OwnershipChanged { sequence } => {

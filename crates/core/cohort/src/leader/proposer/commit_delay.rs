@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(
             commit_delay.wait(30, false, Pipelining::Alone, None),
             None,
-            "nobody has been answered yet"
+            "no writer has received a response yet"
         );
         commit_delay.proposed(30);
         let wait = commit_delay.wait(34, false, Pipelining::Alone, Some(FLIGHT)).unwrap();

@@ -57,7 +57,8 @@ impl Indexed {
         let old = if size(&old) <= bytes_max / 2 { old } else { none() };
         let too_many = |index: &Index| RequestError::TooLarge {
             detail: format!(
-                "the indexed member {} of the row \"{}\" in table {} has more than {INDEX_KEYS_MAX} distinct elements",
+                "the indexed field {} of row \"{}\" in table {} has more than {INDEX_KEYS_MAX} distinct \
+                 elements",
                 index.pointer,
                 op.key[..op.key.len().min(100)].escape_ascii(),
                 op.table

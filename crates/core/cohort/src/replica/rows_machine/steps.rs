@@ -53,7 +53,7 @@ impl Steps {
                         held.filter(|held| held.attempt == *attempt && held.fingerprint == *fingerprint);
                     let Some(mut held) = held else {
                         return Err(MachineError::Damaged(format!(
-                            "transaction {id} commits, but its intent is missing"
+                            "transaction {id} is committed, but its intent is missing"
                         )));
                     };
                     let writes = std::mem::take(&mut held.writes);

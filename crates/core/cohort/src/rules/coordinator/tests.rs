@@ -421,7 +421,7 @@ impl World {
             let (after, reply) = self.execute(to, &question, &Outcome::Aborted).remove(0);
             let SiteReply::TxState(standing) = reply else { unreachable!() };
             assert!(knows_outcome(&standing), "{standing:?} keeps the home from forgetting: {self:#?}");
-            assert_eq!(after.written[to], Some(time), "a part is missing, and nobody tells it: {self:#?}");
+            assert_eq!(after.written[to], Some(time), "a participant missed the decision: {self:#?}");
         }
     }
 

@@ -33,15 +33,15 @@ pub enum CutError<E> {
     Ask(E),
     /// A leader's response does not match the request.
     #[error(
-        "a leader sent an unexpected response to a scan's request for a time, {response:?}; it may run \
-         another release"
+        "a leader sent an unexpected response to a scan's timestamp request: {response:?}; the leader \
+         may be running a different release"
     )]
     Mistaken {
         /// The response.
         response: CutResponse,
     },
     /// No suitable timestamp was found before the deadline.
-    #[error("found no consistent time for a scan of all cohorts within {waited:?}")]
+    #[error("could not find a consistent timestamp for a scan of all cohorts within {waited:?}")]
     TimedOut {
         /// The elapsed time.
         waited: Duration,

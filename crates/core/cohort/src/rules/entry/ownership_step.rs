@@ -57,7 +57,7 @@ pub(super) fn encode(out: &mut BytesMut, step: &OwnershipStep) {
 }
 
 pub(super) fn decode(r: &mut Reader) -> Result<OwnershipStep, EntryError> {
-    let kind = r.u8("share step")?;
+    let kind = r.u8("ownership step")?;
     Ok(match kind {
         1 | 6 | 7 | 8 => {
             let (number, count) = (r.u32("slice")?, r.u32("slices")?);
@@ -75,12 +75,12 @@ pub(super) fn decode(r: &mut Reader) -> Result<OwnershipStep, EntryError> {
         2 => {
             let epoch = r.u64("epoch")?;
             let settled = TxClock(r.u64("settled")?);
-            let goes_on = r.u8("goes on")?;
+            let goes_on = r.u8("continuation flag")?;
             let next = bytes(r, "next")?;
             let next = match (goes_on, next.is_empty()) {
                 (0, true) => None,
                 (1, false) => Some(next),
-                _ => return Err(EntryError::Malformed { what: "goes on" }),
+                _ => return Err(EntryError::Malformed { what: "continuation flag" }),
             };
             OwnershipStep::ImportRows {
                 epoch,
@@ -93,7 +93,7 @@ pub(super) fn decode(r: &mut Reader) -> Result<OwnershipStep, EntryError> {
         3 => OwnershipStep::ImportChanges { epoch: r.u64("epoch")?, items: bytes(r, "items")? },
         4 => OwnershipStep::Open { epoch: r.u64("epoch")? },
         5 => OwnershipStep::CancelImport { epoch: r.u64("epoch")? },
-        _ => return Err(EntryError::Malformed { what: "share step" }),
+        _ => return Err(EntryError::Malformed { what: "ownership step" }),
     })
 }
 

@@ -138,7 +138,7 @@ impl World {
     fn check(&self) {
         // Before its first import, the importer receives no requests.
         let importer = self.importer.owned.limited && self.importer.owned.has(HASH);
-        assert!(!(self.exporter.owned.has(HASH) && importer), "both answer");
+        assert!(!(self.exporter.owned.has(HASH) && importer), "both cohorts serve the row");
         // The exporter keeps its other rows.
         assert!(self.exporter.owned.has(0) && !(self.importer.owned.limited && self.importer.owned.has(0)));
         if let Some(at) = self.opened {

@@ -30,7 +30,7 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
             for n in 10..13 {
                 let error = journal.write(&cohort, put(n, "a", "after"), soon()).await.unwrap_err();
                 assert!(matches!(error, RequestError::DiskFailed { .. }), "{error}");
-                assert!(error.to_string().contains("told to fail"), "{error} names no cause");
+                assert!(error.to_string().contains("injected sync failure"), "{error} names no cause");
             }
             let failure = cohort.failure();
             assert!(matches!(failure, Some(RequestError::DiskFailed { .. })), "{failure:?}");

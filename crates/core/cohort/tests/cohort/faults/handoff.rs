@@ -244,7 +244,7 @@ impl Writes {
 
 fn owner<'a>(cohorts: &[&'a Cohort], hash: u32) -> &'a Cohort {
     let owners: Vec<&Cohort> = cohorts.iter().copied().filter(|it| it.owned().has(hash)).collect();
-    assert_eq!(owners.len(), 1, "one cohort answers for each row");
+    assert_eq!(owners.len(), 1, "one cohort serves each row");
     owners[0]
 }
 

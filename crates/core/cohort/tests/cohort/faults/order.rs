@@ -109,7 +109,7 @@ fn assert_strict(calls: &[Recorded], what: &str) {
             }
             Action::WriteIf { .. } | Action::Create(None) | Action::FoundNone => true,
         };
-        assert!(in_order, "{what}: {key}: {call:?} at {at}, and {latest} had been answered before");
+        assert!(in_order, "{what}: {key}: {call:?} at {at}, but {latest} had already been returned");
     }
 }
 

@@ -41,7 +41,7 @@ fn all_who_waited_for_one_row_have_their_turn_when_it_is_unlocked() {
         };
         let all = futures_util::future::join(join_all(writes), unlocked);
         let (outcomes, ()) =
-            tokio::time::timeout_at(after_millis(20_000), all).await.expect("somebody still waits");
+            tokio::time::timeout_at(after_millis(20_000), all).await.expect("a request is still waiting");
         for outcome in outcomes {
             assert!(matches!(outcome, Ok(Outcome::Committed(_))), "{outcome:?}");
         }

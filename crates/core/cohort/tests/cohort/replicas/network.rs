@@ -134,7 +134,7 @@ impl Peers for Link {
                     return std::future::pending().await;
                 }
                 let Some(cohort) = network.get(to.store) else {
-                    return Err(PeerError::Unreachable("nobody there".into()));
+                    return Err(PeerError::Unreachable("the peer is not running".into()));
                 };
                 // The receiver continues even if the sender is gone.
                 let answer = tokio::spawn(async move { cohort.handle_request(me, body).await });
@@ -157,7 +157,10 @@ impl Peers for Link {
     ) -> BoxStream<'static, Result<Bytes, PeerError>> {
         let (network, me) = (self.network.clone(), self.me);
         let Some(cohort) = network.get(from.store) else {
-            return futures_util::stream::iter([Err(PeerError::Unreachable("nobody there".into()))]).boxed();
+            return futures_util::stream::iter([Err(PeerError::Unreachable(
+                "the peer is not running".into(),
+            ))])
+            .boxed();
         };
         let stream = cohort.handle_fetch(me, body);
         stream

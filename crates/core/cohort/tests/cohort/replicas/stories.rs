@@ -93,7 +93,7 @@ fn run_seed(seed: u64, machines: u64, members: u64, moves: bool) {
         let (calls, open, repeated) = histories.counts();
         histories.check(&world, &what).await;
         println!("{what}: {calls} calls, {open} open, {repeated} repeated, {happened:?}");
-        assert!(100 < calls, "{what}: only {calls} calls were answered");
+        assert!(100 < calls, "{what}: only {calls} calls received a response");
     });
 }
 

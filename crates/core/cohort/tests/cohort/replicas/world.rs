@@ -213,7 +213,7 @@ impl World {
             }
             pause(10).await;
         }
-        panic!("nobody leads");
+        panic!("there is no leader");
     }
 
     /// Cuts a machine off from all others, in both directions or only one.

@@ -74,7 +74,7 @@ fn strangers_are_refused_all_but_the_question_whether_one_is_there() {
     );
     let bytes = net.bytes;
     assert_eq!(net.unmoved(|net| net.receive(HONEST, stranger, &FactsMessage::Probe.encode())), Ok(()));
-    assert_eq!(net.bytes - bytes, 1, "the answer is no longer than the question");
+    assert_eq!(net.bytes - bytes, 1, "the response is no longer than the request");
     assert_eq!(net.nodes[HONEST].facts.counters().strangers, 2);
 }
 
@@ -85,7 +85,7 @@ fn a_broadcast_of_somebody_elses_facts_is_refused() {
     let payload = encode_items(&[whole(peer(OTHER).id.0, version(1, 9), &[("k", b"false")])]);
     let refused =
         net.unmoved(|net| net.step(HONEST, |facts, cx| facts.delivered(&payload, peer(LIAR).id, link, cx)));
-    assert_eq!(refused, Err(Refused::Implausible("a broadcast of somebody else's facts")));
+    assert_eq!(refused, Err(Refused::Implausible("the broadcast contains another peer's attributes")));
     assert_eq!(net.get(HONEST, OTHER, "k").as_deref(), Some("true"));
 }
 
@@ -122,10 +122,10 @@ fn versions_that_no_owner_reaches_are_refused() {
     for version in far {
         let forged = whole(host, version, &[("k", b"false")]);
         let refused = net.unmoved(|net| net.lie(vec![forged]));
-        assert_eq!(refused, Err(Refused::Implausible("a version that no owner reaches")));
+        assert_eq!(refused, Err(Refused::Implausible("the version is implausibly high")));
         let gone = Item::Gone { host: HostId(host), version };
         let refused = net.unmoved(|net| net.lie(vec![gone]));
-        assert_eq!(refused, Err(Refused::Implausible("a version that no owner reaches")));
+        assert_eq!(refused, Err(Refused::Implausible("the version is implausibly high")));
     }
     for version in [version(INCARNATION_MAX + 1, 1), version(1, COUNTER_MAX + 1), version(1, 0)] {
         let forged = whole(host, version, &[]);
@@ -138,11 +138,11 @@ fn versions_that_no_owner_reaches_are_refused() {
 fn facts_over_their_owners_budget_are_refused() {
     let mut net = net();
     let refused = net.unmoved(|net| net.lie(vec![whole(50, version(1, 1), &[("k", &[0; 4096])])]));
-    assert_eq!(refused, Err(Refused::Implausible("facts over their owner's budget")));
+    assert_eq!(refused, Err(Refused::Implausible("the attributes exceed their owner's size limit")));
     let keys: Vec<String> = (0..65).map(|key| format!("k{key:02}")).collect();
     let entries: Vec<(&str, &[u8])> = keys.iter().map(|key| (key.as_str(), &[][..])).collect();
     let refused = net.unmoved(|net| net.lie(vec![whole(50, version(1, 1), &entries)]));
-    assert_eq!(refused, Err(Refused::Implausible("more keys than an owner may have")));
+    assert_eq!(refused, Err(Refused::Implausible("the attributes exceed their owner's key limit")));
     // The limit cannot be bypassed with small increments either.
     net.lie(vec![whole(50, version(1, 1), &entries[..64])]).unwrap();
     let mut changes = Writer::bare(0);
@@ -155,7 +155,7 @@ fn facts_over_their_owners_budget_are_refused() {
         changes: changes.finish(),
     };
     let refused = net.lie(vec![more]);
-    assert_eq!(refused, Err(Refused::Implausible("more keys than an owner may have")));
+    assert_eq!(refused, Err(Refused::Implausible("the attributes exceed their owner's key limit")));
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn a_peer_that_leaves_is_forgotten_at_once() {
     assert!((0..8).filter(|at| *at != 3).all(|at| !knows(&net, at, 3)));
     assert!(net.nodes[0].events.contains(&FactsEvent::Gone { host: peer(3).id }));
     net.run(10 * MINUTE);
-    assert!((0..8).filter(|at| *at != 3).all(|at| !knows(&net, at, 3)), "nobody brings it back");
+    assert!((0..8).filter(|at| *at != 3).all(|at| !knows(&net, at, 3)), "no peer restores it");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_peer_that_was_away_for_longer_than_the_dead_are_remembered_begins_anew() {
     net.publish(1, "k", "w");
     assert!(knows(&net, 2, 0));
     net.nodes[1].facts.departed.forget(net.now, &net.config);
-    assert_eq!(net.nodes[1].facts.departed.gone_at(place_of(peer(0).id)), None, "nobody remembers");
+    assert_eq!(net.nodes[1].facts.departed.gone_at(place_of(peer(0).id)), None, "no record remains");
     net.link(1, 2);
     net.run(MINUTE);
     assert!(!knows(&net, 1, 0) && !knows(&net, 2, 0));

@@ -7,11 +7,11 @@ fn a_publisher_over_its_budget_is_told_so_and_nothing_changes() {
     let (before, version) = (net.sums(), net.nodes[0].facts.own);
     let large = vec![0; 4090];
     let refused = net.step(0, |facts, cx| facts.publish("large", &large, cx));
-    let budget = Refused::TooLarge { what: "all facts of this peer", bytes: 4111, max: 4096 };
+    let budget = Refused::TooLarge { what: "this peer's attribute data", bytes: 4111, max: 4096 };
     assert_eq!(refused, Err(budget));
     let long = "k".repeat(65);
     let refused = net.step(0, |facts, cx| facts.publish(&long, b"", cx));
-    assert_eq!(refused, Err(Refused::TooLarge { what: "a fact's key", bytes: 65, max: 64 }));
+    assert_eq!(refused, Err(Refused::TooLarge { what: "an attribute key", bytes: 65, max: 64 }));
     for key in 0..63 {
         assert_eq!(net.sums() == before, key == 0);
         net.publish(0, &format!("k{key}"), "");

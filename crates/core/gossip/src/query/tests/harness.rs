@@ -198,7 +198,7 @@ impl World {
         let mut cx = Cx { now, rng: &mut self.rng, me: peer(at), links: &one.links, out: &mut out };
         let result = step(&mut one.queries, &one.facts, &mut cx);
         let (events, deadline) = (one.queries.take_events(), one.queries.next_deadline());
-        self.answers.extend(events.into_iter().map(|Event::Answered(answer)| (now, *answer)));
+        self.answers.extend(events.into_iter().map(|Event::Answered(response)| (now, *response)));
         for effect in out.effects {
             if let Effect::Send { to, bytes } = effect {
                 let to = self.peers.keys().copied().find(|id| peer(*id).addr == to).unwrap();
@@ -362,19 +362,19 @@ impl World {
 
     /// Returns the only result, after checking the invariants of every `sum bit` result.
     pub(crate) fn sum_of_bits(&self) -> (BTreeSet<u64>, &Answer) {
-        assert_eq!(self.answers.len(), 1, "one question, one answer");
-        let (at, answer) = &self.answers[0];
-        let Found::Sum { ints, .. } = answer.tally.found else { panic!("not a sum") };
+        assert_eq!(self.answers.len(), 1, "each query has one result");
+        let (at, response) = &self.answers[0];
+        let Found::Sum { ints, .. } = response.tally.found else { panic!("not a sum") };
         let counted: BTreeSet<u64> = (0..100).filter(|bit| ints >> bit & 1 == 1).collect();
         // Counting a peer twice would carry into another peer's bit.
-        assert_eq!(counted.len(), answer.coverage.counted, "each counted once: {ints:b}");
-        assert_eq!(answer.tally.valued, answer.coverage.counted as u64);
-        assert_eq!(answer.coverage.counted + answer.coverage.missing, answer.coverage.known);
-        for host in &answer.coverage.missing_named {
+        assert_eq!(counted.len(), response.coverage.counted, "each counted once: {ints:b}");
+        assert_eq!(response.tally.valued, response.coverage.counted as u64);
+        assert_eq!(response.coverage.counted + response.coverage.missing, response.coverage.known);
+        for host in &response.coverage.missing_named {
             assert!(!counted.contains(&host.0), "{host} is called missing and is counted");
         }
-        assert!(answer.took <= answer.question.within && at.since(Time(0)) >= answer.took);
-        (counted, answer)
+        assert!(response.took <= response.question.within && at.since(Time(0)) >= response.took);
+        (counted, response)
     }
 }
 

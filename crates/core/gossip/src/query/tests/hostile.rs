@@ -42,7 +42,7 @@ fn raw(world: &mut World, from: u64, bytes: Bytes) -> Result<(), Refused> {
     let result = world.step(0, |queries, facts, cx| queries.handle(peer(from), tag, reader, facts, cx));
     if result.is_err() {
         assert_eq!(format!("{:?}", world.peers[&0].queries.running), before);
-        assert_eq!(world.messages, sent, "a refused message is not answered");
+        assert_eq!(world.messages, sent, "a rejected message gets no response");
     }
     result
 }
@@ -67,7 +67,7 @@ fn a_child_that_has_the_question_from_elsewhere_says_so_once_and_is_not_waited_f
     assert_eq!(raw(&mut world, other, elsewhere.clone()), Err(Refused::Stranger(peer(other))));
     let sent = world.messages;
     assert_eq!(raw(&mut world, child, elsewhere.clone()), Ok(()));
-    assert_eq!(world.messages, sent + 1, "nothing is left to wait for, so it answers");
+    assert_eq!(world.messages, sent + 1, "nothing is left to wait for, so the peer responds");
     assert_eq!(raw(&mut world, child, elsewhere), Err(Refused::Stale));
 }
 

@@ -125,11 +125,11 @@ fn a_liar_about_views_fills_no_more_than_an_exchange() {
     let offer = |from, count| MembershipMessage::Offer { known: known(from, count) };
     assert!(
         matches!(one.hears(99, &offer(1_000_000, 64)).0, Err(Refused::Implausible(_))),
-        "so many nobody asked for"
+        "more addresses than were requested"
     );
     let asked = usize::from(membership::MembershipConfig::default().shuffle_count);
     let taken = (0..10).filter(|at| one.hears(99, &offer(1_000_000 + at * 64, asked)).0.is_ok());
-    assert_eq!(taken.count(), 1, "one answer to one shuffle");
+    assert_eq!(taken.count(), 1, "one response per shuffle");
     let believed = one.contacts().intersection(&lies).count();
     assert!(believed <= asked && one.contacts().len() == 600, "{believed} lies");
     // Addresses in a different network take a few more bits.

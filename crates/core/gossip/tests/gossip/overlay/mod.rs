@@ -90,7 +90,7 @@ fn index(addr: Addr) -> usize {
             let [_, a, b, c] = ip.octets();
             u32::from_be_bytes([0, a, b, c]) as usize
         }
-        std::net::IpAddr::V6(_) => panic!("an address of nobody"),
+        std::net::IpAddr::V6(_) => panic!("no peer has this address"),
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// The stored user data is inconsistent. Nothing was loaded from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the stored users contradict themselves: {0}")]
+#[error("the stored user data is inconsistent: {0}")]
 pub struct AccessStateFault(pub &'static str);
 
 impl From<AccessError> for AccessStateFault {
@@ -56,7 +56,7 @@ impl TryFrom<StoredAccess> for AccessState {
         }
         let bytes: usize = names.iter().map(String::len).sum();
         if USER_NUMBERS_MAX < names.len() || USER_NAMES_BYTES_MAX < bytes {
-            return Err(AccessStateFault("the names of users"));
+            return Err(AccessStateFault("the user names exceed the limit on their number or size"));
         }
         let names: Vec<Arc<str>> = names.into_iter().map(Arc::from).collect();
         if names.iter().collect::<HashSet<_>>().len() < names.len() {
@@ -73,7 +73,9 @@ impl TryFrom<StoredAccess> for AccessState {
             let count = counts.entry(token.user).or_insert(0);
             *count += 1;
             if TOKENS_PER_USER_MAX < *count || !list.users.contains_key(&token.user) {
-                return Err(AccessStateFault("the tokens of a user"));
+                return Err(AccessStateFault(
+                    "a user has too many tokens, or a token belongs to an unknown user",
+                ));
             }
         }
         let (list, names, numbers) = (Arc::new(list), Arc::new(names), Arc::new(numbers));

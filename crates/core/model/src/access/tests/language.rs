@@ -130,14 +130,14 @@ fn names_may_be_words_of_the_language_where_that_is_clear() {
 fn all_faults_are_reported_with_their_lines_and_carets() {
     let text = "role clerk { read patients };\nuser anna {\n\tclerk; nurse;\n\tread a/\"\";\n};\n";
     let expected = "\
-Expected ; after the right, but found at line 1
+Expected ; after the permission, but found at line 1
 role clerk { read patients };
                            ^
 
-Unknown right, expected
+Unknown permission, expected
 get <table>; read <table>; write <table>; copy <group>; call <app>;
 observe; operate; schema; backup; access; all;
-or for a user also
+or, for a user,
 <role>; limit: <number>/s; cert: <name>;
 but found at line 3
 \tclerk; nurse;

@@ -111,14 +111,14 @@ fn a_refusal_names_the_keys_that_are_allowed() {
     let user = principal(&state(r#"user web { read a/"web:"; read a/"x"; };"#), "web");
     let refused = user.check(&read(A, b"", None)).unwrap_err();
     assert_eq!(refused.allowed, Some(KeyRange::of_prefix(b"web:")));
-    let told =
-        "user web needs the right \"read\" for this, and has it for keys from \"web:\" to before \"web;\"";
+    let told = "user web needs the permission \"read\" for this request, but has it only for keys from \"web:\" to before \"web;\"";
     assert_eq!(refused.to_string(), told);
     assert_eq!(user.check(&get(A, b"web;")).unwrap_err().allowed, Some(KeyRange::of_prefix(b"x")));
     assert_eq!(user.check(&get(A, b"z")).unwrap_err().allowed, Some(KeyRange::of_prefix(b"web:")));
     let refused = user.check(&write(A, b"web:")).unwrap_err();
     assert_eq!((refused.needs, &refused.allowed), ("write", &None));
-    let told = "user web needs the right \"write\" for this; an administrator can add it to the access list";
+    let told =
+        "user web needs the permission \"write\" for this; an administrator can add it to the access list";
     assert_eq!(refused.to_string(), told);
 }
 
@@ -175,10 +175,10 @@ fn keys() -> Vec<Vec<u8>> {
     keys
 }
 
-fn oracle(rights: &[Written], action: &Action<'_>, keys: &[Vec<u8>]) -> bool {
+fn oracle(granted: &[Written], action: &Action<'_>, keys: &[Vec<u8>]) -> bool {
     let any =
-        |wanted: &[&str], table, key: &[u8]| rights.iter().any(|right| holds(right, wanted, table, key));
-    let cell = |word| rights.iter().any(|(it, ..)| [word, "all", "access"].contains(it));
+        |wanted: &[&str], table, key: &[u8]| granted.iter().any(|right| holds(right, wanted, table, key));
+    let cell = |word| granted.iter().any(|(it, ..)| [word, "all", "access"].contains(it));
     match *action {
         Action::Get(table, key) => any(&["get", "read"], table, key),
         Action::Write(table, key) => any(&["write"], table, key),
@@ -228,14 +228,14 @@ proptest! {
     ) {
         let mut text = String::new();
         let mut rules: String = own.iter().map(written).collect();
-        for (n, rights) in roles.iter().enumerate() {
-            text.push_str(&format!("role r{n} {{ {} }};\n", rights.iter().map(written).collect::<String>()));
+        for (n, granted) in roles.iter().enumerate() {
+            text.push_str(&format!("role r{n} {{ {} }};\n", granted.iter().map(written).collect::<String>()));
             rules.push_str(&format!("r{n}; "));
         }
         // The other user's permissions must not matter.
         text.push_str(&format!("user u {{ {rules} }};\nuser v {{ all; }};\n"));
         let user = principal(&state(&text), "u");
-        let rights = [own, roles.concat()].concat();
+        let granted = [own, roles.concat()].concat();
         let keys = keys();
         for table in [A, B, TableRef::Catalog, UNNAMED] {
             let key = &start[..];
@@ -246,14 +246,14 @@ proptest! {
                 read(table, key, end.as_deref()),
                 read(table, key, None),
             ] {
-                prop_assert_eq!(user.allows(&action), oracle(&rights, &action, &keys), "{:?}\n{}", action, text);
+                prop_assert_eq!(user.allows(&action), oracle(&granted, &action, &keys), "{:?}\n{}", action, text);
             }
         }
         // Random bounds rarely coincide with those of granted ranges, but short keys often do.
         let short = || keys.iter().take_while(|key| key.len() < 2);
         let ranges = short().flat_map(|start| short().map(move |end| read(A, start, Some(end))));
         for action in ranges.chain(CELL_ACTIONS) {
-            prop_assert_eq!(user.allows(&action), oracle(&rights, &action, &keys), "{:?}\n{}", action, text);
+            prop_assert_eq!(user.allows(&action), oracle(&granted, &action, &keys), "{:?}\n{}", action, text);
         }
     }
 }

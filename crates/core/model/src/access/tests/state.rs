@@ -146,7 +146,7 @@ fn a_removed_user_keeps_its_number_and_loses_its_tokens() {
 fn unknown_tables_are_refused_with_their_place() {
     let refused = AccessState::default().put_list("user u {\n  read a; write fruit;\n};", None, table);
     let detail = "\
-Unknown table fruit, which the schema has to define first, at line 2
+Unknown table fruit (define it in the schema first) at line 2
   read a; write fruit;
                 ^
 
@@ -232,7 +232,7 @@ fn an_issuers_user_has_its_roles_and_gets_a_number_before_it_writes() {
         issuer: "acme".into(),
         rules: before.issuer("https://login").unwrap().1.clone(),
         subject: "ann".into(),
-        roles: vec!["clerk".into(), "stranger".into()],
+        roles: vec!["clerk".into(), "undefined".into()],
         ends: TxClock(100),
         keys_version: 0,
     });

@@ -119,6 +119,6 @@ async fn while_somebody_writes_what_is_hard_to_find_or_goes_through_a_log_waits_
     let slept = Duration::from_secs(3600);
     assert!(rests(Load { worked: slept, ..Load::default() }) < Duration::from_secs(10));
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert_eq!(pace.charge(Load { bytes: CHUNK, logged: 10_000, worked }), Duration::ZERO, "nobody writes");
+    assert_eq!(pace.charge(Load { bytes: CHUNK, logged: 10_000, worked }), Duration::ZERO, "no writes");
     assert_eq!(pace.charge(Load::default()), Duration::ZERO);
 }

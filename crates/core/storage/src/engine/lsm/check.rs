@@ -26,7 +26,7 @@ pub(super) fn before_open(dir: &Path) -> Result<bool, EngineError> {
         // Tables are written only after the marker.
         let has_tables = !version_file::table_files(&path)?.is_empty();
         if has_tables && !complete {
-            return Err(damaged(&dir.join(MARKER), "it is missing, although there are tables"));
+            return Err(damaged(&dir.join(MARKER), "the file is missing, although table files exist"));
         }
         match current.try_exists() {
             Ok(true) => {

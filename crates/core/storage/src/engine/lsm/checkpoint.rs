@@ -139,7 +139,8 @@ impl LsmShared {
             let mut history = self.tree(keyspace).get_version_history_lock();
             if let Err(e) = history.maintenance(&self.path(keyspace), watermark) {
                 // This only costs memory and small files; the next checkpoint tries again.
-                tracing::warn!(keyspace = keyspace.name(), error = ?e, "cannot remove old lists of tables");
+                tracing::warn!(keyspace = keyspace.name(), error = ?e, "cannot remove obsolete LSM \
+                     version files");
             }
         }
     }

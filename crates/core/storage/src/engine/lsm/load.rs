@@ -56,7 +56,7 @@ impl LsmLoad {
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(outcome)) => outcome,
             Some(Err(_)) => Err(failed("the thread that loads rows panicked")),
-            None => Err(failed("it failed earlier")),
+            None => Err(failed("the bulk load failed earlier")),
         }
     }
 }
@@ -69,7 +69,7 @@ impl Load for LsmLoad {
     fn add(&mut self, keyspace: Keyspace, entries: LoadEntries) -> Result<(), EngineError> {
         let sent =
             self.orders.as_ref().is_some_and(|orders| orders.send(Order::Add(keyspace, entries)).is_ok());
-        if sent { Ok(()) } else { self.outcome().and(Err(failed("its thread has ended"))) }
+        if sent { Ok(()) } else { self.outcome().and(Err(failed("the bulk load thread has exited"))) }
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), EngineError> {
@@ -138,7 +138,7 @@ fn finish(shared: &LsmShared, open: Option<(Keyspace, AnyIngestion<'_>)>) -> Res
         let _writer = lock(&shared.writer);
         match ingestion {
             AnyIngestion::Standard(ingestion) => ingestion.finish().map_err(error)?,
-            AnyIngestion::Blob(_) => return Err(failed("it is a tree with separated values")),
+            AnyIngestion::Blob(_) => return Err(failed("the LSM tree uses key-value separation")),
         }
     }
     shared.images[keyspace.slot()].follow(shared.tree(keyspace), &[]);

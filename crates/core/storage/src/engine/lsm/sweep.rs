@@ -36,7 +36,8 @@ impl LsmShared {
         };
         for keyspace in Keyspace::ALL {
             if let Err(e) = self.sweep_one(keyspace) {
-                tracing::warn!(keyspace = keyspace.name(), error = %e, "cannot remove unfinished tables");
+                tracing::warn!(keyspace = keyspace.name(), error = %e, "cannot remove incomplete table \
+                     files");
             }
         }
     }
@@ -55,7 +56,7 @@ impl LsmShared {
             }
             std::fs::remove_file(&file)
                 .map_err(|e| EngineError::io(format!("remove {}", shown(&file)), e))?;
-            tracing::info!(table = shown(&file), "removed an unfinished table");
+            tracing::info!(table = shown(&file), "removed an incomplete table file");
         }
         Ok(())
     }

@@ -38,7 +38,7 @@ pub(super) fn read_current(tree: &Path) -> Result<TableList, EngineError> {
     let (Some(id), Some(expected), Some(0), true) =
         (reader.u64(), reader.u128(), reader.u8(), reader.0.is_empty())
     else {
-        return Err(damaged(&current, "it does not consist of 25 bytes that end with a zero"));
+        return Err(damaged(&current, "expected 25 bytes ending in a zero byte"));
     };
     let version = tree.join(format!("v{id}"));
     let content = match std::fs::read(&version) {
@@ -53,7 +53,7 @@ pub(super) fn read_current(tree: &Path) -> Result<TableList, EngineError> {
     };
     let found = xxhash_rust::xxh3::xxh3_128(&content);
     if found != expected {
-        let detail = format!("its checksum is {found:032x}, and {} expects {expected:032x}", shown(&current));
+        let detail = format!("its checksum is {found:032x}, but {} expects {expected:032x}", shown(&current));
         return Err(damaged(&version, &detail));
     }
     let ids =
@@ -96,7 +96,7 @@ pub(super) fn check_footer(table: &Path) -> Result<(), EngineError> {
         let mut file = File::open(table)?;
         let length = file.metadata()?.len();
         let Some(trailer_at) = length.checked_sub(TRAILER_BYTES as u64) else {
-            return Ok(Err("it is too short for a table"));
+            return Ok(Err("it is too short to be a table file"));
         };
         let mut trailer = [0; TRAILER_BYTES];
         file.seek(SeekFrom::Start(trailer_at))?;

@@ -259,6 +259,6 @@ fn damage_anywhere_in_an_extract_is_found_and_no_part_of_a_snapshot_is_taken_for
         (last, next) = (chunk.bytes, chunk.next);
     }
     let refused = raw_entries(&last).unwrap_err().to_string();
-    assert_eq!(refused, "it is damaged at byte 14: no extract has entries of meta");
+    assert_eq!(refused, "it is damaged at byte 14: an extract cannot contain entries from meta");
     assert_eq!(ExtractPosition::decode(&[3]), None);
 }

@@ -21,7 +21,10 @@ pub enum ImportError {
     },
     /// The chunk belongs to a different export from the earlier chunks. It was not used; begin a
     /// new import for it.
-    #[error("a chunk of rows belongs to export {found:016x}, but the earlier ones to {expected:016x}")]
+    #[error(
+        "a chunk of rows belongs to export {found:016x}, but the earlier chunks belong to \
+         {expected:016x}"
+    )]
     Foreign {
         /// The export ID in the earlier chunks.
         expected: u64,
@@ -29,7 +32,7 @@ pub enum ImportError {
         found: u64,
     },
     /// The chunk arrived out of order and was ignored; resume from [`Import::position`].
-    #[error("a chunk of rows has number {found}, but number {expected} is the next")]
+    #[error("received chunk {found} of the rows, but expected chunk {expected}")]
     OutOfOrder {
         /// The number of the next chunk.
         expected: u64,
@@ -130,11 +133,14 @@ impl Import {
             return Err(refused(ChunkError::damaged(14, detail)));
         }
         if header.last && keyspace != Keyspace::Meta {
-            return Err(refused(ChunkError::damaged(15, format!("it ends the export in {keyspace}"))));
+            return Err(refused(ChunkError::damaged(
+                15,
+                format!("the export ends unexpectedly in {keyspace}"),
+            )));
         }
         let first = entries.first().map(|(key, _)| key);
         if is_same && first.is_some_and(|first| *first <= self.next.after) {
-            let detail = format!("its first entry of {keyspace} does not follow the last chunk");
+            let detail = format!("the first entry of {keyspace} does not follow the previous chunk");
             return Err(refused(ChunkError::damaged(chunk::HEADER, detail)));
         }
         // Copied, because the key keeps the whole chunk in memory.

@@ -50,8 +50,8 @@ pub(crate) fn explain_phases(
         .map(|(phase, took)| SlowPhase { name: words(*phase).0.into(), seconds: took.as_secs_f64() });
     let why = match phases.iter().max_by_key(|(_, took)| *took) {
         Some((RequestPhase::Replica, took)) if *took < disk * 4 => format!(
-            "The request waited for this peer's replica, whose disk took {} ms for a write. Check the drive, and \
-             what else uses it.",
+            "The request waited for this peer's replica, whose disk took {} ms for a write. Check the \
+             drive and any other processes that use it.",
             disk.as_millis()
         ),
         Some((phase, _)) => words(*phase).1.to_owned(),
@@ -65,7 +65,8 @@ fn words(phase: RequestPhase) -> (&'static str, &'static str) {
     match phase {
         RequestPhase::Receive => (
             "receive",
-            "The request took long to arrive or to be parsed. Check its size, the client and its network.",
+            "The request took a long time to arrive or to be parsed. Check its size, the client and its \
+             network.",
         ),
         RequestPhase::Catalog => {
             ("catalog", "The request named a table that this peer did not know, and waited for the catalog.")
@@ -77,14 +78,15 @@ fn words(phase: RequestPhase) -> (&'static str, &'static str) {
         ),
         RequestPhase::Forward => (
             "forward",
-            "The request waited for another peer, which led its cohort. Check that peer's disk and load, and the \
-             network.",
+            "The request waited for the cohort's leader on another peer. Check that peer's disk and load, \
+             and the network.",
         ),
         RequestPhase::FindLeader => (
             "find-leader",
-            "The cohort had no leader in reach, for example during an election or without a majority.",
+            "The cohort had no reachable leader, for example during an election or after the loss of a \
+             majority.",
         ),
-        RequestPhase::Moving => ("moving", "The rows were just changing to another cohort."),
+        RequestPhase::Moving => ("moving", "The rows were being moved to another cohort."),
         RequestPhase::Transaction => (
             "transaction",
             "The batch waited for several cohorts to prepare it. One of them was slow, or other batches locked its \

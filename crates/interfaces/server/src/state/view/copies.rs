@@ -28,8 +28,9 @@ impl View<'_> {
                 let mut problem = Problem::new(
                     Kind::OtherCell,
                     format!(
-                        "This is the cell {own}, not {cell}. Times and transaction IDs count only in their own cell. \
-                         Nothing changed. Send the request there, or read the rows again here."
+                        "This is cell {own}, not {cell}. Timestamps and transaction IDs are valid only in \
+                         their own cell. Nothing changed. Send the request to that cell, or read the rows \
+                         again here."
                     ),
                 );
                 problem.headers.extend(header(CELL, own));
@@ -143,7 +144,7 @@ impl View<'_> {
             self.catalog().geo.groups.get(group).and_then(|it| it.document.cells.get(writer).cloned());
         let mut problem = Box::<Problem>::from(error);
         if let Some(member) = member {
-            problem.detail.push_str(&format!(" It is at {}.", member.at.join(", ")));
+            problem.detail.push_str(&format!(" That cell is at {}.", member.at.join(", ")));
             problem.members.push(("at", serde_json::json!(member.at).to_string().into()));
         }
         problem

@@ -25,8 +25,8 @@ impl View<'_> {
         }
         let since = self.tag_scope(table).taken_over;
         let detail = format!(
-            "Until {since} this name belonged to another table, so start again at the present. The earlier table, and \
-             the past of this one ({table}), are available by their IDs."
+            "Until {since}, this name belonged to another table, so start again from the current time. \
+             Use table IDs to read the previous table or the earlier history of this table ({table})."
         );
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", since.0))
     }

@@ -18,7 +18,8 @@ impl View<'_> {
         let Some((time, restored)) = undone.zip(backups.restored.as_ref()) else { return Ok(()) };
         let (at, start) = (restored.at, restored.start);
         let detail = format!(
-            "The time {time} was undone by a restore to {at}. The history continues at {start}; read the rows again."
+            "The history at timestamp {time} was discarded by a restore to {at}. The history continues at \
+             {start}; read the rows again."
         );
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", start.0))
     }

@@ -64,13 +64,13 @@ fn a_workflow_that_is_retried_on_code_with_other_steps_fails_loudly() {
     upload(&peer, "shop", &order("reserved", "refuse(409, 'a bug')"));
     peer.put("/t/go", "1");
     peer.ask("POST", "/shop@order", &[("Prefer", "respond-async, return=minimal")], "");
-    within(|| (0 < logs(&peer, "an event is dead")).then_some(()));
+    within(|| (0 < logs(&peer, "an event became a dead letter")).then_some(()));
     upload(&peer, "shop", &order("charged", ship));
     ok(admin(&peer, "POST", "/admin/apps/shop/dead", ""));
     within(|| (0 < logs(&peer, "its code has changed")).then_some(()));
     assert_eq!(peer.get("/t/shipped").status, 404);
     upload(&peer, "shop", "export async function order() {}");
-    within(|| (0 < logs(&peer, "has come to its end")).then_some(()));
+    within(|| (0 < logs(&peer, "reached its end")).then_some(()));
     upload(&peer, "shop", &order("reserved", ship));
     becomes(&peer, "/t/shipped", json!(1));
 }
@@ -124,12 +124,12 @@ fn rewind_and_replace_show_their_changes_and_fire_triggers_only_when_told_to() {
         peer.ask("DELETE", "/orders/b", &[], "");
         ["/orders/a", "/orders/d", "/orders/e"].iter().for_each(|row| _ = peer.put(row, "2"));
         upload(&peer, "shop", SHIPS);
-        let command = if is_rewind { ["rewind", "--to", &at] } else { ["restore", &target, "--replace"] };
+        let command = if is_rewind { ["rewind", "--at", &at] } else { ["restore", &target, "--replace"] };
         let undo = |code, flags: &[&str]| {
-            ends(code, &[&command, flags, &["--table", "orders", "--admin-url", &peer.server.admin]].concat())
+            ends(code, &[&command, flags, &["--table", "orders", "--url", &peer.server.admin]].concat())
         };
-        let plan = "1 created, 1 changed, 2 deleted; triggers for each: shop@ship";
-        assert!(undo(0, &["--dry-run"]).contains(plan) && undo(3, &[]).contains(plan));
+        let plan = "1 created, 1 changed, 2 deleted; triggers that fire for each row: shop@ship";
+        assert!(undo(0, &["--dry-run"]).contains(plan) && undo(2, &[]).contains(plan));
         assert_eq!(peer.get("/orders/a").text(), "2");
         undo(0, &["--skip-triggers"]);
         assert_eq!(peer.get("/orders/a").text(), "1");

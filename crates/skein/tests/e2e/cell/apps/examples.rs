@@ -53,7 +53,7 @@ fn the_shop_the_thumbnails_and_the_nightly_report_work() {
         .unwrap()
         .replace("api.post.example", &format!("127.0.0.1:{port}"));
     std::fs::write(ground.path("shop.js"), shop).unwrap();
-    let put = |file: PathBuf| peer.command(&["app", "put", file.to_str().unwrap()]);
+    let put = |file: PathBuf| peer.command(&["app", "deploy", file.to_str().unwrap()]);
     assert_eq!(
         put(ground.path("shop.js")).trim(),
         "shop: version 1 with count (every 1h), order, ship (table orders)"

@@ -27,8 +27,8 @@ fn endless_code_and_endless_events_stop_at_their_limits() {
         assert_eq!(ok(post(&peer, "/evil@fine", json!(0))), 1);
     }
     let ends = |target| peer.ask("POST", target, &[("Prefer", "wait=50")], "0");
-    problem_saying(&ends("/evil@deep"), 500, "run-failed", "64 links");
-    problem_saying(&ends("/evil@bomb"), 500, "run-failed", "more than 200 events");
+    problem_saying(&ends("/evil@deep"), 500, "run-failed", "64 events long");
+    problem_saying(&ends("/evil@bomb"), 500, "run-failed", "limit of 200 events");
     within(|| (ok(peer.get("/evil@"))["handlers"]["bomb"]["waiting"] == 0).then_some(()));
     problem_saying(&post(&peer, "/lab@flood", json!(10_001)), 413, "too-large", "10000 events");
     assert_eq!(peer.get("/seen?count").json()["count"], 0);
@@ -38,8 +38,8 @@ fn endless_code_and_endless_events_stop_at_their_limits() {
         (format!("https://localhost:{port}/"), "not public"),
         (format!("http://localhost:{port}/"), "https://"),
     ] {
-        let answer = ok(post(&peer, "/evil@reach", json!(url)));
-        assert!(answer.as_str().unwrap().contains(says), "{url}: {answer}");
+        let response = ok(post(&peer, "/evil@reach", json!(url)));
+        assert!(response.as_str().unwrap().contains(says), "{url}: {response}");
     }
     let dead = ok(admin(&peer, "GET", "/admin/apps/evil/dead", ""));
     assert_eq!((dead.as_array().unwrap().len(), &dead[0]["handler"]), (1, &json!("deep")));
@@ -126,8 +126,8 @@ fn no_event_or_reply_grows_beyond_a_row() {
         let run = peer.ask("POST", &format!("/big@{name}"), ASYNC, "0");
         within(|| Some(peer.get(run.said("location"))).filter(|reply| reply.status != 202))
     };
-    problem_saying(&ended("large"), 500, "run-failed", "the data of an event has at most");
-    problem_saying(&ended("replies"), 500, "run-failed", "a value has");
+    problem_saying(&ended("large"), 500, "run-failed", "event data must be at most");
+    problem_saying(&ended("replies"), 500, "run-failed", "a value must be at most");
     written(&peer.ask("PUT", "/t/still", &[], "1"));
 }
 

@@ -8,24 +8,24 @@ fn an_app_has_its_own_rights_and_callers_need_only_call() {
     let ground = Ground::new();
     let peer = lab(&ground);
     upload(&peer, "q", r#"{"on":{"job":[]}}"#);
-    let user = |name: &str, rights: &str| {
-        let words = ["user", "add", name, "--may", rights, "--admin-url", &peer.server.admin];
+    let user = |name: &str, permissions: &str| {
+        let words = ["user", "add", name, "--grant", permissions, "--url", &peer.server.admin];
         let output = skein().args(words).env("SKEIN_DIR", ground.path("solo")).output().unwrap();
         let token =
             said(&output).split_whitespace().find(|word| word.starts_with("skein_")).map(str::to_owned);
         format!("Bearer {}", token.unwrap_or_else(|| panic!("{}", said(&output))))
     };
-    let [ann, bob, q] =
-        [("ann", "call lab"), ("bob", "call lab"), ("q", "observe")].map(|(name, rights)| user(name, rights));
+    let [ann, bob, q] = [("ann", "call lab"), ("bob", "call lab"), ("q", "observe")]
+        .map(|(name, permissions)| user(name, permissions));
     let call = |token: &str, method: &str, target: &str| {
         peer.ask(method, target, &[("Authorization", token)], if method == "POST" { "1" } else { "" })
     };
     problem_saying(&call(&ann, "POST", "/lab@add/a1"), 500, "app-failed", "runs as the user lab");
     user("lab", "get t; write t/\"a\"");
     assert_eq!(ok(call(&ann, "POST", "/lab@add/a1")), 1);
-    problem_saying(&call(&ann, "POST", "/lab@add/b1"), 500, "app-failed", "needs the right \"write\"");
+    problem_saying(&call(&ann, "POST", "/lab@add/b1"), 500, "app-failed", "needs the permission \"write\"");
     problem(&call(&q, "POST", "/lab@add/a1"), 403, "forbidden");
-    problem_saying(&call(&ann, "POST", "/lab@hear"), 403, "app-refused", "on a table or a schedule");
+    problem_saying(&call(&ann, "POST", "/lab@hear"), 403, "app-refused", "by a table or a schedule");
     let run = call(&ann, "POST", "/lab@add/a1?in=1h").said("location").to_owned();
     assert_eq!(
         [call(&ann, "GET", &run).status, call(&bob, "GET", &run).status, call(&bob, "DELETE", &run).status],

@@ -1,4 +1,4 @@
-//! `skein group check`, `repair`, `conflicts` and `strays`.
+//! `skein group check`, `repair`, `conflicts` and `divergent`.
 
 use super::commands::has;
 use super::damage::lose_rows;
@@ -16,7 +16,7 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writ
     eventually("the cells are equal", || {
         said(&world.group("osl", &["check", "shop"])).contains("equal: 3 rows in osl and ams")
     });
-    assert!(ended(0, &world.group("osl", &["status", "shop"])).contains("equal to ams since"));
+    assert!(ended(0, &world.group("osl", &["status", "shop"])).contains("equal to ams as of"));
 
     world.kill("osl");
     assert!(ended(1, &world.group("ams", &["check", "shop"])).contains("cannot compare ams with osl"));
@@ -37,9 +37,9 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writ
     let step = http(&world.server("osl").admin, "POST", "/admin/groups/shop/repair", &[], first);
     let step: Value = serde_json::from_str(&step.body).unwrap();
     let resumes =
-        format!("osl resumes an interrupted repair at {}", step["progress"]["next"].as_str().unwrap());
+        format!("osl is resuming an interrupted repair at {}", step["progress"]["next"].as_str().unwrap());
     world.restart("osl");
-    let both = ["repair", "shop", "--deep", "--yes-delete", "--admin-url", &world.server("ams").admin_url()];
+    let both = ["repair", "shop", "--deep", "--yes-delete", "--url", &world.server("ams").admin_url()];
     has(&ended(0, &world.group("osl", &both)), &[&resumes, "orders/2  missing in osl; repaired"]);
     let report: Value =
         serde_json::from_slice(&world.group("ams", &["check", "shop", "--json"]).stdout).unwrap();
@@ -47,10 +47,10 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writ
 
     world.cut("ams");
     let lost = put(&world.server("ams").http, "/carts/7", "\"lost\"");
-    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    ended(0, &world.group("osl", &["failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]));
     put(&world.server("osl").http, "/carts/7", "\"won\"");
     put(&world.server("ams").http, "/orders/18", "{\"total\":12}");
-    assert!(ended(1, &world.group("osl", &["conflicts", "shop"])).contains("ams did not answer"));
+    assert!(ended(1, &world.group("osl", &["conflicts", "shop"])).contains("ams did not respond"));
     world.mend("ams");
     eventually("the conflict is listed", || {
         said(&world.group("ams", &["conflicts", "shop"]))
@@ -59,11 +59,17 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writ
     let loser =
         http(&world.server("ams").http, "GET", "/carts/7", &[("Read-TxClock", &lost.to_string())], "");
     assert_eq!(loser.body, "\"lost\"");
-    eventually("the stray is listed", || {
-        said(&world.group("osl", &["strays", "shop"])).contains("{\"total\":12}")
+    eventually("the divergent write is listed", || {
+        said(&world.group("osl", &["divergent", "shop"])).contains("{\"total\":12}")
     });
-    assert!(ended(1, &world.group("ams", &["strays", "shop", "--take", "all"])).contains("osl writes it"));
-    assert!(ended(0, &world.group("osl", &["strays", "shop", "--take", "all"])).contains("rows taken: 1"));
+    assert!(
+        ended(1, &world.group("ams", &["divergent", "shop", "--reapply", "all"]))
+            .contains("osl is the row's writer")
+    );
+    assert!(
+        ended(0, &world.group("osl", &["divergent", "shop", "--reapply", "all"]))
+            .contains("rows reapplied: 1")
+    );
     assert_eq!(get(&world.server("osl").http, "/orders/18").body, "{\"total\":12}");
-    assert!(ended(0, &world.group("ams", &["strays", "shop"])).contains("no strays"));
+    assert!(ended(0, &world.group("ams", &["divergent", "shop"])).contains("no divergent writes"));
 }

@@ -43,9 +43,9 @@ fn ask_for_an_outcome_behind_a_proxy(runtime: &Runtime, world: &World) {
         let path = line.split(' ').nth(1).unwrap();
         let of = |name: &str| headers.iter().copied().filter(|it| it.0 == name).collect::<Vec<_>>();
         let passed = [of("cell"), of("transaction-id")].concat();
-        let answer = http(if path == "/flock" { &ams } else { &osl }, "GET", path, &passed, "");
-        counted.fetch_add(u64::from(answer.body.contains("other-cell")), SeqCst);
-        (answer.status, answer.body.replace(&ams, of("host")[0].1))
+        let response = http(if path == "/flock" { &ams } else { &osl }, "GET", path, &passed, "");
+        counted.fetch_add(u64::from(response.body.contains("other-cell")), SeqCst);
+        (response.status, response.body.replace(&ams, of("host")[0].1))
     });
     let client = runtime.block_on(Client::connect(Config::new([proxy]))).unwrap();
     // The client tries until its deadline, because the next request may reach ams.
@@ -75,7 +75,7 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
     let last = runtime.block_on(hurried.put(&orders, "last", json(&2).unwrap())).unwrap();
     assert!(!last.written.copies.reached && last.cell == "ams");
     let in_osl = connect(&runtime, &world, ["osl", "ams"], 2);
-    eventually("both cells answer", || {
+    eventually("both cells respond", || {
         let latest = runtime.block_on(in_osl.latest(&orders, "last"));
         latest.is_ok_and(|it| it.missing.is_empty() && it.newest.origin == last.written.origin)
     });
@@ -105,7 +105,7 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
     let read = runtime.block_on(client.get(&orders, "both")).unwrap();
     assert!(read.cell == "osl" && read.row.value == Some(one()) && read.lag.is_some(), "{read:?}");
     assert!(is_behind(&runtime.block_on(client.get(&orders, "last"))));
-    eventually("osl answers alone", || {
+    eventually("only osl responds", || {
         let Ok(latest) = runtime.block_on(client.latest(&orders, "last")) else { return false };
         assert_eq!((latest.newest.row.value, &latest.missing[..]), (Some(one()), &["ams".to_owned()][..]));
         true
@@ -159,7 +159,7 @@ fn a_client_under_load_follows_hand_overs_and_loses_nothing() {
     };
     for (from, to) in [("ams", "osl"), ("osl", "ams"), ("ams", "osl")] {
         go_on();
-        ended(0, &world.group(from, &["hand-over", "shop", "--to", to]));
+        ended(0, &world.group(from, &["switchover", "shop", "--to", to]));
     }
     go_on();
     stops.store(true, SeqCst);

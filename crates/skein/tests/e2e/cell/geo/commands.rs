@@ -20,7 +20,7 @@ fn an_operator_plans_applies_watches_and_removes_a_group() {
     }
     put(&osl.http, "/carts/a", "1");
     let (file, both) = (world.file(&world.document()), format!("{},{}", ams.admin_url(), osl.admin_url()));
-    let in_both = |words: &[&str]| ended(0, &run(&[&["group"], words, &["--admin-url", &both]].concat()));
+    let in_both = |words: &[&str]| ended(0, &run(&[&["group"], words, &["--url", &both]].concat()));
     let plan = in_both(&["plan", &file]);
     assert_eq!(
         plan,
@@ -29,14 +29,23 @@ fn an_operator_plans_applies_watches_and_removes_a_group() {
     assert_eq!(get(&ams.admin, "/admin/groups").body, "[]\n");
 
     let unknown = ended(1, &world.group("ams", &["status", "nosuch"]));
-    has(&unknown, &["cannot show group nosuch", "because: the cell is in no group of this name\n  next: "]);
+    has(
+        &unknown,
+        &[
+            "cannot show group nosuch",
+            "because: the cell does not belong to a group with this name\n  next: ",
+        ],
+    );
 
     let first = ended(0, &world.group("ams", &["apply", &file]));
-    has(&first, &["ams has the document of shop now", "osl may lack the document"]);
+    has(&first, &["ams now has the configuration of group shop", "osl may not have the group document"]);
     eventually("the status says why the link waits", || {
-        ended(0, &world.group("ams", &["status"])).contains("is in no group shop")
+        ended(0, &world.group("ams", &["status"])).contains("is not a member of group shop")
     });
-    has(&in_both(&["apply", &file]), &["ams had this document", "osl has the document"]);
+    has(
+        &in_both(&["apply", &file]),
+        &["ams already had this configuration", "osl now has the configuration"],
+    );
     world.wait_until_linked();
     world.become_equal();
     assert_eq!([world.rows("osl", "orders").len(), world.rows("ams", "carts").len()], [3, 1]);
@@ -69,11 +78,11 @@ fn an_operator_plans_applies_watches_and_removes_a_group() {
     assert_eq!(http(&ams.admin, "DELETE", "/admin/tables/orders", &[], "").status, 409);
 
     assert_eq!(http(&osl.http, "PUT", "/orders/9", &[], "1").status, 409);
-    let take_over = ["take-over", "shop", "--at", "osl", "--lost", "ams"];
+    let take_over = ["failover", "shop", "--to", "osl", "--lost", "ams"];
     has(&ended(1, &world.group("ams", &take_over)), &["This cell is ams, not osl"]);
     has(
-        &ended(3, &world.group("osl", &take_over)),
-        &["writer of orders", "hand-over would lose nothing", "--yes"],
+        &ended(2, &world.group("osl", &take_over)),
+        &["writer of orders", "switchover to avoid losing writes", "--yes"],
     );
 
     // Links long-poll for a second at a time, which must not be logged as slow.

@@ -4,9 +4,9 @@ use super::world::{World, ended, eventually};
 use crate::support::{Answer, get, http, put, run};
 use serde_json::Value;
 
-fn problem(answer: &Answer) -> (u16, String) {
-    let body: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-    (answer.status, body["type"].as_str().unwrap_or_default().replace("urn:skein:problem:", ""))
+fn problem(response: &Answer) -> (u16, String) {
+    let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
+    (response.status, body["type"].as_str().unwrap_or_default().replace("urn:skein:problem:", ""))
 }
 
 fn is(status: u16, kind: &str) -> (u16, String) {
@@ -28,7 +28,7 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
         assert_eq!(get(&ams, path).status, 404);
     }
     let outside = http(&ams, "PUT", "/notes/no", &[("Copies", "2")], "1").body;
-    assert!(outside.contains(r#""The row \"no\" of table notes is in no group"#), "{outside}");
+    assert!(outside.contains(r#""The row \"no\" of table notes is not in a replication group"#), "{outside}");
     assert_eq!(http(&ams, "DELETE", "/orders?prefix=a", &[("Copies", "2")], "").status, 400);
 
     world.cut("osl");
@@ -76,8 +76,8 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
     }
     world.mend("osl");
     for request in reads {
-        let answer = read(request, "50s");
-        assert!(answer.body == "4" || answer.body.contains("\"value\":4"), "{answer:?}");
+        let response = read(request, "50s");
+        assert!(response.body == "4" || response.body.contains("\"value\":4"), "{response:?}");
     }
     assert_eq!(write("all; within=50s").status, 200);
     let lag = http(&osl, "GET", "/orders/b", &[("Prefer", "lag")], "").header("cell-lag");
@@ -100,9 +100,12 @@ fn a_copy_serves_nothing_before_it_is_complete_and_takes_no_writes() {
         ("GET", "/orders?watch", ""),
         ("POST", "/batch-read", r#"[{"table":"carts","key":"a"},{"table":"orders","key":"a"}]"#),
     ] {
-        let answer = http(&osl, method, path, &[], body);
-        assert_eq!(problem(&answer), is(503, "filling"), "{path}");
-        assert!(answer.header("retry-after").is_some() && answer.body.contains("\"rows\":0"), "{answer:?}");
+        let response = http(&osl, method, path, &[], body);
+        assert_eq!(problem(&response), is(503, "filling"), "{path}");
+        assert!(
+            response.header("retry-after").is_some() && response.body.contains("\"rows\":0"),
+            "{response:?}"
+        );
     }
     assert_eq!(get(&osl, "/carts/a").status, 404);
     world.mend("osl");

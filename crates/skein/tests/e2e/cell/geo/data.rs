@@ -53,7 +53,7 @@ fn a_divergent_write_append_keeps_the_parts_that_it_shares_with_a_value_that_is_
     world.join();
     arrives(&osl.http, &film);
     world.cut("ams");
-    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    ended(0, &world.group("osl", &["failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]));
     write("PATCH", "/orders/k?append", b"end");
     world.mend("ams");
     arrives(&ams.http, &film);
@@ -66,7 +66,7 @@ fn a_divergent_write_append_keeps_the_parts_that_it_shares_with_a_value_that_is_
     put(&ams.http, "/notes/witness", "1");
     eventually("a sweep has ended", || 18 <= deleted_chunks(ams));
     assert_eq!(deleted_chunks(ams), 18);
-    ended(0, &world.group("osl", &["strays", "shop", "--take", "all"]));
+    ended(0, &world.group("osl", &["divergent", "shop", "--reapply", "all"]));
     arrives(&osl.http, &[&film[..], b"end"].concat());
 }
 
@@ -90,13 +90,13 @@ fn a_divergent_write_that_a_unique_index_refuses_does_not_hold_up_the_others() {
     assert_eq!(http(&osl.admin, "PUT", "/admin/tables/orders", &[], r#"{"unique":{"n":"/n"}}"#).status, 200);
     world.join();
     world.cut("ams");
-    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    ended(0, &world.group("osl", &["failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]));
     put(&ams.http, "/orders/a", r#"{"n":1}"#);
     put(&ams.http, "/orders/b", r#"{"n":2}"#);
     put(&osl.http, "/orders/c", r#"{"n":1}"#);
     world.mend("ams");
     world.become_equal();
-    let text = said(&world.group("osl", &["strays", "shop", "--take", "all"]));
+    let text = said(&world.group("osl", &["divergent", "shop", "--reapply", "all"]));
     assert!(text.contains("orders/a") && text.contains("unique"), "{text}");
     assert_eq!(Vec::from_iter(world.rows("osl", "orders").into_keys()), ["b", "c"]);
 }

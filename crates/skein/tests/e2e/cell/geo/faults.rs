@@ -39,7 +39,7 @@ fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
     put(&osl.http, "/carts/osl", "3");
     delete(osl, "/carts/old");
     waits(&world, "osl", "ams: ");
-    has(&ended(0, &world.group("osl", &["routes", "shop"])), &["ams did not answer"]);
+    has(&ended(0, &world.group("osl", &["routes", "shop"])), &["ams did not respond"]);
     assert_eq!(keys(&world, "osl", "carts"), ["osl"]);
     world.mend("osl");
     world.become_equal();
@@ -53,8 +53,7 @@ fn cells_that_were_cut_off_become_equal_and_a_rewind_reaches_both() {
     put(&ams.http, "/orders/a", "666");
     put(&ams.http, "/orders/b", "666");
     world.become_equal();
-    let rewind =
-        |at: &Server| run(&["rewind", "--table", "orders", "--to", &good.to_string(), "--url", &at.admin]);
+    let rewind = |at: &Server| run(&["rewind", "orders", "--at", &good.to_string(), "--url", &at.admin]);
     ended(0, &rewind(ams));
     world.become_equal();
     assert_eq!(world.rows("osl", "orders"), before);
@@ -71,7 +70,7 @@ fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
     }
     world.become_equal();
     let backups = world.dir("backups").display().to_string();
-    ended(0, &run(&["backup", "create", &backups, "--admin-url", &ams.admin]));
+    ended(0, &run(&["backup", "create", &backups, "--url", &ams.admin]));
     put(&ams.http, "/orders/changed", "2");
     put(&ams.http, "/orders/new", "2");
     delete(ams, "/orders/deleted");
@@ -86,13 +85,13 @@ fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
     world.restart("ams");
     assert_eq!(keys(&world, "ams", "orders"), ["changed", "deleted", "kept"]);
     let refuses = |world: &World, path, says| {
-        let answer = http(&world.server("ams").http, "PUT", path, &[], "0");
-        assert_eq!(answer.status, 503, "{}", answer.body);
-        has(&answer.body, &["filling", says]);
+        let response = http(&world.server("ams").http, "PUT", path, &[], "0");
+        assert_eq!(response.status, 503, "{}", response.body);
+        has(&response.body, &["filling", says]);
     };
     refuses(&world, "/orders/changed", "skein group remove shop");
     waits(&world, "osl", "its address leads to the cell");
-    has(&ended(1, &world.apply(&old)), &["the document does not name the cell"]);
+    has(&ended(1, &world.apply(&old)), &["the group document does not list the cell"]);
     // No link runs until both cells have the new document.
     let document = world.document().to_string();
     assert!(http(&world.server("ams").admin, "PUT", "/admin/groups/shop", &[], &document).status < 300);
@@ -108,7 +107,7 @@ fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
 
     ended(0, &run(&["restore", &backups, &world.dir("alone").display().to_string()]));
     let alone = Server::solo(&world.dir("alone"));
-    ended(0, &run(&["group", "remove", "shop", "--yes", "--admin-url", &alone.admin]));
+    ended(0, &run(&["group", "remove", "shop", "--yes", "--url", &alone.admin]));
     put(&alone.http, "/orders/changed", "5");
 }
 
@@ -122,12 +121,12 @@ fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
     let increment = |cell: usize| {
         let mut numbers = Vec::new();
         while !stop.load(Ordering::Relaxed) {
-            let answer = http(&world.server(names[cell]).http, "PATCH", "/orders/n?add=1", &[], "");
-            if answer.status == 200 {
-                numbers.push(answer.body.trim().parse::<usize>().unwrap());
+            let response = http(&world.server(names[cell]).http, "PATCH", "/orders/n?add=1", &[], "");
+            if response.status == 200 {
+                numbers.push(response.body.trim().parse::<usize>().unwrap());
                 written[cell].fetch_add(1, Ordering::Relaxed);
             } else {
-                assert!(matches!(answer.status, 409 | 503), "{answer:?}");
+                assert!(matches!(response.status, 409 | 503), "{response:?}");
             }
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
@@ -137,8 +136,8 @@ fn hand_overs_under_load_lose_no_write_and_let_one_cell_write_at_a_time() {
         let (clients, stop) = ([0, 1].map(|cell| scope.spawn(move || increment(cell))), Stop(&stop));
         for (from, to) in (0..10).map(|round| (round % 2, 1 - round % 2)) {
             let before = written[to].load(Ordering::Relaxed);
-            let said = ended(0, &world.group(names[from], &["hand-over", "shop", "--to", names[to]]));
-            assert_eq!(said, format!("{} accepts writes of orders. No write was lost.\n", names[to]));
+            let said = ended(0, &world.group(names[from], &["switchover", "shop", "--to", names[to]]));
+            assert_eq!(said, format!("{} now accepts writes to orders. No write was lost.\n", names[to]));
             eventually("the new writer accepts writes", || before < written[to].load(Ordering::Relaxed));
         }
         drop(stop);
@@ -245,10 +244,10 @@ fn divergent_writes_raise_an_alert_until_they_are_dropped() {
     world.cut("osl");
     waits(&world, "osl", "ams: ");
     put(&world.server("ams").http, "/orders/a", "1");
-    ended(0, &world.group("osl", &["take-over", "shop", "--at", "osl", "--lost", "ams", "--yes"]));
+    ended(0, &world.group("osl", &["failover", "shop", "--to", "osl", "--lost", "ams", "--yes"]));
     world.mend("osl");
     world.server("osl").raises("divergent-writes");
-    ended(0, &world.group("osl", &["strays", "shop", "--drop", "all"]));
+    ended(0, &world.group("osl", &["divergent", "shop", "--drop", "all"]));
     world.server("osl").clears("divergent-writes");
 }
 

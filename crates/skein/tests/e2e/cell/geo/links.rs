@@ -32,7 +32,7 @@ fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
     {
         document["cells"]["ams"]["at"] = json!([url]);
         let said = ended(1, &world.apply(&document));
-        has(&said, &["skein: nothing changed", "because: \"at\" of ams: ", url, why]);
+        has(&said, &["skein: nothing changed", "because: the \"at\" field of ams: ", url, why]);
         assert!(!said.contains("Nothing changed"), "{said}");
     }
     let direct = http(&world.server("osl").admin, "PUT", "/admin/groups/shop", &[], &document.to_string());
@@ -49,10 +49,10 @@ fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
         output.stdout
     };
     let (right, other) =
-        (user(&["add", "osl", "--may", "copy shop"]), user(&["add", "zoo", "--may", "copy zoo"]));
+        (user(&["add", "osl", "--grant", "copy shop"]), user(&["add", "zoo", "--grant", "copy zoo"]));
     has(
         &ended(1, &world.group("osl", &["plan", &file])),
-        &["warning: osl cannot copy from ams", "unknown CA"],
+        &["warning: osl cannot replicate from ams", "unknown CA"],
     );
     ended(0, &world.group("osl", &["apply", &file]));
     is_refused(&world, "groups/ams.pem");
@@ -60,15 +60,17 @@ fn a_link_needs_a_trusted_certificate_and_a_token_for_its_group() {
     let credentials = world.dir("osl").join("groups");
     std::fs::create_dir(&credentials).unwrap();
     std::fs::copy(format!("{tls}/ca.pem"), credentials.join("ams.pem")).unwrap();
-    is_refused(&world, "asks for a token");
-    for (token, why) in [(&b"nonsense"[..], "refuses the token"), (&other, "403 Forbidden")] {
+    is_refused(&world, "requires a token");
+    for (token, why) in [(&b"nonsense"[..], "rejected the token"), (&other, "403 Forbidden")] {
         std::fs::write(credentials.join("ams.token"), token).unwrap();
         is_refused(&world, why);
     }
     std::fs::write(credentials.join("ams.token"), &right).unwrap();
     eventually("the row arrives", || world.rows("osl", "carts").contains_key("secret"));
     user(&["revoke", "osl"]);
-    eventually("the link stops", || ended(0, &world.group("osl", &["status"])).contains("refuses the token"));
+    eventually("the link stops", || {
+        ended(0, &world.group("osl", &["status"])).contains("rejected the token")
+    });
 }
 
 #[test]

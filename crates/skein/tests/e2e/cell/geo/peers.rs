@@ -32,8 +32,9 @@ fn applied(peer: &Peer) -> u64 {
 
 /// Scans the orders table and returns its keys and values.
 fn scan(server: &Server, query: &str) -> Vec<(Value, Value)> {
-    let answer = within(|| Some(get(&server.http, &format!("/orders{query}"))).filter(|it| it.status == 200));
-    let rows: Vec<Value> = serde_json::from_str(&answer.body).unwrap();
+    let response =
+        within(|| Some(get(&server.http, &format!("/orders{query}"))).filter(|it| it.status == 200));
+    let rows: Vec<Value> = serde_json::from_str(&response.body).unwrap();
     rows.into_iter().map(|mut row| (row["key"].take(), row["value"].take())).collect()
 }
 
@@ -73,8 +74,8 @@ fn kills_of_the_peer_that_runs_the_link_repeat_no_version_and_a_check_finds_a_da
             let before: Vec<u64> = peers.iter().map(applied).collect();
             let runner = within(|| (0..3).find(|at| before[*at] < applied(&peers[*at])));
             restart(&ground, &mut peers, runner, Server::kill);
-            let answer = get(&peers[(runner + 1) % 3].server.http, "/orders?count");
-            if let Some(rows) = serde_json::from_str::<Value>(&answer.body).unwrap()["count"].as_u64() {
+            let response = get(&peers[(runner + 1) % 3].server.http, "/orders?count");
+            if let Some(rows) = serde_json::from_str::<Value>(&response.body).unwrap()["count"].as_u64() {
                 assert!(seen <= rows && rows % 10 == 0, "{rows} rows after {seen}");
                 seen = rows;
             }
@@ -88,10 +89,10 @@ fn kills_of_the_peer_that_runs_the_link_repeat_no_version_and_a_check_finds_a_da
 
     let check = |peers: &[Peer]| {
         let urls: Vec<String> = peers.iter().map(|peer| peer.server.admin_url()).collect();
-        run(&["group", "check", "shop", "--inside", "--admin-url", &urls.join(",")])
+        run(&["group", "check", "shop", "--inside", "--url", &urls.join(",")])
     };
     has(&ended(0, &check(&peers)), &["equal: ", " rows in 6 replicas"]);
-    has(&ended(1, &check(&peers[..2])), &["incomplete", &format!("not read: the replicas on {THIRD};")]);
+    has(&ended(1, &check(&peers[..2])), &["incomplete", &format!("the replicas on {THIRD} were not read;")]);
     restart(&ground, &mut peers, 2, |server| {
         server.stop();
         lose_row_of_replica(&ground.dir(THIRD), "0-0");

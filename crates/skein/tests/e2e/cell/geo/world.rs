@@ -169,7 +169,7 @@ impl World {
 
     /// Runs `skein group` against a cell's admin port.
     pub fn group(&self, name: &str, words: &[&str]) -> Output {
-        run(&[&["group"], words, &["--admin-url", &self.server(name).admin_url()]].concat())
+        run(&[&["group"], words, &["--url", &self.server(name).admin_url()]].concat())
     }
 
     pub fn status(&self, name: &str) -> Value {
@@ -214,11 +214,11 @@ impl World {
 
     /// The keys of a table, with their values as JSON. Waits until the cell serves it.
     pub fn rows(&self, name: &str, table: &str) -> BTreeMap<String, String> {
-        let mut answer = None;
+        let mut response = None;
         eventually(&format!("{name} serves {table}"), || {
-            answer.insert(get(&self.server(name).http, &format!("/{table}"))).status == 200
+            response.insert(get(&self.server(name).http, &format!("/{table}"))).status == 200
         });
-        let rows: Vec<Value> = serde_json::from_str(&answer.unwrap().body).unwrap();
+        let rows: Vec<Value> = serde_json::from_str(&response.unwrap().body).unwrap();
         rows.iter().map(|row| (row["key"].as_str().unwrap().to_owned(), row["value"].to_string())).collect()
     }
 
@@ -272,8 +272,8 @@ fn relay(from: &str, to: &str, target: &str, network: &Arc<Mutex<Network>>) -> S
 
 /// Starts a stub server and returns its address. The callback receives each request's first line
 /// and headers, and returns a status and a body.
-pub fn stub(answer: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + Sync + 'static) -> String {
-    let (listener, answer) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(answer));
+pub fn stub(response: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + Sync + 'static) -> String {
+    let (listener, response) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(response));
     let addr = listener.local_addr().unwrap().to_string();
     let serve = move |socket: TcpStream| -> Option<()> {
         let mut reader = BufReader::new(&socket);
@@ -284,7 +284,7 @@ pub fn stub(answer: impl Fn(&str, &[(&str, &str)]) -> (u16, String) + Send + Syn
             let length =
                 headers.iter().find(|it| it.0 == "content-length").map_or(0, |it| it.1.parse().unwrap());
             reader.read_exact(&mut vec![0; length]).ok()?;
-            let (status, body) = answer(head.first()?, &headers);
+            let (status, body) = response(head.first()?, &headers);
             write!(&socket, "HTTP/1.1 {status} Stub\r\ncontent-length: {}\r\n\r\n{body}", body.len()).ok()?;
         }
     };

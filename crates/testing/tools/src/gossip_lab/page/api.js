@@ -9,12 +9,12 @@ export class Refusal extends Error {
 }
 
 export async function ask(question) {
-  const answer = await fetch("api/state", {
+  const response = await fetch("api/state", {
     method: "POST",
     headers: { "content-type": "application/json" },
     body: JSON.stringify(question),
   });
-  const body = await answer.json();
-  if (!answer.ok) throw new Refusal(body);
+  const body = await response.json();
+  if (!response.ok) throw new Refusal(body);
   return body;
 }

@@ -26,7 +26,7 @@ async fn run(
     reply: impl Fn(HostId, usize) -> Attempt<&'static str>,
 ) -> (Result<&'static str, RequestError>, Vec<u64>) {
     let asked = RefCell::new(Vec::new());
-    let answer = leaders
+    let response = leaders
         .ask(request, |host, _| {
             let turn = asked.borrow().len();
             asked.borrow_mut().push(host.0);
@@ -34,7 +34,7 @@ async fn run(
             async move { attempt }
         })
         .await;
-    (answer, asked.into_inner())
+    (response, asked.into_inner())
 }
 
 #[tokio::test(start_paused = true)]
@@ -44,8 +44,8 @@ async fn a_hint_is_followed_also_to_a_host_that_the_atlas_does_not_name_and_reme
         9 => Attempt::Done("row"),
         _ => Attempt::Elsewhere(Some(HostId(9))),
     };
-    let (answer, asked) = run(&leaders, request(None, 5), reply).await;
-    assert_eq!((answer, asked), (Ok("row"), vec![1, 9]));
+    let (response, asked) = run(&leaders, request(None, 5), reply).await;
+    assert_eq!((response, asked), (Ok("row"), vec![1, 9]));
     let (_, asked) = run(&leaders, request(None, 5), reply).await;
     assert_eq!(asked, [9]);
     leaders.keep(&BTreeSet::new());
@@ -60,8 +60,8 @@ async fn during_an_election_all_peers_are_asked_again_and_again_until_one_leads(
         2 if Duration::from_secs(1) <= started.elapsed() => Attempt::Done("row"),
         _ => Attempt::Elsewhere(None),
     };
-    let (answer, asked) = run(&leaders, request(None, 5), reply).await;
-    assert_eq!(answer, Ok("row"));
+    let (response, asked) = run(&leaders, request(None, 5), reply).await;
+    assert_eq!(response, Ok("row"));
     // One second with pauses between 5 and 200 ms: the search neither gave up nor spun.
     assert!((15..200).contains(&asked.len()), "{}", asked.len());
     assert!(started.elapsed() <= Duration::from_millis(1200));
@@ -88,11 +88,11 @@ async fn a_pause_ends_when_the_replica_here_hears_of_a_leader() {
         3 if after(703) <= Instant::now() => Attempt::Done("row"),
         _ => Attempt::Elsewhere(None),
     };
-    let (answer, asked) = tokio::select! {
+    let (response, asked) = tokio::select! {
         done = run(&leaders, request, reply) => done,
         () = hear => unreachable!(),
     };
-    assert_eq!(answer, Ok("row"));
+    assert_eq!(response, Ok("row"));
     assert_eq!(started.elapsed(), Duration::from_millis(703));
     assert_eq!(asked.last(), Some(&3));
     assert!(asked.len() < 100, "{}", asked.len());
@@ -102,9 +102,9 @@ async fn a_pause_ends_when_the_replica_here_hears_of_a_leader() {
 async fn two_hosts_that_name_each_other_do_not_keep_it_spinning() {
     let leaders = Leaders::new(1);
     let reply = |host: HostId, _| Attempt::Elsewhere(Some(HostId(3 - host.0.min(2))));
-    let (answer, asked) = run(&leaders, request(Some(&id()), 1), reply).await;
+    let (response, asked) = run(&leaders, request(Some(&id()), 1), reply).await;
     // The request was never executed, so this is a definite failure.
-    assert!(matches!(answer, Err(RequestError::Unreachable { .. })), "{answer:?}");
+    assert!(matches!(response, Err(RequestError::Unreachable { .. })), "{response:?}");
     assert!(asked.len() < 200, "{}", asked.len());
 }
 
@@ -116,11 +116,11 @@ async fn a_write_that_may_have_been_done_and_is_never_answered_is_unknown() {
         _ => Attempt::NotDone("cannot be reached".into()),
     };
     let id = id();
-    let (answer, _) = run(&leaders, request(Some(&id), 1), reply).await;
-    assert_eq!(answer, Err(RequestError::Unknown { id, why: "the connection broke".into() }));
+    let (response, _) = run(&leaders, request(Some(&id), 1), reply).await;
+    assert_eq!(response, Err(RequestError::Unknown { id, why: "the connection broke".into() }));
     // A read just fails.
-    let (answer, _) = run(&leaders, request(None, 1), reply).await;
-    assert!(matches!(answer, Err(RequestError::Unreachable { .. })), "{answer:?}");
+    let (response, _) = run(&leaders, request(None, 1), reply).await;
+    assert!(matches!(response, Err(RequestError::Unreachable { .. })), "{response:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -132,11 +132,11 @@ async fn a_refusal_does_not_hide_that_an_earlier_attempt_may_have_been_carried_o
         _ => Attempt::Final(full()),
     };
     let id = id();
-    let (answer, asked) = run(&leaders, request(Some(&id), 1), reply).await;
-    assert!(matches!(answer, Err(RequestError::Unknown { .. })), "{answer:?}");
+    let (response, asked) = run(&leaders, request(Some(&id), 1), reply).await;
+    assert!(matches!(response, Err(RequestError::Unknown { .. })), "{response:?}");
     assert_eq!(asked.len(), 2);
-    let (answer, _) = run(&leaders, request(Some(&id), 1), |_, _| Attempt::Final(full())).await;
-    assert_eq!(answer, Err(full()));
+    let (response, _) = run(&leaders, request(Some(&id), 1), |_, _| Attempt::Final(full())).await;
+    assert_eq!(response, Err(full()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,7 +145,7 @@ async fn a_host_that_says_nothing_is_left_after_a_while_and_another_is_asked() {
     leaders.learn(GROUP, HostId(1));
     let asked = RefCell::new(Vec::new());
     let id = id();
-    let answer = leaders
+    let response = leaders
         .ask(request(Some(&id), 10), |host, _| {
             asked.borrow_mut().push(host.0);
             async move {
@@ -156,7 +156,7 @@ async fn a_host_that_says_nothing_is_left_after_a_while_and_another_is_asked() {
             }
         })
         .await;
-    assert_eq!(answer, Ok("row"));
+    assert_eq!(response, Ok("row"));
     assert_eq!(*asked.borrow(), [1, 2]);
     assert_eq!(leaders.known(GROUP), Some(HostId(2)));
 }
@@ -164,8 +164,8 @@ async fn a_host_that_says_nothing_is_left_after_a_while_and_another_is_asked() {
 #[tokio::test(start_paused = true)]
 async fn nobody_is_asked_after_the_deadline() {
     let leaders = Leaders::new(1);
-    let (answer, asked) = run(&leaders, request(None, 0), |_, _| Attempt::Done("late")).await;
-    assert!(matches!(answer, Err(RequestError::TimedOut { .. })), "{answer:?}");
+    let (response, asked) = run(&leaders, request(None, 0), |_, _| Attempt::Done("late")).await;
+    assert!(matches!(response, Err(RequestError::TimedOut { .. })), "{response:?}");
     assert!(asked.is_empty());
 }
 
@@ -173,16 +173,16 @@ async fn nobody_is_asked_after_the_deadline() {
 async fn whoever_needs_longer_than_the_first_patience_is_given_longer_the_next_time() {
     let leaders = Leaders::new(1);
     // Peer requests enforce their own timeouts.
-    let answer = leaders.ask(request(None, 20), |_, until| async move {
+    let response = leaders.ask(request(None, 20), |_, until| async move {
         let needed = Instant::now() + Duration::from_secs(4);
         tokio::time::sleep_until(needed.min(until)).await;
         if needed <= until {
             Attempt::Done("row")
         } else {
-            Attempt::Ambiguous("no answer in time".to_owned())
+            Attempt::Ambiguous("no response in time".to_owned())
         }
     });
-    assert_eq!(answer.await, Ok("row"));
+    assert_eq!(response.await, Ok("row"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -195,14 +195,14 @@ async fn a_leader_that_others_keep_busy_is_asked_again_and_nothing_is_unknown_in
         1 => Attempt::Busy(busy()),
         _ => Attempt::Elsewhere(Some(HostId(1))),
     };
-    let (answer, _) = run(&leaders, request(Some(&id), 5), reply).await;
-    assert_eq!(answer, Ok("written"));
+    let (response, _) = run(&leaders, request(Some(&id), 5), reply).await;
+    assert_eq!(response, Ok("written"));
     let reply = |host: HostId, _| match host.0 {
         1 => Attempt::Busy(busy()),
         _ => Attempt::Elsewhere(Some(HostId(1))),
     };
-    let (answer, _) = run(&leaders, request(Some(&id), 5), reply).await;
-    assert_eq!(answer, Err(busy()));
+    let (response, _) = run(&leaders, request(Some(&id), 5), reply).await;
+    assert_eq!(response, Err(busy()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -110,7 +110,7 @@ fn prepared_rows_are_locked_until_the_end_and_written_later_than_it() {
         panic!("the row is free")
     };
     assert!(commit < next);
-    assert_eq!(b.write(3, vec![update("h")]), Verdict::Blocked, "somebody else still holds it");
+    assert_eq!(b.write(3, vec![update("h")]), Verdict::Blocked, "another transaction holds the lock");
     let steps = b.take().steps;
     assert!(matches!(&steps[..], [Step::Intent(_), Step::Intent(_), Step::Committed { .. }]), "{steps:?}");
 }
@@ -241,5 +241,5 @@ fn what_is_proposed_about_one_that_waits_is_not_forgotten() {
     b.sequencer.awaited_no_more(&waits.id);
     let begin = Begin { attempt: 2, ..begin };
     let verdict = b.sequencer.begin(|_, after| after, &begin, 0, &observed);
-    assert_ne!(verdict, Verdict::Reread, "nobody waits any more, and nothing is kept for ever");
+    assert_ne!(verdict, Verdict::Reread, "no waiters remain, so the state is released");
 }

@@ -195,7 +195,7 @@ fn asking_whether_a_store_is_there_changes_nothing() {
     assert_eq!(files(dir.path()), before);
     store(dir.path());
     std::fs::remove_file(dir.path().join("STORE")).unwrap();
-    assert!(LsmEngine::is_there(dir.path()).is_err(), "there are tables");
+    assert!(LsmEngine::is_there(dir.path()).is_err(), "table files exist");
 }
 
 #[test]

@@ -1,0 +1,76 @@
+//! The `Skein-Ports` header, with which a client that knows one HTTP port of a server discovers
+//! the other port.
+
+use std::fmt;
+
+/// The name of the header.
+pub const HEADER: &str = "skein-ports";
+/// The path whose `OPTIONS` response has the header. It requires no authentication on either port.
+pub const PATH: &str = "/health/live";
+
+/// The purpose of an HTTP port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortRole {
+    /// Serves rows to applications.
+    Data,
+    /// Serves the administration API, the metrics and the console.
+    Admin,
+}
+
+impl PortRole {
+    /// The name used in the header and in messages.
+    pub fn name(self) -> &'static str {
+        match self {
+            PortRole::Data => "data",
+            PortRole::Admin => "admin",
+        }
+    }
+}
+
+/// The value of the header, such as `role=data, other=9990, advertised=443, instance=17`.
+///
+/// It deliberately contains no host name, so it cannot direct a client's token to another host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ports {
+    /// The role of the port that received the request.
+    pub role: PortRole,
+    /// The port on which the server listens for the other role.
+    pub other: u16,
+    /// The port that the server advertises for the other role, or `other` if it advertises none.
+    pub advertised: u16,
+    /// A random number that identifies the server process.
+    pub instance: u64,
+}
+
+impl Ports {
+    /// Parses the header, ignoring unknown fields. Returns `None` if a field is missing or invalid.
+    pub fn parse(text: &str) -> Option<Ports> {
+        let field = |name: &str| text.split(',').find_map(|it| it.trim().strip_prefix(name));
+        let role = field("role=")?;
+        Some(Ports {
+            role: [PortRole::Data, PortRole::Admin].into_iter().find(|it| it.name() == role)?,
+            other: field("other=")?.parse().ok()?,
+            advertised: field("advertised=")?.parse().ok()?,
+            instance: field("instance=")?.parse().ok()?,
+        })
+    }
+}
+
+impl fmt::Display for Ports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Ports { role, other, advertised, instance } = self;
+        write!(f, "role={}, other={other}, advertised={advertised}, instance={instance}", role.name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_header_round_trips_and_cannot_name_a_host() {
+        let ports = Ports { role: PortRole::Data, other: 9990, advertised: 443, instance: u64::MAX };
+        assert_eq!(Ports::parse(&format!("{ports}, future=1")), Some(ports));
+        assert_eq!(Ports::parse(&ports.to_string().replace("=443", "=evil.example:443")), None);
+    }
+}

@@ -1,0 +1,118 @@
+//! Checks the conventions in `docs/COMMAND-LINE.md` for every command.
+
+use super::{COLUMNS_MAX, COMMAND_HEADINGS, FLAG_HEADINGS, command};
+use crate::args::{Cli, modern_spelling};
+use clap::{Command, Parser as _};
+use skein_cli::args::parse_time;
+use std::ffi::OsString;
+use std::time::UNIX_EPOCH;
+
+/// The height of one screen.
+const LINES_MAX: usize = 40;
+
+/// All visible commands at every level, laid out independently of the terminal's width.
+fn all_commands() -> Vec<Command> {
+    let mut root = command().term_width(COLUMNS_MAX);
+    root.build();
+    let (mut pending, mut all) = (vec![root], Vec::new());
+    while let Some(next) = pending.pop() {
+        pending.extend(
+            next.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help").cloned(),
+        );
+        all.push(next);
+    }
+    assert!(all.len() > 70);
+    all
+}
+
+#[test]
+fn every_command_is_under_exactly_one_heading() {
+    let root = command();
+    let mut visible: Vec<&str> =
+        root.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+    let mut listed: Vec<&str> = COMMAND_HEADINGS.iter().flat_map(|(_, names)| names.split(' ')).collect();
+    visible.sort_unstable();
+    listed.sort_unstable();
+    assert_eq!(listed, visible);
+}
+
+#[test]
+fn every_listed_flag_exists_and_every_flag_of_serve_has_a_heading() {
+    let root = command();
+    for &(owner, _, common, advanced) in FLAG_HEADINGS {
+        for flag in common.split_whitespace().chain(advanced.split_whitespace()) {
+            let mut args = root.find_subcommand(owner).unwrap().get_arguments();
+            assert!(args.any(|arg| arg.get_long() == Some(flag)), "{owner} --{flag}");
+        }
+    }
+    for arg in root.find_subcommand("serve").unwrap().get_arguments() {
+        assert!(
+            arg.is_positional() || arg.is_hide_set() || arg.get_help_heading().is_some(),
+            "{}",
+            arg.get_id()
+        );
+    }
+}
+
+#[test]
+fn short_help_fits_on_one_screen_and_all_help_is_wrapped() {
+    for mut command in all_commands() {
+        let (short, long) = (command.render_help().to_string(), command.render_long_help().to_string());
+        assert!(short.lines().count() <= LINES_MAX, "{short}");
+        for line in short.lines().chain(long.lines()) {
+            assert!(line.trim_end().chars().count() <= COLUMNS_MAX, "{}: {line}", command.get_name());
+        }
+    }
+}
+
+#[test]
+fn at_is_always_a_timestamp_and_the_server_is_always_url() {
+    for command in all_commands() {
+        for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+            assert_ne!(arg.get_long(), Some("admin-url"), "{}", command.get_name());
+            if arg.get_long() == Some("at") {
+                assert_eq!(arg.get_value_names().unwrap()[0].as_str(), "TIMESTAMP", "{}", command.get_name());
+            }
+        }
+    }
+}
+
+#[test]
+fn former_names_mean_the_same_as_the_current_names() {
+    let parse = |line: &str| {
+        let words = modern_spelling(["skein"].into_iter().chain(line.split(' ')).map(OsString::from));
+        format!("{:?}", Cli::try_parse_from(words).unwrap())
+    };
+    for (former, current) in [
+        ("flock query count", "gossip query count"),
+        ("group hand-over g --to b", "group switchover g --to b"),
+        ("group take-over g --at b --lost a", "group failover g --to b --lost a"),
+        ("group strays g --take all", "group divergent g --reapply all"),
+        ("group status --admin-url :1,:2", "group status --url :1,:2"),
+        ("app put a.js", "app deploy a.js"),
+        ("app dead a", "app dead-letters a"),
+        ("status --admin-url :1", "status --url :1"),
+        ("serve --share-http-addr a:1 d", "serve --advertise-http-addr a:1 d"),
+        ("serve --share-admin-addr a:1 d", "serve --advertise-admin-addr a:1 d"),
+        ("serve --share-peer-addr a:1 d", "serve --advertise-peer-addr a:1 d"),
+        ("import --key id --table t file", "import t file --key id"),
+        ("import file --table=t", "import t file"),
+        ("export --until 5 --table t", "export t --at 5"),
+        ("rewind --table t --to 5", "rewind t --at 5"),
+        ("atlas balance --at 03:00", "atlas balance --daily-at 03:00"),
+        ("user add u --may all --ends 1d", "user add u --grant all --ttl 1d"),
+        ("drain --within 5s", "drain --timeout 5s"),
+    ] {
+        assert_eq!(parse(former), parse(current));
+    }
+}
+
+#[test]
+fn a_timestamp_can_be_relative() {
+    let expected = || UNIX_EPOCH.elapsed().unwrap().as_micros() - 300_000_000;
+    let (earliest, parsed, latest) = (expected(), parse_time("5m ago").unwrap(), expected());
+    assert!((earliest..=latest).contains(&u128::from(parsed.0)));
+    for text in ["ago", "5m", "5 ago", "-5m ago", "9999w ago"] {
+        assert!(parse_time(text).is_err(), "{text}");
+    }
+}

@@ -17,7 +17,7 @@ use std::time::Duration;
 const VARIABLE: &str = "SKEIN_COMPLETE";
 /// If the cell takes longer to respond, no completions are offered, so that the shell does not
 /// hang.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Bash splits words at `:` and `=`, so a URL would count as several arguments.
 const BASH_END: &str = r#"_skein() {
@@ -130,9 +130,9 @@ fn ask(target: Option<Target>, path: &str) -> Option<bytes::Bytes> {
     let mut connection = Connection::new(target?);
     let runtime = crate::small_runtime().ok()?;
     let call =
-        async { tokio::time::timeout(ANSWER_WITHIN, connection.call(Call::new(Method::GET, path))).await };
-    let answer = runtime.block_on(call);
+        async { tokio::time::timeout(RESPONSE_WITHIN, connection.call(Call::new(Method::GET, path))).await };
+    let response = runtime.block_on(call);
     // A DNS lookup may still be running.
     runtime.shutdown_background();
-    answer.ok()?.ok().filter(|answer| answer.status.is_success()).map(|answer| answer.body)
+    response.ok()?.ok().filter(|response| response.status.is_success()).map(|response| response.body)
 }

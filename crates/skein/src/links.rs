@@ -7,9 +7,9 @@
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use skein_api::geo::document::GeoMember;
-use skein_cli::client::{Answer, Call, ClientError, Connection, is_this_machine};
+use skein_cli::client::{Call, ClientError, Connection, HttpResponse, is_this_machine};
 use skein_client::{Address, Connector, Token};
-use skein_geo::{ANSWER_BYTES_MAX, Links, is_refusal};
+use skein_geo::{Links, RESPONSE_BYTES_MAX, is_refusal};
 use skein_model::locked;
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -129,7 +129,7 @@ impl HttpLinks {
     }
 
     /// Explains a status other than 200 to an operator.
-    fn explain(&self, answer: &Answer, group: &str, name: &str, cell: &OtherCell) -> String {
+    fn explain(&self, answer: &HttpResponse, group: &str, name: &str, cell: &OtherCell) -> String {
         let file = self.file(name, "token");
         let needed = format!(
             "{} must contain the token of a user of that cell with the permission \"copy {group}\"",
@@ -176,7 +176,7 @@ impl OtherCell {
         let address = address(url)?;
         let connector = if address.is_tls { self.tls.clone() } else { Connector::default() };
         let token = self.credentials.token.as_deref().map(Token::from);
-        let mut connection = Connection::for_link(address, token, connector, ANSWER_BYTES_MAX);
+        let mut connection = Connection::for_link(address, token, connector, RESPONSE_BYTES_MAX);
         let opened = match has_others {
             true => timeout(CONNECT_WITHIN, connection.open()).await,
             false => Ok(connection.open().await),
@@ -187,7 +187,7 @@ impl OtherCell {
         Ok(connection)
     }
 
-    async fn call(&self, url: &str, call: &Call, has_others: bool) -> Result<Answer, String> {
+    async fn call(&self, url: &str, call: &Call, has_others: bool) -> Result<HttpResponse, String> {
         let mut reused = self.take_idle(url);
         loop {
             let is_new = reused.is_none();

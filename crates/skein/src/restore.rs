@@ -262,7 +262,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
             return Err(failed(format!("{name:?} is not a valid table name"))
                 .next("use letters, digits and underscores"));
         }
-        if admin.call(about(Method::GET, name, "")).await.is_ok_and(|answer| answer.status.is_success()) {
+        if admin.call(about(Method::GET, name, "")).await.is_ok_and(|response| response.status.is_success()) {
             return Err(failed(format!("the table {name} already exists"))
                 .next("choose another name, or use --replace"));
         }
@@ -536,10 +536,10 @@ impl Changes {
     ) -> Result<Option<String>, CliError> {
         let mut tries = 1;
         let body: RewindBody = loop {
-            let answer =
+            let response =
                 admin.call(call.clone().slow()).await.map_err(|error| unreachable(args, what, &error))?;
-            match answer.status {
-                StatusCode::OK => break parse(&answer, what)?,
+            match response.status {
+                StatusCode::OK => break parse(&response, what)?,
                 // If the first request failed, it may still have written rows at an unknown
                 // timestamp.
                 StatusCode::SERVICE_UNAVAILABLE
@@ -549,7 +549,7 @@ impl Changes {
                 {
                     tries += 1
                 }
-                _ => return Err(CliError::new(Exit::Failed, what).because(answer.explanation())),
+                _ => return Err(CliError::new(Exit::Failed, what).because(response.explanation())),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         };

@@ -38,7 +38,7 @@ pub enum LinkError {
     NotSent(String),
     /// The host may have received the request, and may yet carry it out.
     #[error("did not respond: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
 }
 
 /// Sends requests to the catalog of another host, where [`crate::Catalog::answer`] handles them.

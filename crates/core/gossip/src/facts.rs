@@ -326,7 +326,7 @@ impl Facts {
     fn count(&mut self, refused: &Refused) {
         match refused {
             Refused::Malformed(_) => self.counters.malformed += 1,
-            Refused::Stranger(_) => self.counters.strangers += 1,
+            Refused::UnknownSender(_) => self.counters.strangers += 1,
             Refused::Flood => self.counters.floods += 1,
             Refused::Stale => self.counters.stale += 1,
             _ => self.counters.implausible += 1,

@@ -174,7 +174,7 @@ pub enum Refused {
     Malformed(#[from] DecodeError),
     /// Only neighbours may send this message.
     #[error("{0} is not a neighbour")]
-    Stranger(Peer),
+    UnknownSender(Peer),
     /// The message is inconsistent, either internally or with known state. The string names the
     /// field.
     #[error("{0}")]

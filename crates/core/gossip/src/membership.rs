@@ -335,7 +335,7 @@ impl Membership {
         let counters = &mut self.counters;
         match refused {
             Refused::Malformed(_) => counters.malformed += 1,
-            Refused::Stranger(_) => counters.strangers += 1,
+            Refused::UnknownSender(_) => counters.strangers += 1,
             Refused::Implausible(_) => counters.implausible += 1,
             Refused::Stale => counters.stale += 1,
             Refused::Flood => counters.floods += 1,
@@ -367,7 +367,7 @@ impl Membership {
         if self.serve(None, step.now).is_ok() {
             self.send(from.addr, &MembershipMessage::Unlink { instead: None }, step);
         }
-        Refused::Stranger(from)
+        Refused::UnknownSender(from)
     }
 
     /// Takes the link changes that the other components have not seen yet, in order.

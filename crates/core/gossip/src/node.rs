@@ -415,8 +415,8 @@ impl GossipNode {
         while let Some(event) = self.facts.take_event() {
             step.out.effects.push(Effect::Event(GossipEvent::Facts(event)));
         }
-        for query::Event::Answered(answer) in self.queries.take_events() {
-            step.out.effects.push(Effect::Event(GossipEvent::Answered(answer)));
+        for query::Event::Answered(response) in self.queries.take_events() {
+            step.out.effects.push(Effect::Event(GossipEvent::Answered(response)));
         }
         for changed in self.health.take_changes() {
             // An avoided peer is dialled last and is not recommended to other peers. An existing

@@ -304,7 +304,7 @@ impl Queries {
     /// # Errors
     ///
     /// Returns [`Refused::Malformed`]; [`Refused::Stale`] for a duplicate or a query that is over;
-    /// [`Refused::Stranger`] when the sender is not a child; [`Refused::Implausible`];
+    /// [`Refused::UnknownSender`] when the sender is not a child; [`Refused::Implausible`];
     /// [`Refused::Flood`].
     pub fn handle(
         &mut self,
@@ -321,7 +321,7 @@ impl Queries {
                 QueryMessage::Elsewhere { id } => {
                     let at = self.find(id).ok_or(Refused::Stale)?;
                     let child = self.running[at].children.iter_mut().find(|child| child.host == from.id);
-                    let child = child.ok_or(Refused::Stranger(from))?;
+                    let child = child.ok_or(Refused::UnknownSender(from))?;
                     if child.standing != ChildState::Waiting {
                         return Err(Refused::Stale);
                     }
@@ -333,7 +333,7 @@ impl Queries {
         match &done {
             Ok(()) => {}
             Err(Refused::Malformed(_)) => self.counters.malformed += 1,
-            Err(Refused::Stranger(_)) => self.counters.strangers += 1,
+            Err(Refused::UnknownSender(_)) => self.counters.strangers += 1,
             Err(Refused::Stale) => self.counters.stale += 1,
             Err(Refused::Flood) => self.counters.flooded += 1,
             Err(_) => self.counters.implausible += 1,
@@ -352,7 +352,7 @@ impl Queries {
         let at = self.find(id).ok_or(Refused::Stale)?;
         let run = &mut self.running[at];
         let child = run.children.iter_mut().find(|child| child.host == from.id);
-        let child = child.ok_or(Refused::Stranger(from))?;
+        let child = child.ok_or(Refused::UnknownSender(from))?;
         if child.standing == ChildState::Answered {
             return Err(Refused::Stale);
         }

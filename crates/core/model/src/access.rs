@@ -57,7 +57,7 @@ pub use bound::{TableRef, UserNumber};
 pub use error::{AccessError, AccessFault, AccessProblem};
 pub use principal::{Action, FIRST_ADMIN, Forbidden, Login, Principal};
 pub use refusal::{AccessRefusal, LoginError};
-pub use right::{CellRight, Right, RowRight, RowScope};
+pub use right::{CellPermission, Permission, RowPermission, RowScope};
 pub use state::{AccessState, AccessStateFault, Caller, NewToken, Replaced, TokenRecord};
 pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdError};
 
@@ -67,7 +67,7 @@ pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdErr
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AccessList {
     /// The permissions of each role.
-    pub roles: BTreeMap<String, BTreeSet<Right>>,
+    pub roles: BTreeMap<String, BTreeSet<Permission>>,
     /// The users.
     pub users: BTreeMap<String, UserRules>,
     /// The external identity providers.
@@ -80,7 +80,7 @@ pub struct UserRules {
     /// The roles, all of which are in [`AccessList::roles`].
     pub roles: BTreeSet<String>,
     /// Permissions granted directly, in addition to role permissions.
-    pub rights: BTreeSet<Right>,
+    pub rights: BTreeSet<Permission>,
     /// The rate limit, in requests per second on each peer.
     pub limit: Option<NonZeroU32>,
     /// The names in client certificates that identify the user.

@@ -7,7 +7,7 @@ use crate::codec::{
 };
 use crate::core::Message;
 use crate::shell::rpc::{
-    Installing, Piece, Presence, RebuildAnswer, Request, decode_may_end, encode_may_end,
+    Installing, Piece, Presence, RebuildResponse, Request, decode_may_end, encode_may_end,
 };
 use crate::types::LogEntry;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ pub fn group_messages(bytes: &[u8]) {
     again(&bytes, Message::decode, |(endpoints, message)| message.encode(*endpoints));
     again(&bytes, Installing::decode, Installing::encode);
     again(&bytes, Presence::decode, |presence| presence.encode());
-    again(&bytes, RebuildAnswer::decode, |answer| answer.encode());
+    again(&bytes, RebuildResponse::decode, |response| response.encode());
     again(&bytes, decode_may_end, encode_may_end);
     let (snapshot, position) = (7, &b"here"[..]);
     // The checksum covers the whole chunk, so the test also tries the bytes with a correct

@@ -26,7 +26,7 @@ pub enum PeerError {
     Unreachable(String),
     /// The request was sent, and no response arrived.
     #[error("did not respond: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
     /// The peer rejected the request: it has no such replica, or is shutting down.
     #[error("rejected: {0}")]
     Refused(String),

@@ -122,7 +122,7 @@ pub enum CallError {
     /// The request was sent, but no response was received. The peer may have executed it, or may
     /// still do so.
     #[error("{peer} did not respond: {why}")]
-    NoAnswer {
+    NoResponse {
         /// The destination peer.
         peer: HostId,
         /// The reason that no response was received.

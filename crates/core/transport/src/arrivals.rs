@@ -263,9 +263,9 @@ impl Arrivals {
         let done = match kind {
             CallKind::OneWay { .. } => true,
             CallKind::Request { service, deadline } => {
-                let answer = handler.request(peer, service, body, deadline);
+                let response = handler.request(peer, service, body, deadline);
                 let mut queues = self.conn.queues();
-                let abort = tokio::spawn(serve::request(conn, id, answer)).abort_handle();
+                let abort = tokio::spawn(serve::request(conn, id, response)).abort_handle();
                 queues.serve(id, Serving { abort, bytes, credit: 0, waits: None })
             }
             CallKind::Stream { service, credit } => {
@@ -312,7 +312,7 @@ impl Arrivals {
 
     /// Passes a complete response or item to its reader.
     fn settle(&mut self, id: u64, kind: ReplyKind, body: Bytes) {
-        let answer = match kind {
+        let response = match kind {
             ReplyKind::Item => return self.conn.queues().deliver(id, body),
             ReplyKind::Reply(Status::Done) => Answer::Done(body),
             ReplyKind::Reply(Status::Failed) => Answer::Failed(body),
@@ -321,7 +321,7 @@ impl Arrivals {
             }
         };
         // This wakes the writer, because a retired connection may now be ready to close.
-        self.conn.with(|queues| queues.settle(id, answer));
+        self.conn.with(|queues| queues.settle(id, response));
     }
 
     fn drop_reply(&mut self, id: u64) {

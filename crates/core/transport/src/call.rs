@@ -44,7 +44,7 @@ impl Asked {
     }
 
     fn no_answer(self, why: impl Into<String>) -> CallError {
-        CallError::NoAnswer { peer: self.0, why: why.into() }
+        CallError::NoResponse { peer: self.0, why: why.into() }
     }
 
     fn result(self, response: Answer) -> Result<Bytes, CallError> {

@@ -6,7 +6,7 @@
 
 mod packet;
 
-pub use packet::{LanAnswer, PACKET_BYTES, Request, fuzz};
+pub use packet::{LanResponse, PACKET_BYTES, Request, fuzz};
 
 use crate::api::Identity;
 use crate::secret::{Secret, nonce};
@@ -32,7 +32,7 @@ pub const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 62, 78);
 pub const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff15, 0, 0, 0, 0, 0, 0, 0x6278);
 
 /// How long a request waits for responses.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
+const RESPONSES_WITHIN: Duration = Duration::from_millis(500);
 /// The interval at which a peer looks for new interfaces.
 const JOIN_EVERY: Duration = Duration::from_secs(5);
 /// The delay after a receive error.
@@ -160,12 +160,12 @@ impl Lan {
         locked(&self.limit).note(request.nonce);
         socket.send_to(&request.encode(&self.secret), (group, PORT)).await?;
         let (mut found, mut packet) = (BTreeSet::new(), [0; PACKET_BYTES + 1]);
-        let deadline = Instant::now() + ANSWERS_WITHIN;
+        let deadline = Instant::now() + RESPONSES_WITHIN;
         while Instant::now() < deadline
             && let Ok(Ok(len)) = timeout_at(deadline, socket.recv(&mut packet)).await
         {
             found.extend(
-                LanAnswer::decode(&packet[..len], &request, &self.secret).map(|it| (it.host, it.addr)),
+                LanResponse::decode(&packet[..len], &request, &self.secret).map(|it| (it.host, it.addr)),
             );
         }
         Ok(found)
@@ -230,7 +230,7 @@ impl Lan {
                 let socket = UdpSocket::bind(any_like(from.ip())).await?;
                 socket.connect(from).await?;
                 let addr = address(socket.local_addr()?.ip());
-                let answer = LanAnswer { host: self.me.host, addr, nonce: nonce()? };
+                let answer = LanResponse { host: self.me.host, addr, nonce: nonce()? };
                 socket.send(&answer.encode(&request, &self.secret)).await
             };
             if let Err(error) = sent.await {

@@ -155,7 +155,7 @@ impl Transport {
     /// future.
     ///
     /// [`CallError::NotSent`] means that the peer's handler has not received the request and never
-    /// will. After [`CallError::NoAnswer`] it may have received it, or may still do so.
+    /// will. After [`CallError::NoResponse`] it may have received it, or may still do so.
     pub fn request(
         &self,
         to: HostId,

@@ -11,7 +11,7 @@ use skein_server::View;
 use skein_server::http::body::Body;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{Place, decoded, parameter};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, TEXT, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::{unless_known, version_wanted};
@@ -24,13 +24,13 @@ const TOKEN_BYTES_MAX: usize = 64 << 10;
 const SEEN_WITHIN: Duration = Duration::from_secs(3);
 
 /// Handles GET: returns the access list.
-pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
+pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {
     let access = view.catalog().access.clone();
     unless_known(headers, access.list_version(), || whole(TEXT, access.text().to_owned()))
 }
 
 /// Handles PUT: replaces the entire access list.
-pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult {
     let if_version = version_wanted(headers, "the access list", view.catalog().access.list_version())?;
     let limit = BodyLimit { what: "An access list", bytes_max: ACCESS_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -52,7 +52,7 @@ fn told(changed: &AccessChanged) -> Response<Body> {
 }
 
 /// Handles GET: lists the users and their tokens.
-pub(crate) fn tokens(view: &View<'_>) -> Answer {
+pub(crate) fn tokens(view: &View<'_>) -> HttpResult {
     let access = view.catalog().access.clone();
     let tokens_of = |number| {
         let own = access.tokens().filter(move |(_, token)| token.user == number);
@@ -76,7 +76,7 @@ pub(crate) async fn add_token(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let limit = BodyLimit { what: "A token", bytes_max: TOKEN_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let body: NewTokenBody = serde_json::from_slice(&body).map_err(|why| {
@@ -99,15 +99,15 @@ pub(crate) async fn add_token(
     Ok(told(&change_access(view, AccessChange::AddToken { token, rules: body.may }).await?))
 }
 
-fn token_id(text: &str) -> Answer<TokenId> {
+fn token_id(text: &str) -> HttpResult<TokenId> {
     text.parse().map_err(|why| {
         Problem::bad_request(format!("Invalid token ID: {} ({why}). Nothing changed.", clip(text)))
     })
 }
 
 /// Handles DELETE: revokes one token, or all of a user's tokens.
-pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> Answer {
-    let find = |wanted: &str| -> Answer<Option<String>> {
+pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> HttpResult {
+    let find = |wanted: &str| -> HttpResult<Option<String>> {
         let raw = parameter(query, wanted);
         let text = raw.map(|raw| decoded("the query", raw, Place::Query)).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned()))
@@ -125,7 +125,7 @@ pub(crate) async fn revoke(view: &View<'_>, query: Option<&str>) -> Answer {
     Ok(told(&change_access(view, change).await?))
 }
 
-async fn change_access(view: &View<'_>, change: AccessChange) -> Answer<AccessChanged> {
+async fn change_access(view: &View<'_>, change: AccessChange) -> HttpResult<AccessChanged> {
     if !view.server_config().trusts_peers && !view.catalog().access.has_users() {
         return Err(Problem::new(
             Kind::PeersUnguarded,
@@ -142,7 +142,7 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> Answer<AccessCh
 }
 
 /// Adds the first administrator to the access list, if the list has never been changed.
-pub(crate) async fn add_first_admin(view: &View<'_>) -> Answer<()> {
+pub(crate) async fn add_first_admin(view: &View<'_>) -> HttpResult<()> {
     let Some((id, hash)) = view.server_config().first_admin.filter(|_| view.catalog().access.version() == 0)
     else {
         return Ok(());

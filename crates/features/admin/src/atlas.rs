@@ -9,18 +9,18 @@ use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::json::push_string;
 use skein_server::http::params::RawParams;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, empty, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::{FACT_BYTES_MAX, stale, unless_known, version_wanted};
 use std::fmt::Write as _;
 
-pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
+pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {
     let atlas = view.catalog().shown_atlas();
     unless_known(headers, atlas.version, || whole(JSON, atlas.to_json()))
 }
 
-pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult {
     let if_version = version_wanted(headers, "the atlas", view.catalog().shown_atlas().version)?;
     let limit = BodyLimit { what: "An atlas", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -33,7 +33,7 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
 }
 
 /// Sets the target atlas, and returns its version.
-pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Option<u64>) -> Answer<u64> {
+pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Option<u64>) -> HttpResult<u64> {
     match view.cell()?.admin().put_atlas(targets, if_version, view.deadline()).await {
         Ok(version) => {
             // On failure, the next change to the access list retries this step.
@@ -53,7 +53,7 @@ pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Opt
 }
 
 /// Lists the peers that serve a slice. `/peers` includes their host IDs; `/hosts` does not.
-pub(crate) fn peers(view: &View<'_>, query: Option<&str>, with_ids: bool) -> Answer {
+pub(crate) fn peers(view: &View<'_>, query: Option<&str>, with_ids: bool) -> HttpResult {
     let slice = RawParams::parse(query).slice()?;
     Ok(whole(JSON, peers_json(&view.cell()?.monitor().hosts(slice), with_ids)))
 }

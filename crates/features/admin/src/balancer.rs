@@ -9,7 +9,7 @@ use skein_cell::{Cell, Job, JobReport, JobResult, Next, RequestError, TxOutcome}
 use skein_model::system_tables::BALANCE_SCHEDULE;
 use skein_model::{Cohort, ContentType, RowOp, Transaction, TxClock, Value, WriteOp};
 use skein_server::View;
-use skein_server::http::problem::Answer;
+use skein_server::http::problem::HttpResult;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -34,7 +34,7 @@ fn step_deadline() -> Instant {
 pub(crate) struct Rescheduled(Arc<Notify>);
 
 /// Returns the rebalancing schedule and its last run.
-pub(crate) async fn balancing(view: &View<'_>) -> Answer<Balancing> {
+pub(crate) async fn balancing(view: &View<'_>) -> HttpResult<Balancing> {
     Ok(Balancer { cell: view.cell()? }.read_balancing(view.deadline()).await?.0)
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn balancing(view: &View<'_>) -> Answer<Balancing> {
 pub(crate) async fn schedule_balancing(
     view: &View<'_>,
     schedule: Option<BalanceSchedule>,
-) -> Answer<Balancing> {
+) -> HttpResult<Balancing> {
     let (balancer, Rescheduled(job)) = (Balancer { cell: view.cell()? }, view.shared()?);
     let change = |balancing: &mut Balancing, now| balancing.reschedule(schedule.clone(), now);
     let changed = balancer.change_balancing(change, view.deadline()).await;

@@ -15,7 +15,7 @@ use skein_server::http::conditions::{Conditions, Tags};
 use skein_server::http::headers::{CATALOG_READ, RequestHeaders, clip};
 use skein_server::http::json::push_entry;
 use skein_server::http::params::{Place, decoded, encode, parameters, same_path};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{empty, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::{checked_value, content_type, counted, put_value};
@@ -48,7 +48,7 @@ impl<'a> Params<'a> {
         Params { local, watch, timeout, prefix, after, limit }
     }
 
-    fn freshness(&self) -> Answer<Freshness> {
+    fn freshness(&self) -> HttpResult<Freshness> {
         match self.local {
             None | Some("false") => Ok(Freshness::Linearizable),
             Some("" | "true") => Ok(Freshness::Local),
@@ -60,7 +60,7 @@ impl<'a> Params<'a> {
     }
 
     /// The last version that the client has seen, and how long to wait for a change.
-    fn watch(&self) -> Answer<Option<(u64, Duration)>> {
+    fn watch(&self) -> HttpResult<Option<(u64, Duration)>> {
         let Some(known) = self.watch else {
             return match self.timeout {
                 None => Ok(None),
@@ -79,7 +79,7 @@ impl<'a> Params<'a> {
         Ok(Some((version, self.timeout.map_or(Ok(WATCH_DEFAULT), span)?.min(WATCH_MAX))))
     }
 
-    fn limit(&self) -> Answer<usize> {
+    fn limit(&self) -> HttpResult<usize> {
         let Some(text) = self.limit else { return Ok(PAGE_KEYS_MAX) };
         match text.parse::<usize>() {
             Ok(limit @ 1..) => Ok(limit.min(PAGE_KEYS_MAX)),
@@ -93,7 +93,7 @@ impl<'a> Params<'a> {
 }
 
 /// Parses a duration such as `30s`, `500ms` or `1m`. A bare number means seconds.
-fn span(text: &str) -> Answer<Duration> {
+fn span(text: &str) -> HttpResult<Duration> {
     skein_model::duration::parse_or_seconds(text).map_err(|_| {
         Problem::bad_request(format!(
             "Invalid duration for timeout: {}. Use a value such as 30s, 500ms or 1m; a watch waits at \
@@ -104,11 +104,11 @@ fn span(text: &str) -> Answer<Duration> {
 }
 
 /// Decodes a key from a path segment. Keys must be text.
-fn key_in_path(segment: &str) -> Answer<String> {
+fn key_in_path(segment: &str) -> HttpResult<String> {
     text("the path", segment, Place::Path)
 }
 
-fn text(what: &str, raw: &str, place: Place) -> Answer<String> {
+fn text(what: &str, raw: &str, place: Place) -> HttpResult<String> {
     let bytes = decoded(what, raw, place)?;
     let text = std::str::from_utf8(&bytes).map_err(|why| {
         Problem::bad_request(format!(
@@ -143,7 +143,7 @@ pub(crate) async fn get(
     segment: &str,
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let key = key_in_path(segment)?;
     let params = Params::parse(query);
     let conditions = Conditions::parse(headers)?;
@@ -202,7 +202,7 @@ fn stale(key: &str, version: u64) -> Box<Problem> {
 }
 
 /// Parses the precondition for a write.
-fn expect(headers: &RequestHeaders<'_>) -> Answer<KeyExpect> {
+fn expect(headers: &RequestHeaders<'_>) -> HttpResult<KeyExpect> {
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
         (None, None) => Ok(KeyExpect::Anything),
@@ -222,7 +222,7 @@ pub(crate) async fn put(
     segment: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let key = key_in_path(segment)?;
     // Checked again before the write. This early check avoids reading the body.
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
@@ -238,14 +238,14 @@ pub(crate) async fn put(
 }
 
 /// Deletes a key. Succeeds even if the key had no value.
-pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHeaders<'_>) -> Answer {
+pub(crate) async fn delete(view: &View<'_>, segment: &str, headers: &RequestHeaders<'_>) -> HttpResult {
     let key = key_in_path(segment)?;
     delete_key(view, &key, expect(headers)?).await?;
     Ok(empty(StatusCode::OK))
 }
 
 /// Handles `GET /catalog`, which returns one page of keys and values.
-pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> Answer {
+pub(crate) async fn list(view: &View<'_>, path: &str, query: Option<&str>) -> HttpResult {
     let params = Params::parse(query);
     let freshness = params.freshness()?;
     let limit = params.limit()?;
@@ -305,13 +305,13 @@ fn next_link(path: &str, params: &Params<'_>, prefix: &str, after: &str, freshne
     link
 }
 
-async fn get_key(view: &View<'_>, key: &str, freshness: Freshness) -> Answer<Option<KeyEntry>> {
+async fn get_key(view: &View<'_>, key: &str, freshness: Freshness) -> HttpResult<Option<KeyEntry>> {
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
     Ok(view.cell()?.catalog().get_key(key, freshness, view.deadline()).await?)
 }
 
 /// Waits up to `wait` for a key's version to change.
-async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> Answer<Option<KeyEntry>> {
+async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> HttpResult<Option<KeyEntry>> {
     view.check(&Action::Get(TableRef::Catalog, key.as_bytes()))?;
     let entry = view.cell()?.catalog().watch_key(key, version, wait).await?;
     // The permission may have been revoked during the wait.
@@ -319,12 +319,12 @@ async fn watch_key(view: &View<'_>, key: &str, version: u64, wait: Duration) -> 
     Ok(entry)
 }
 
-async fn put_key(view: &View<'_>, key: &str, value: Value, expect: KeyExpect) -> Answer<Outcome> {
+async fn put_key(view: &View<'_>, key: &str, value: Value, expect: KeyExpect) -> HttpResult<Outcome> {
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
     Ok(view.cell()?.catalog().put_key(key, value, expect, view.deadline()).await?)
 }
 
-async fn delete_key(view: &View<'_>, key: &str, expect: KeyExpect) -> Answer<Outcome> {
+async fn delete_key(view: &View<'_>, key: &str, expect: KeyExpect) -> HttpResult<Outcome> {
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
     Ok(view.cell()?.catalog().delete_key(key, expect, view.deadline()).await?)
 }
@@ -337,7 +337,7 @@ async fn list_keys(
     max: usize,
     freshness: Freshness,
     deadline: Instant,
-) -> Answer<Vec<(String, KeyEntry)>> {
+) -> HttpResult<Vec<(String, KeyEntry)>> {
     let range = KeyRange::of_prefix(prefix.as_bytes());
     view.check(&Action::Read { table: TableRef::Catalog, start: &range.start, end: range.end.as_deref() })?;
     Ok(view.cell()?.catalog().list_keys(prefix, after, max, freshness, deadline).await?)
@@ -349,7 +349,7 @@ mod tests {
     use http::HeaderMap;
     use proptest::prelude::*;
 
-    fn expected(pairs: &[(&'static str, &'static str)]) -> Answer<KeyExpect> {
+    fn expected(pairs: &[(&'static str, &'static str)]) -> HttpResult<KeyExpect> {
         let mut map = HeaderMap::new();
         for (name, value) in pairs {
             map.append(*name, HeaderValue::from_static(value));

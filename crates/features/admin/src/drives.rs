@@ -8,12 +8,12 @@ use skein_cell::{DriveChange, DriveChangeError, Geometry};
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::parameter;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, empty, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use std::path::PathBuf;
 
-pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer {
+pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> HttpResult {
     let host = relay::host_or_own(view, parameter(query, "host"))?;
     Ok(whole(JSON, relay::ask::<Value>(view, host, PeerRequest::Drives).await?.to_string()))
 }
@@ -24,7 +24,7 @@ pub(crate) async fn post(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let host = relay::host_or_own(view, parameter(query, "host"))?;
     let limit = BodyLimit { what: "A drive change request", bytes_max: 64 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -47,7 +47,7 @@ pub(crate) fn errors(problem: &Problem) -> Option<Bytes> {
 }
 
 /// Changes this peer's drive configuration.
-pub(crate) async fn change(view: &View<'_>, value: &Value) -> Answer<()> {
+pub(crate) async fn change(view: &View<'_>, value: &Value) -> HttpResult<()> {
     let mut parser = DrivesParser::default();
     let change = parser.change(value);
     let (kind, messages) = if parser.errors.is_empty() {

@@ -6,7 +6,7 @@ use skein_cell::{Cell, Readiness};
 use skein_model::access::Action;
 use skein_server::View;
 use skein_server::http::body::Body;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{TEXT, whole};
 use std::fmt::Write as _;
 
@@ -19,7 +19,7 @@ pub(crate) fn live() -> Response<Body> {
     whole(TEXT, "live\n")
 }
 
-pub(crate) fn ready(view: &View<'_>) -> Answer {
+pub(crate) fn ready(view: &View<'_>) -> HttpResult {
     if view.is_stopping() {
         return Err(Problem::new(Kind::NotReady, "The server is shutting down and accepts no new requests."));
     }
@@ -50,7 +50,7 @@ pub(crate) fn ready(view: &View<'_>) -> Answer {
     }
 }
 
-pub(crate) fn metrics(view: &View<'_>) -> Answer {
+pub(crate) fn metrics(view: &View<'_>) -> HttpResult {
     Ok(whole("text/plain; version=0.0.4; charset=utf-8", all_metrics(view, &view.cell()?)))
 }
 

@@ -4,9 +4,9 @@ use crate::relay::{self, PeerRequest};
 use skein_api::jobs::{JobList, JobStatus};
 use skein_server::View;
 use skein_server::http::params::parameter;
-use skein_server::http::problem::{Answer, json_answer};
+use skein_server::http::problem::{HttpResult, json_response};
 
-pub(crate) async fn list(view: &View<'_>, query: Option<&str>) -> Answer {
+pub(crate) async fn list(view: &View<'_>, query: Option<&str>) -> HttpResult {
     let (lists, missing): (Vec<Vec<JobStatus>>, _) = match parameter(query, "host") {
         None | Some("all") => relay::ask_all(view, &PeerRequest::Jobs).await?,
         host => {
@@ -15,5 +15,5 @@ pub(crate) async fn list(view: &View<'_>, query: Option<&str>) -> Answer {
     };
     let mut jobs = lists.concat();
     jobs.sort_by(|a, b| (&a.name, a.host).cmp(&(&b.name, b.host)));
-    json_answer(&JobList { jobs, missing })
+    json_response(&JobList { jobs, missing })
 }

@@ -19,7 +19,7 @@ use skein_model::access::{Action, Principal};
 use skein_model::locked;
 use skein_server::http::headers::clip;
 use skein_server::http::params::{self, parameters};
-use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::problem::{HttpResult, Problem};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::monitor::wall_micros;
 use skein_server::{State, View};
@@ -28,11 +28,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Builds a single-line JSON response.
-pub(crate) fn line(value: Answer<Value>) -> Answer {
+pub(crate) fn line(value: HttpResult<Value>) -> HttpResult {
     Ok(whole(JSON, format!("{}\n", value?)))
 }
 
-pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
+pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> HttpResult<Value> {
     let [after, host] = parameters(query, ["after", "host"]);
     let after = after.map(|raw| params::time("after", raw)).transpose()?.map_or(0, |time| time.0);
     let host = relay::host_or_own(view, host)?;
@@ -48,7 +48,7 @@ async fn ask_some<T: DeserializeOwned>(
     view: &View<'_>,
     host: Option<&str>,
     request: PeerRequest,
-) -> Answer<(Vec<T>, Value)> {
+) -> HttpResult<(Vec<T>, Value)> {
     if host == Some("all") {
         let (responses, missing) = relay::ask_all(view, &request).await?;
         return Ok((responses, json!({ "host": "all", "missing": missing })));
@@ -58,7 +58,7 @@ async fn ask_some<T: DeserializeOwned>(
 }
 
 /// Parses the names in the `of` parameter, each of which must be in `known`.
-fn chosen(raw: &str, known: &[&str]) -> Answer<Vec<String>> {
+fn chosen(raw: &str, known: &[&str]) -> HttpResult<Vec<String>> {
     let check = |name: &str| match known.contains(&name) {
         true => Ok(name.to_owned()),
         false => Err(Problem::bad_request(format!(
@@ -67,7 +67,7 @@ fn chosen(raw: &str, known: &[&str]) -> Answer<Vec<String>> {
             known.join(", ")
         ))),
     };
-    let mut names = params::text("of", raw)?.split(',').map(check).collect::<Answer<Vec<_>>>()?;
+    let mut names = params::text("of", raw)?.split(',').map(check).collect::<HttpResult<Vec<_>>>()?;
     names.sort_unstable();
     names.dedup();
     Ok(names)

@@ -7,12 +7,12 @@ use skein_cell::RecoveryError;
 use skein_model::HostId;
 use skein_server::View;
 use skein_server::http::params::{flag, parameter, parameters};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
 /// Makes a peer transfer its leaderships, or allows it to lead again. Returns immediately;
 /// `/admin/status` shows the progress.
-pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Answer {
+pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> HttpResult {
     // Ignoring a typo such as `hots=0xB` would drain this peer instead of the intended peer.
     let host = relay::host_or_own(view, parameter(query, "host"))?;
     relay::ask::<()>(view, host, PeerRequest::Drain(on)).await?;
@@ -21,7 +21,7 @@ pub(crate) async fn drain(view: &View<'_>, query: Option<&str>, on: bool) -> Ans
 
 /// Makes the cell forget a host's data directory, so that the host can rejoin with an empty
 /// directory.
-pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
+pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> HttpResult {
     let host = host(query)?.ok_or_else(|| {
         Problem::bad_request(
             "The host parameter is required, as in /admin/forget?host=0xF47F4AA7602F3857. Nothing changed.",
@@ -44,7 +44,7 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
 
 /// Returns the plan for a forced recovery. If `confirms` is set, executes the plan specified in the
 /// request.
-pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: bool) -> Answer {
+pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: bool) -> HttpResult {
     let [keep, confirmed] = match confirms {
         true => parameters(query, ["keep", "plan"]),
         false => [parameter(query, "keep"), None],
@@ -86,7 +86,7 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
 }
 
 /// Parses the optional `host` parameter.
-fn host(query: Option<&str>) -> Answer<Option<HostId>> {
+fn host(query: Option<&str>) -> HttpResult<Option<HostId>> {
     parameter(query, "host").map(relay::parse_host).transpose()
 }
 

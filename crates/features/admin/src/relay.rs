@@ -15,7 +15,7 @@ use skein_model::HostId;
 use skein_model::access::{Action, Principal};
 use skein_server::http::headers::clip;
 use skein_server::http::params::text;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::{State, View};
 use std::sync::Weak;
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl PeerRequest {
         matches!(self, PeerRequest::ChangeDrives(_) | PeerRequest::Drain(_))
     }
 
-    async fn run(self, view: &View<'_>) -> Answer<Value> {
+    async fn run(self, view: &View<'_>) -> HttpResult<Value> {
         Ok(match self {
             PeerRequest::Stats { categories } => {
                 json!(monitor::stats::collect(view, &view.cell()?, view.shared()?, &categories))
@@ -85,7 +85,7 @@ struct RelayedProblem {
 }
 
 /// The host given by a parameter, defaulting to the local host.
-pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> {
+pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> HttpResult<HostId> {
     let Some(host) = raw.map(parse_host).transpose()?.filter(|host| *host != view.host()) else {
         return Ok(view.host());
     };
@@ -98,7 +98,7 @@ pub(crate) fn host_or_own(view: &View<'_>, raw: Option<&str>) -> Answer<HostId> 
 }
 
 /// Parses the value of the `host` parameter.
-pub(crate) fn parse_host(raw: &str) -> Answer<HostId> {
+pub(crate) fn parse_host(raw: &str) -> HttpResult<HostId> {
     let text = text("host", raw)?;
     text.parse().map_err(|why| {
         Problem::bad_request(format!("Invalid host ID: {} ({why}). Nothing changed.", clip(&text)))
@@ -110,7 +110,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
     view: &View<'_>,
     host: HostId,
     request: PeerRequest,
-) -> Answer<T> {
+) -> HttpResult<T> {
     let deadline = if request.changes() { view.deadline() } else { Instant::now() + LOOK_WITHIN };
     ask_until(view, host, request, deadline).await
 }
@@ -119,7 +119,7 @@ pub(crate) async fn ask<T: DeserializeOwned>(
 pub(crate) async fn ask_all<T: DeserializeOwned>(
     view: &View<'_>,
     request: &PeerRequest,
-) -> Answer<(Vec<T>, Vec<HostId>)> {
+) -> HttpResult<(Vec<T>, Vec<HostId>)> {
     let deadline = Instant::now() + ALL_WITHIN;
     let hosts: Vec<HostId> = view.cell()?.monitor().peers().iter().map(|peer| peer.host).collect();
     let asked = hosts.iter().map(|host| ask_until::<T>(view, *host, request.clone(), deadline));
@@ -138,7 +138,7 @@ async fn ask_until<T: DeserializeOwned>(
     host: HostId,
     request: PeerRequest,
     deadline: Instant,
-) -> Answer<T> {
+) -> HttpResult<T> {
     let unreadable = |why: serde_json::Error| {
         let detail =
             format!("Cannot parse the response from {host}: {why}. Run the same release on all peers.");
@@ -174,7 +174,7 @@ pub(crate) async fn respond(state: Weak<State>, body: Bytes) -> Bytes {
     json!(response).to_string().into()
 }
 
-async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
+async fn run_relayed(state: &Weak<State>, body: &[u8]) -> HttpResult<Value> {
     let state =
         state.upgrade().ok_or_else(|| Problem::new(Kind::ShuttingDown, "The target peer is stopping."))?;
     let Relayed { request, user, from, access } = serde_json::from_slice(body).map_err(|why| {
@@ -196,14 +196,14 @@ async fn run_relayed(state: &Weak<State>, body: &[u8]) -> Answer<Value> {
 }
 
 /// Sends a request to another peer's server.
-async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instant) -> Answer<Bytes> {
+async fn ask_server(view: &View<'_>, host: HostId, body: Bytes, deadline: Instant) -> HttpResult<Bytes> {
     let cell = view.cell()?;
     let response = tokio::time::timeout_at(deadline, cell.ask(Service::Relay, host, body, deadline)).await;
     let unknown = "If the request was for a change, the change may have been applied.";
     let detail = match response {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error @ CallError::NotSent { .. })) => format!("{error}. Nothing changed."),
-        Ok(Err(error @ CallError::NoAnswer { .. })) => format!("{error}. {unknown}"),
+        Ok(Err(error @ CallError::NoResponse { .. })) => format!("{error}. {unknown}"),
         Ok(Err(CallError::Failed(why))) => format!("{host} cannot respond: {why}."),
         Err(_) => format!("{host} did not respond in time. {unknown}"),
     };

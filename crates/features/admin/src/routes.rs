@@ -6,7 +6,7 @@ use crate::{
 };
 use skein_model::access::Action::{Access, Observe, Operate, Schema};
 use skein_server::handlers::table_names::in_path;
-use skein_server::http::problem::Answer;
+use skein_server::http::problem::HttpResult;
 use skein_server::http::reply::{JSON, whole};
 use skein_server::route::Verb::{Delete, Patch, Post, Put};
 use skein_server::route::{
@@ -436,6 +436,6 @@ fn of_atlas(ports: &'static [Port], paths: &'static [&str]) -> [Route; 2] {
     [get, put].map(Route::refreshes_catalog)
 }
 
-async fn balance(r: Request<'_>) -> Answer {
+async fn balance(r: Request<'_>) -> HttpResult {
     monitor::line(monitor::plan::balance(r.view, r.verb, r.headers, r.body).await)
 }

@@ -10,7 +10,7 @@ use skein_model::access::Action;
 use skein_model::{Schema, TableId};
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{TEXT, empty, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
@@ -32,7 +32,7 @@ const BUILT_WITHIN: Duration = Duration::from_secs(1);
 /// Paths under which a PUT replaces the schema unchecked, as the reference implementation does.
 const UNGUARDED: &str = "/admin/treode/";
 
-pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
+pub(crate) fn get(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {
     let (schema, version) = schema_and_version(view);
     unless_known(headers, version, || whole(TEXT, schema.text().to_owned()))
 }
@@ -43,7 +43,7 @@ pub(crate) async fn put(
     path: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let if_version = version_wanted(headers, "the schema", view.catalog().schema_version)?;
     let guarded = if_version.is_none() && headers.if_match.is_empty() && !path.starts_with(UNGUARDED);
     let limit = BodyLimit { what: "A schema", bytes_max: FACT_BYTES_MAX };
@@ -83,7 +83,7 @@ pub(crate) async fn put(
 
 /// Rejects a schema that omits a non-empty table. Returns the version of the schema with which it
 /// was compared.
-async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> Answer<u64> {
+async fn check_names(view: &View<'_>, next: &Schema, deadline: Instant) -> HttpResult<u64> {
     let (present, version) = schema_and_version(view);
     let kept: HashSet<TableId> = next.tables().map(|(_, table)| table.id).collect();
     let lost = present.tables().filter(|(_, table)| !kept.contains(&table.id) && table.memory.is_none());
@@ -129,7 +129,7 @@ fn schema_and_version(view: &View<'_>) -> (Arc<Schema>, u64) {
 pub(crate) async fn changing_schema<T, E>(
     view: &View<'_>,
     change: impl Future<Output = Result<T, E>>,
-) -> Answer<Result<T, E>> {
+) -> HttpResult<Result<T, E>> {
     let (values, before) = (Values::new(view.cell()?), view.schema());
     let changed = change.await;
     if changed.is_ok() && !(before.configs().is_empty() && view.schema().configs().is_empty()) {

@@ -4,7 +4,7 @@
 use skein_api::operating::{Diagnosis, diagnose};
 use skein_api::status::CellStatus;
 use skein_server::View;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, whole};
 
 #[derive(serde::Serialize)]
@@ -15,7 +15,7 @@ struct StatusBody {
     status: CellStatus,
 }
 
-pub(crate) async fn status(view: &View<'_>) -> Answer {
+pub(crate) async fn status(view: &View<'_>) -> HttpResult {
     let status = view.cell()?.monitor().status(view.deadline()).await;
     let body = serde_json::to_vec(&StatusBody { diagnosis: diagnose(&status), status });
     // Serialising strings, numbers and lists to JSON cannot fail.

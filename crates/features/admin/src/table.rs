@@ -12,7 +12,7 @@ use skein_server::handlers::table_names;
 use skein_server::http::body::Body;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{Place, decoded, flag, parameter, text};
-use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::strict::repeated;
@@ -54,7 +54,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
 }
 
 /// Parses the body of a PUT. An empty body specifies no settings.
-fn spec(body: &[u8]) -> Answer<TableSpec> {
+fn spec(body: &[u8]) -> HttpResult<TableSpec> {
     if body.is_empty() {
         return Ok(TableSpec::default());
     }
@@ -94,7 +94,7 @@ pub(crate) async fn put(
     table: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let name = name(table)?;
     let limit = BodyLimit { what: "The body", bytes_max: BODY_BYTES_MAX };
     let spec = spec(&read_body(view.config(), body, limit, headers.expects_continue).await?)?;
@@ -122,12 +122,12 @@ pub(crate) async fn put(
     Ok(response)
 }
 
-fn name(segment: &str) -> Answer<String> {
+fn name(segment: &str) -> HttpResult<String> {
     Ok(String::from_utf8_lossy(&decoded("the path", segment, Place::Path)?).into_owned())
 }
 
 /// Drops the table, and also purges it if the `now` parameter is set.
-pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> HttpResult {
     let now = flag("now", parameter(query, "now"))?;
     let dropped = match table_names::newest_id(view, table).await {
         Ok(id) => for_deleting(view, id)?.drop_table(id, view.deadline()).await?,
@@ -141,22 +141,22 @@ pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> A
         return purged(view, &dropped).await;
     }
     let restorable_until = dropped.kept.readable_until(dropped.time).map(|time| time.0);
-    json_answer(&TableEventBody {
+    json_response(&TableEventBody {
         restorable_until,
         ..event(dropped.id, dropped.name.as_deref(), dropped.time)
     })
 }
 
 /// Deletes all rows atomically and, with the `now` parameter, their history.
-pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+pub(crate) async fn empty(view: &View<'_>, table: &str, query: Option<&str>) -> HttpResult {
     let now = flag("now", parameter(query, "now"))?;
     let id = table_names::newest_id(view, table).await?;
     let time = for_deleting(view, id)?.empty_table(id, now, view.deadline()).await?;
-    json_answer(&event(id, view.schema().name_of(id), time))
+    json_response(&event(id, view.schema().name_of(id), time))
 }
 
 /// Restores a dropped table. The `as` parameter renames it.
-pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -> Answer {
+pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -> HttpResult {
     let name = parameter(query, "as").map(|name| text("as", name)).transpose()?;
     let dropped = find_dropped(view, table).await?;
     match changing_schema(
@@ -169,17 +169,17 @@ pub(crate) async fn restore(view: &View<'_>, table: &str, query: Option<&str>) -
             Kind::TableExists,
             format!("{error}. Nothing changed. Choose another name with --as NAME, or ?as=NAME."),
         )),
-        time => json_answer(&event(dropped.id, view.schema().name_of(dropped.id), time?)),
+        time => json_response(&event(dropped.id, view.schema().name_of(dropped.id), time?)),
     }
 }
 
 /// Permanently deletes the rows of a dropped table.
-pub(crate) async fn purge(view: &View<'_>, table: &str) -> Answer {
+pub(crate) async fn purge(view: &View<'_>, table: &str) -> HttpResult {
     purged(view, &find_dropped(view, table).await?).await
 }
 
-async fn purged(view: &View<'_>, table: &DroppedTable) -> Answer {
-    json_answer(&event(
+async fn purged(view: &View<'_>, table: &DroppedTable) -> HttpResult {
+    json_response(&event(
         table.id,
         table.name.as_deref(),
         for_deleting(view, table.id)?.purge_table(table, view.deadline()).await?,
@@ -191,7 +191,7 @@ fn event(id: TableId, name: Option<&str>, time: TxClock) -> TableEventBody {
 }
 
 /// Finds a dropped table by its former name or its ID.
-async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
+async fn find_dropped(view: &View<'_>, segment: &str) -> HttpResult<DroppedTable> {
     let name = name(segment)?;
     let mut found = Tables(view.cell()?.admin()).dropped_tables(view.deadline()).await?;
     found.retain(|table| table.name.as_ref() == Some(&name) || name.parse() == Ok(table.id));
@@ -211,7 +211,7 @@ async fn find_dropped(view: &View<'_>, segment: &str) -> Answer<DroppedTable> {
 }
 
 /// Returns the handle for deleting all rows of a table, provided that the table accepts writes.
-fn for_deleting(view: &View<'_>, table: TableId) -> Answer<Tables> {
+fn for_deleting(view: &View<'_>, table: TableId) -> HttpResult<Tables> {
     let admin = view.cell()?.admin();
     view.check_writable(table).map(|()| Tables(admin))
 }

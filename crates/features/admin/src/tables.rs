@@ -9,7 +9,7 @@ use skein_cell::{Cell, RequestError, ScanRequest, TableInfo};
 use skein_model::{HostId, Retain, TableId, TxClock};
 use skein_server::View;
 use skein_server::http::params::{flag, parameter};
-use skein_server::http::problem::{Answer, json_answer};
+use skein_server::http::problem::{HttpResult, json_response};
 use skein_values::{IndexState, Values};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const COUNT_FOR: Duration = Duration::from_secs(30);
 
 /// Lists the schema's tables, dropped tables, and unnamed tables with rows on this peer, or just
 /// the table `only`. Row counting has a short time limit, which the `count` parameter extends.
-pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&str>) -> Answer {
+pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&str>) -> HttpResult {
     let insists = flag("count", parameter(query, "count"))?;
     let schema = view.schema();
     let mut settings = schema.settings();
@@ -81,16 +81,16 @@ pub(crate) async fn list(view: &View<'_>, only: Option<TableId>, query: Option<&
     let is_purged =
         |line: &TableLine| line.name.is_none() && line.rows == Some(0) && purged.contains(&line.id);
     match only {
-        Some(id) => json_answer(&tables.get(&id)),
-        None => json_answer(&tables.into_values().filter(|line| !is_purged(line)).collect::<Vec<_>>()),
+        Some(id) => json_response(&tables.get(&id)),
+        None => json_response(&tables.into_values().filter(|line| !is_purged(line)).collect::<Vec<_>>()),
     }
 }
 
 /// Reclaims as much space as possible. Returns 202 if that takes longer than the request timeout.
-pub(crate) async fn reclaim(view: &View<'_>, table: TableId) -> Answer {
+pub(crate) async fn reclaim(view: &View<'_>, table: TableId) -> HttpResult {
     let peers = view.cell()?.admin().reclaim(table, view.deadline()).await;
     let body = body(table, view.schema().retain(table), peers);
-    let mut response = json_answer(&body)?;
+    let mut response = json_response(&body)?;
     if body.running {
         *response.status_mut() = StatusCode::ACCEPTED;
     }
@@ -98,9 +98,9 @@ pub(crate) async fn reclaim(view: &View<'_>, table: TableId) -> Answer {
 }
 
 /// Reports the progress of a reclaim, without side effects.
-pub(crate) async fn reclaim_progress(view: &View<'_>, table: TableId) -> Answer {
+pub(crate) async fn reclaim_progress(view: &View<'_>, table: TableId) -> HttpResult {
     let peers = view.cell()?.admin().reclaim_progress(table).await;
-    json_answer(&body(table, view.schema().retain(table), peers))
+    json_response(&body(table, view.schema().retain(table), peers))
 }
 
 fn body(table: TableId, retain: Retain, peers: BTreeMap<HostId, PeerReclaim>) -> ReclaimBody {

@@ -10,7 +10,7 @@ use skein_model::{CellId, HostId, Schema, TableId, TxClock};
 use skein_server::View;
 use skein_server::http::conditions::Conditions;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{empty, whole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -104,7 +104,7 @@ impl TopologyBody {
 }
 
 /// Handles `GET /flock`.
-pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> Answer {
+pub(crate) async fn topology(view: &View<'_>, headers: &RequestHeaders<'_>) -> HttpResult {
     let conditions = Conditions::parse(headers)?;
     let status = view.cell()?.monitor().status_lately(Instant::now() + PATIENCE, AGE_MAX).await;
     let body = TopologyBody::new(status, &view.schema(), view.user());

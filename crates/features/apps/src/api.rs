@@ -12,7 +12,7 @@ use admin::Operation;
 use skein_cell::Cell;
 use skein_model::access::Action::{Access, Observe};
 use skein_server::Extensions;
-use skein_server::http::problem::Answer;
+use skein_server::http::problem::HttpResult;
 use skein_server::route::Verb::{Delete, Post, Put};
 use skein_server::route::{
     ADMIN, DATA, FROM_PAGE, IDEMPOTENCY_KEY, IF_ABSENT, IF_MATCH, Needs, PREFER, Parameter, READ,
@@ -194,12 +194,12 @@ pub fn install(cell: &Cell, server: &mut Extensions, worker_bytes: u64) {
     server.on_stop.push(Box::new(move || apps.stop()));
 }
 
-async fn call(r: Request<'_>) -> Answer {
+async fn call(r: Request<'_>) -> HttpResult {
     let (app, handler) = app_and_handler(r.name).unwrap_or_default();
     calls::call(r.view, r.verb, (app, handler, r.key), r.query, r.headers, r.body).await
 }
 
-async fn run(r: Request<'_>) -> Answer {
+async fn run(r: Request<'_>) -> HttpResult {
     let (app, _) = app_and_handler(r.name).unwrap_or_default();
     calls::run(r.view, r.verb, app, r.query, r.headers).await
 }

@@ -17,7 +17,7 @@ use skein_model::limits::BATCH_BYTES_MAX;
 use skein_server::handlers::table_names::newest_id;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::params::{parameter, text};
-use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{JSON, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::route::Verb::{Delete, Post, Put};
@@ -95,13 +95,13 @@ pub fn install(cell: &Cell, server: &mut Extensions, target: Option<Target>) {
     }
 }
 
-async fn status(view: &View<'_>) -> Answer {
+async fn status(view: &View<'_>) -> HttpResult {
     let (reports, cell) = (view.shared::<Reports>()?, view.cell()?);
     reports.refresh(&cell).await?;
-    json_answer(&reports.list(&cell))
+    json_response(&reports.list(&cell))
 }
 
-async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
+async fn forget(view: &View<'_>, query: Option<&str>) -> HttpResult {
     let address = text("target", parameter(query, "target").unwrap_or_default())?;
     let address = address.trim_end_matches('/').to_owned();
     if view.catalog().backups.expected.iter().all(|it| it.address != address) {
@@ -112,11 +112,11 @@ async fn forget(view: &View<'_>, query: Option<&str>) -> Answer {
     CellSource::new(view.cell()?)
         .change_backups(BackupChange::Forget(address.clone()), view.deadline())
         .await?;
-    json_answer(&serde_json::json!({ "forgotten": address }))
+    json_response(&serde_json::json!({ "forgotten": address }))
 }
 
 /// Handles one request from `skein backup create`.
-async fn source(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+async fn source(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult {
     let request = message(view, headers, body).await?;
     let permit = view
         .config()
@@ -136,7 +136,7 @@ async fn message<T: DeserializeOwned>(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<T> {
+) -> HttpResult<T> {
     let limit = BodyLimit { what: "The body", bytes_max: BATCH_BYTES_MAX };
     source::decode(&read_body(view.config(), body, limit, headers.expects_continue).await?)
         .ok_or_else(not_from_skein)
@@ -149,11 +149,11 @@ fn not_from_skein() -> Box<Problem> {
     )
 }
 
-fn schedule(view: &View<'_>) -> Answer {
-    json_answer(&view.catalog().backups.schedule)
+fn schedule(view: &View<'_>) -> HttpResult {
+    json_response(&view.catalog().backups.schedule)
 }
 
-async fn put_schedule(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+async fn put_schedule(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult {
     let limit = BodyLimit { what: "A schedule", bytes_max: 4 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let schedule = serde_json::from_slice(&body).map_err(|why| {
@@ -162,5 +162,5 @@ async fn put_schedule(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut 
         ))
     })?;
     CellSource::new(view.cell()?).put_backup_schedule(schedule, view.deadline()).await?;
-    json_answer(&schedule)
+    json_response(&schedule)
 }

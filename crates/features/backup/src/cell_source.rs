@@ -45,14 +45,14 @@ impl Source for CellSource {
         Box::pin(async move {
             let until =
                 if let Request::Rows { window, .. } = &request { window.until } else { TxClock::ZERO };
-            let answer = self.answer_backup(request).await;
-            if let Err(RequestError::TableDropped { table }) = answer
+            let response = self.answer_backup(request).await;
+            if let Err(RequestError::TableDropped { table }) = response
                 && let Ok(Some(dropped)) = self.admin().dropped_table(table, step_deadline()).await
                 && dropped.time <= until
             {
                 return Err(SourceError::Dropped(dropped.time));
             }
-            answer.map_err(|error| match error {
+            response.map_err(|error| match error {
                 RequestError::Gone { .. } => SourceError::Gone,
                 RequestError::Full { .. }
                 | RequestError::Damaged { .. }

@@ -18,7 +18,7 @@ use skein_model::access::Action;
 use skein_model::access::Action::{Access, Observe, Operate};
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{parameters, text};
-use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{JSON, put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::{FACT_BYTES_MAX, unless_known, version_wanted};
@@ -63,7 +63,7 @@ fn routes() -> Vec<Route> {
     let routes = [
         Route::new(ADMIN, READ, &["/admin/groups"], SEE, |r| {
             Box::pin(async move {
-                json_answer(&geo(r.view)?.groups().iter().map(|it| geo_line(it)).collect::<Vec<_>>())
+                json_response(&geo(r.view)?.groups().iter().map(|it| geo_line(it)).collect::<Vec<_>>())
             })
         })
         .summary("List this cell's replication groups.")
@@ -88,7 +88,9 @@ fn routes() -> Vec<Route> {
         .parameters(&[GROUP])
         .refreshes_catalog(),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/status"], SEE, |r| {
-            Box::pin(async move { json_answer(&geo(r.view)?.group_status(r.name, r.view.deadline()).await?) })
+            Box::pin(
+                async move { json_response(&geo(r.view)?.group_status(r.name, r.view.deadline()).await?) },
+            )
         })
         .summary("Get a group's writers and the status of its links to this cell.")
         .parameters(&[GROUP]),
@@ -99,9 +101,9 @@ fn routes() -> Vec<Route> {
         .parameters(&[GROUP])
         .body(JSON, "Value"),
         Route::new(ADMIN, READ, &["/admin/groups/{group}/routes"], SEE, |r| {
-            Box::pin(
-                async move { json_answer(&geo(r.view)?.group_routes(r.name, group_deadline(r.view)).await?) },
-            )
+            Box::pin(async move {
+                json_response(&geo(r.view)?.group_routes(r.name, group_deadline(r.view)).await?)
+            })
         })
         .summary("Get the cohorts, leaders and replication lag of every cell in a group.")
         .parameters(&[GROUP]),
@@ -137,7 +139,7 @@ fn routes() -> Vec<Route> {
         .body(JSON, "Value"),
         Route::new(ADMIN, &[Post], &["/admin/groups/{group}/allow-deletions"], ACCESS, |r| {
             Box::pin(async move {
-                json_answer(&for_user(r.view)?.allow_deletions(r.name, r.view.deadline()).await?)
+                json_response(&for_user(r.view)?.allow_deletions(r.name, r.view.deadline()).await?)
             })
         })
         .summary("Allow full syncs that are awaiting confirmation to delete rows.")
@@ -187,12 +189,12 @@ pub fn install(cell: &Cell, server: &mut Extensions, links: Arc<dyn Links>) {
     server.shared.insert(geo);
 }
 
-fn geo<'a>(view: &View<'a>) -> Answer<&'a Geo> {
+fn geo<'a>(view: &View<'a>) -> HttpResult<&'a Geo> {
     view.shared()
 }
 
 /// Returns a handle whose changes are attributed to the user in the audit log.
-fn for_user(view: &View<'_>) -> Answer<Geo> {
+fn for_user(view: &View<'_>) -> HttpResult<Geo> {
     Ok(geo(view)?.with(view.cell()?))
 }
 
@@ -200,15 +202,20 @@ fn group_deadline(view: &View<'_>) -> Instant {
     view.deadline().max(Instant::now() + PATIENCE)
 }
 
-fn get(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> Answer {
+fn get(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>) -> HttpResult {
     let group = geo(view)?.group(name)?;
-    let document = json_answer(&group.document)?;
+    let document = json_response(&group.document)?;
     unless_known(headers, group.number, || document)
 }
 
-async fn plan(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+async fn plan(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> HttpResult {
     let document = document(view, headers, body).await?;
-    json_answer(&geo(view)?.plan_group(name, document, Instant::now() + PATIENCE).await?)
+    json_response(&geo(view)?.plan_group(name, document, Instant::now() + PATIENCE).await?)
 }
 
 fn geo_line(group: &GeoGroup) -> GeoLine {
@@ -216,7 +223,12 @@ fn geo_line(group: &GeoGroup) -> GeoLine {
     GeoLine { name: group.name.clone(), cell: group.me.clone(), others, version: group.number }
 }
 
-async fn link(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+async fn link(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> HttpResult {
     view.check(&Action::Copy(name))?;
     let limit = BodyLimit { what: "A replication request", bytes_max: QUESTION_BYTES_MAX };
     let request = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -244,7 +256,7 @@ async fn document(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<GeoDocument> {
+) -> HttpResult<GeoDocument> {
     let limit = BodyLimit { what: "A group document", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     serde_json::from_slice(&body).map_err(|why| {
@@ -255,17 +267,22 @@ async fn document(
     })
 }
 
-async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+async fn put(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> HttpResult {
     let if_version = version_wanted(headers, "the group", geo(view)?.group(name).map_or(0, |it| it.number))?;
     let document = document(view, headers, body).await?;
     let group = for_user(view)?.put_group(name, document, if_version, group_deadline(view)).await?;
-    let mut response = json_answer(&geo_line(&group))?;
+    let mut response = json_response(&geo_line(&group))?;
     put_version_tag(&mut response, group.number);
     Ok(response)
 }
 
-async fn remove(view: &View<'_>, name: &str) -> Answer {
-    json_answer(&match for_user(view)?.remove_group(name, view.deadline()).await? {
+async fn remove(view: &View<'_>, name: &str) -> HttpResult {
+    json_response(&match for_user(view)?.remove_group(name, view.deadline()).await? {
         Some(group) => geo_line(&group),
         None => GeoLine {
             name: name.to_owned(),
@@ -276,13 +293,15 @@ async fn remove(view: &View<'_>, name: &str) -> Answer {
     })
 }
 
-async fn hand_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+async fn hand_over(view: &View<'_>, name: &str, query: Option<&str>) -> HttpResult {
     let [to, table] = parameters(query, ["to", "table"]);
     let (to, group) = (required("to", to)?, geo(view)?.group(name)?);
-    json_answer(&for_user(view)?.hand_over(name, &to, table_of(&group, table)?, group_deadline(view)).await?)
+    json_response(
+        &for_user(view)?.hand_over(name, &to, table_of(&group, table)?, group_deadline(view)).await?,
+    )
 }
 
-async fn take_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+async fn take_over(view: &View<'_>, name: &str, query: Option<&str>) -> HttpResult {
     let [at, lost, table] = parameters(query, ["at", "lost", "table"]);
     let (at, lost, group) = (required("at", at)?, required("lost", lost)?, geo(view)?.group(name)?);
     if at != group.me {
@@ -290,11 +309,13 @@ async fn take_over(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
         return Err(Problem::new(Kind::OtherCell, detail));
     }
     let lost = lost.split(',').map(str::to_owned).collect();
-    json_answer(&for_user(view)?.take_over(name, lost, table_of(&group, table)?, group_deadline(view)).await?)
+    json_response(
+        &for_user(view)?.take_over(name, lost, table_of(&group, table)?, group_deadline(view)).await?,
+    )
 }
 
 /// Returns the value of a required parameter that specifies cell names.
-fn required(name: &str, raw: Option<&str>) -> Answer<String> {
+fn required(name: &str, raw: Option<&str>) -> HttpResult<String> {
     match raw.filter(|raw| !raw.is_empty()) {
         Some(raw) => Ok(text(name, raw)?.into_owned()),
         None => Err(Problem::bad_request(format!(
@@ -304,7 +325,7 @@ fn required(name: &str, raw: Option<&str>) -> Answer<String> {
 }
 
 /// Resolves the `table` parameter to a table in the group.
-fn table_of(group: &GeoGroup, raw: Option<&str>) -> Answer<Option<TableId>> {
+fn table_of(group: &GeoGroup, raw: Option<&str>) -> HttpResult<Option<TableId>> {
     let Some(name) = raw.map(|raw| text("table", raw)).transpose()? else { return Ok(None) };
     match group.ranges.iter().find(|range| range.share.name == name) {
         Some(range) => Ok(Some(range.share.table)),

@@ -12,5 +12,5 @@ mod runtime;
 
 pub use api::install;
 pub use rules::copies::{Arrival, CopiesReport, CopiesWanted, CopyState};
-pub use rules::messages::{ANSWER_BYTES_MAX, Links, QUESTION_BYTES_MAX, is_refusal};
+pub use rules::messages::{Links, QUESTION_BYTES_MAX, RESPONSE_BYTES_MAX, is_refusal};
 pub use runtime::{CopiesPlan, Geo, GeoError};

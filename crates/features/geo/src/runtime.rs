@@ -21,7 +21,7 @@ mod writers;
 pub use copies::CopiesPlan;
 
 use crate::rules::messages::{
-    ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Links, Question, pack, unpack,
+    LinkReply, LinkRequest, LinkResponse, Links, Question, RESPONSE_BYTES_MAX, pack, unpack,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -79,7 +79,7 @@ impl GeoError {
         GeoError::Link { cell: cell.to_owned(), why: why.to_string() }
     }
 
-    fn wrong_answer(cell: &str) -> GeoError {
+    fn wrong_response(cell: &str) -> GeoError {
         GeoError::link(cell, "the response does not match the request")
     }
 }
@@ -247,7 +247,7 @@ impl Geo {
         let response = response.map_err(failed)?;
         let bytes = (sent + response.len()) as u64;
         let reply =
-            blocking(move || unpack::<Result<LinkReply, String>>(&response, ANSWER_BYTES_MAX).flatten())
+            blocking(move || unpack::<Result<LinkReply, String>>(&response, RESPONSE_BYTES_MAX).flatten())
                 .await;
         let reply = reply.map_err(|error| error.to_string()).flatten().map_err(failed)?;
         self.check_history(group, reply.state.seen_of(self.home().site)).await?;
@@ -266,8 +266,8 @@ impl Geo {
         }
         let lengths = [reply.state.marks.len(), reply.state.gaps.len(), reply.state.indexed_after.len()];
         match &reply.answer {
-            LinkAnswer::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
-            _ if lengths != [group.ranges.len(); 3] => Err(GeoError::wrong_answer(cell)),
+            LinkResponse::OtherLayout(theirs) => Err(failed(layout.difference(theirs, cell))),
+            _ if lengths != [group.ranges.len(); 3] => Err(GeoError::wrong_response(cell)),
             _ => Ok(LinkReply { bytes, ..reply }),
         }
     }
@@ -304,14 +304,14 @@ impl Geo {
         const WITHIN: Duration = Duration::from_secs(60);
         let question = Question::Chunk { table: row.table, key: row.key.clone(), upload, number };
         let chunk = match self.ask_cell(group, source, question, 0, Instant::now() + WITHIN).await?.answer {
-            LinkAnswer::Chunk(bytes) if bytes.len() <= CHUNK_BYTES => bytes,
-            LinkAnswer::Gone => {
+            LinkResponse::Chunk(bytes) if bytes.len() <= CHUNK_BYTES => bytes,
+            LinkResponse::Gone => {
                 return Err(GeoError::link(
                     source,
                     "part of a large value is no longer available in the remote cell".to_owned(),
                 ));
             }
-            _ => return Err(GeoError::wrong_answer(source)),
+            _ => return Err(GeoError::wrong_response(source)),
         };
         if let Some(rate) = group.document.bytes_per_second {
             sleep(Duration::from_secs_f64((FETCHED_AT_ONCE * chunk.len()) as f64 / rate.get() as f64)).await;

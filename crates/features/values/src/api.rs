@@ -22,7 +22,7 @@ use skein_model::{ContentType, Expect, RowOp, Value};
 use skein_server::handlers::row;
 use skein_server::http::body::Body;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::request_body::{Pieces, RequestBody};
 use skein_server::http::rows::{RowName, WriteOptions};
 use skein_server::route::Verb;
@@ -49,7 +49,7 @@ impl ValueRequests for Handlers {
         view: &'a View<'a>,
         headers: &'a RequestHeaders<'a>,
         request: ValueRequest<'a>,
-    ) -> BoxFuture<'a, Answer> {
+    ) -> BoxFuture<'a, HttpResult> {
         match request {
             ValueRequest::Put(row, options, media_type, body) => {
                 Box::pin(put(view, row, media_type, options, headers, body))
@@ -74,7 +74,11 @@ impl ValueRequests for Handlers {
         }
     }
 
-    fn recover_chunks<'a>(&self, view: &'a View<'a>, ops: Vec<RowOp>) -> BoxFuture<'a, Answer<Vec<RowOp>>> {
+    fn recover_chunks<'a>(
+        &self,
+        view: &'a View<'a>,
+        ops: Vec<RowOp>,
+    ) -> BoxFuture<'a, HttpResult<Vec<RowOp>>> {
         Box::pin(permissions::recover_chunks(view, ops))
     }
 }
@@ -126,7 +130,7 @@ pub(crate) async fn put(
     options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let mut pieces = Pieces::new(view.config(), body);
     let first = match receive_small(&mut pieces).await? {
         Ok(bytes) => {
@@ -143,7 +147,7 @@ pub(crate) async fn put(
 }
 
 /// Returns the whole body if it fits in a row. Otherwise, the error holds the bytes read so far.
-async fn receive_small(pieces: &mut Pieces<'_>) -> Answer<Result<Bytes, Bytes>> {
+async fn receive_small(pieces: &mut Pieces<'_>) -> HttpResult<Result<Bytes, Bytes>> {
     match pieces.declared() {
         Some(size) if LARGE_BYTES_MAX < size => Err(too_large()),
         Some(size) if (VALUE_BYTES_MAX as u64) < size => Ok(Err(Bytes::new())),
@@ -160,7 +164,7 @@ async fn receive_large(
     row: &RowName,
     first: Bytes,
     pieces: &mut Pieces<'_>,
-) -> Answer<(Upload, StoredBytes)> {
+) -> HttpResult<(Upload, StoredBytes)> {
     let mut upload = permissions::begin_upload(view, row.table, &row.key, false).await?;
     let stored = store(view, &mut upload, StoredBytes::default(), first, Some(pieces), |_| Ok(None)).await?;
     Ok((upload, stored))
@@ -174,8 +178,8 @@ async fn store<'a>(
     mut stored: StoredBytes,
     mut first: Bytes,
     mut pieces: Option<&mut Pieces<'_>>,
-    session: impl Fn(StoredBytes) -> Answer<Option<(&'a [u8], Value)>>,
-) -> Answer<StoredBytes> {
+    session: impl Fn(StoredBytes) -> HttpResult<Option<(&'a [u8], Value)>>,
+) -> HttpResult<StoredBytes> {
     let _memory = transfer_memory(view)?;
     let mut chunk = next_chunk(&mut first, pieces.as_deref_mut()).await?;
     while !chunk.is_empty() {
@@ -196,7 +200,7 @@ async fn store<'a>(
 }
 
 /// Returns a full chunk, or the remaining bytes at the end of the body.
-async fn next_chunk(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> Answer<Bytes> {
+async fn next_chunk(first: &mut Bytes, pieces: Option<&mut Pieces<'_>>) -> HttpResult<Bytes> {
     let start = if first.len() <= CHUNK_BYTES { std::mem::take(first) } else { first.split_to(CHUNK_BYTES) };
     match pieces {
         Some(pieces) if start.len() < CHUNK_BYTES => pieces.next(start, CHUNK_BYTES).await,
@@ -209,7 +213,7 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     [&[FORMAT][..], &codec::encode(value).unwrap_or_default()].concat()
 }
 
-fn transfer_memory(view: &View<'_>) -> Answer<Permit> {
+fn transfer_memory(view: &View<'_>) -> HttpResult<Permit> {
     view.config().memory.try_reserve(TRANSFER_BYTES).ok_or_else(Problem::no_memory_for_request)
 }
 
@@ -238,7 +242,7 @@ async fn repeated(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     row: &RowName,
-) -> Answer<Option<Response<Body>>> {
+) -> HttpResult<Option<Response<Body>>> {
     let Some(id) = &options.id else { return Ok(None) };
     if Box::pin(view.transaction_status(id)).await??.is_none() {
         return Ok(None);
@@ -252,7 +256,7 @@ async fn repeated(
 
 /// Rejects a write whose conditions do not hold, before its body is sent. The commit checks them
 /// again. With a client-supplied ID the outcome must be recorded, so only the commit can decide it.
-async fn check_early(options: &WriteOptions, view: &View<'_>, row: &RowName) -> Answer<()> {
+async fn check_early(options: &WriteOptions, view: &View<'_>, row: &RowName) -> HttpResult<()> {
     if options.id.is_some() || (options.expect.is_empty() && options.condition.is_none() && !options.creates)
     {
         return Ok(());

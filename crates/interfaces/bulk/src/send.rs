@@ -287,8 +287,8 @@ async fn find_repeated(run: &Run, batch: &Batch) -> Result<HashMap<Bytes, Option
         asked.spawn(async move { client.get(&table, &key).await.map(|found| (found, key)) });
     }
     let mut repeated = HashMap::new();
-    while let Some(answer) = asked.join_next().await {
-        match answer {
+    while let Some(response) = asked.join_next().await {
+        match response {
             Ok(Ok((found, key))) => {
                 repeated.insert(key, (found.value.is_some() && run.began < found.time).then_some(found.time));
             }

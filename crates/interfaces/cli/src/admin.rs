@@ -1,7 +1,7 @@
 //! Requests to the admin port, and the errors that commands report for them.
 
 use crate::args::AdminArgs;
-use crate::client::{Answer, Call, Connection, Target};
+use crate::client::{Call, Connection, HttpResponse, Target};
 use crate::error::{CliError, Exit};
 use serde::de::DeserializeOwned;
 
@@ -26,7 +26,7 @@ pub async fn request(
     args: &AdminArgs,
     what: &str,
     call: Call,
-) -> Result<Answer, CliError> {
+) -> Result<HttpResponse, CliError> {
     let response = admin.call(call).await.map_err(|e| unreachable(args, what, &e))?;
     if response.status.is_success() {
         return Ok(response);
@@ -35,7 +35,7 @@ pub async fn request(
 }
 
 /// Parses a JSON response.
-pub fn parse<T: DeserializeOwned>(response: &Answer, what: &str) -> Result<T, CliError> {
+pub fn parse<T: DeserializeOwned>(response: &HttpResponse, what: &str) -> Result<T, CliError> {
     serde_json::from_slice(&response.body).map_err(|e| {
         CliError::new(Exit::Failed, what)
             .because(format!("cannot parse the server's response: {e}"))

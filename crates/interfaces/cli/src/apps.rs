@@ -5,7 +5,7 @@ mod top;
 
 use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, AppArgs, AppFileArgs, AppVerb, DeadArgs, ReplayArgs};
-use crate::client::{Answer, Call, Connection, path_segment};
+use crate::client::{Call, Connection, HttpResponse, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::{columns, confirmed};
@@ -44,7 +44,7 @@ struct AppAdmin {
 }
 
 impl AppAdmin {
-    async fn request(&mut self, what: &str, call: Call) -> Result<Answer, CliError> {
+    async fn request(&mut self, what: &str, call: Call) -> Result<HttpResponse, CliError> {
         request(&mut self.connection, &self.args, what, call).await
     }
 

@@ -158,15 +158,15 @@ async fn put(
         .header("if-match", format!("\"{version}\""))
         .header("content-type", "application/json")
         .body(atlas_json(targets).to_string());
-    let answer = admin.call(call).await.map_err(|e| {
+    let response = admin.call(call).await.map_err(|e| {
         unreachable(args, what, &e)
             .next("the change may have been accepted; check with skein atlas show before you run this command again")
     })?;
-    if answer.status.is_success() {
+    if response.status.is_success() {
         return Ok(());
     }
-    let trouble = CliError::new(Exit::Failed, what).because(answer.explanation());
-    Err(if answer.status == http::StatusCode::PRECONDITION_FAILED {
+    let trouble = CliError::new(Exit::Failed, what).because(response.explanation());
+    Err(if response.status == http::StatusCode::PRECONDITION_FAILED {
         trouble
             .next("the atlas was changed in the meantime; check it with skein atlas show, then run this command again")
     } else {

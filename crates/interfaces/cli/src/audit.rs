@@ -13,12 +13,12 @@ use skein_api::audit::ChangeBody;
 pub async fn run(args: AuditArgs) -> Result<Exit, CliError> {
     let what = "cannot read the audit log";
     let mut admin = connection(&args.admin, what)?;
-    let answer = request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/audit")).await?;
+    let response = request(&mut admin, &args.admin, what, Call::new(Method::GET, "/admin/audit")).await?;
     if args.json {
-        output::out(String::from_utf8_lossy(&answer.body));
+        output::out(String::from_utf8_lossy(&response.body));
         return Ok(Exit::Done);
     }
-    let changes: Vec<ChangeBody> = parse(&answer, what)?;
+    let changes: Vec<ChangeBody> = parse(&response, what)?;
     match changes.is_empty() {
         true => {
             output::out("no user has changed the atlas, the schema, the access list or the cell's membership")

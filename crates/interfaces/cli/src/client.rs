@@ -119,7 +119,7 @@ pub enum ClientError {
 
 /// A complete response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The HTTP status.
     pub status: StatusCode,
     /// The `ETag` header: the version of the resource.
@@ -130,7 +130,7 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The server's error message: title and detail of a problem document, or the plain text.
     pub fn explanation(&self) -> String {
         #[derive(serde::Deserialize)]
@@ -247,7 +247,7 @@ impl Connection {
     }
 
     /// Sends a request and reads the complete response. Never retries.
-    pub async fn call(&mut self, call: Call) -> Result<Answer, ClientError> {
+    pub async fn call(&mut self, call: Call) -> Result<HttpResponse, ClientError> {
         let limit = call.timeout;
         let response = self.start(call).await?;
         let status = response.status();
@@ -257,7 +257,7 @@ impl Connection {
         let read_time = TxClock(read_time.unwrap_or_default());
         let body = Limited::new(response.into_body(), self.response_bytes_max).collect();
         match timeout(limit, body).await {
-            Ok(Ok(body)) => Ok(Answer { status, etag, read_time, body: body.to_bytes() }),
+            Ok(Ok(body)) => Ok(HttpResponse { status, etag, read_time, body: body.to_bytes() }),
             Ok(Err(e)) => {
                 self.sender = None;
                 let target = self.target.clone();
@@ -377,7 +377,7 @@ mod tests {
 
     #[test]
     fn a_problem_is_explained_by_its_title_and_detail() {
-        let response = |body: &'static str| Answer {
+        let response = |body: &'static str| HttpResponse {
             status: StatusCode::NOT_FOUND,
             etag: None,
             read_time: TxClock::ZERO,

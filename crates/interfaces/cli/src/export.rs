@@ -2,7 +2,7 @@
 //! output is incomplete.
 
 use crate::args::ExportArgs;
-use crate::client::{Answer, Call, Connection, Target, path_segment};
+use crate::client::{Call, Connection, HttpResponse, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::progress;
@@ -97,7 +97,7 @@ async fn refused(response: http::Response<Incoming>, trouble: CliError) -> CliEr
     let status = response.status();
     let body = http_body_util::Limited::new(response.into_body(), 1 << 20).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
-    let answer = Answer { status, etag: None, read_time: TxClock::ZERO, body };
+    let answer = HttpResponse { status, etag: None, read_time: TxClock::ZERO, body };
     let trouble = trouble.because(format!("the server returned {}", answer.explanation()));
     match answer.problem_type() {
         Some(kind) if kind.ends_with("table-not-found") => {

@@ -89,11 +89,11 @@ impl CellAdmin {
     /// URL.
     async fn ask<T: DeserializeOwned>(&mut self, what: &str, call: Call) -> Result<T, CliError> {
         let what = format!("{what} at {}", self.args.admin_url);
-        let answer = self.connection.call(call).await.map_err(|it| unreachable(&self.args, &what, &it))?;
-        if answer.status.is_success() {
-            return parse(&answer, &what);
+        let response = self.connection.call(call).await.map_err(|it| unreachable(&self.args, &what, &it))?;
+        if response.status.is_success() {
+            return parse(&response, &what);
         }
-        let problem: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let problem: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let detail = problem["detail"].as_str().unwrap_or_default().trim_end_matches(" Nothing changed.");
         let trouble = CliError::new(Exit::Failed, what);
         Err(match problem["type"].as_str().and_then(|it| it.rsplit(':').next()) {
@@ -103,7 +103,7 @@ impl CellAdmin {
                 )
             }
             Some("invalid-group") => trouble.because(detail.trim_end_matches('.')),
-            _ => trouble.because(answer.explanation()),
+            _ => trouble.because(response.explanation()),
         })
     }
 }

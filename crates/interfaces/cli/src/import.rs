@@ -406,18 +406,18 @@ impl Import {
     async fn preflight(&self, id: Option<TableId>) -> Result<TxClock, CliError> {
         let table = id.map_or_else(|| self.table.clone(), |id| id.to_string());
         let path = format!("/table/{}?limit=1", crate::client::path_segment(&table));
-        let answer =
+        let response =
             Connection::new(self.target.clone()).call(Call::new(Method::GET, path)).await.map_err(|e| {
                 self.trouble(Exit::Failed)
                     .because_of(&e)
                     .next("check that the server is running and that --url is its address")
             })?;
-        if answer.status.is_success() {
-            return Ok(answer.read_time);
+        if response.status.is_success() {
+            return Ok(response.read_time);
         }
         let trouble =
-            self.trouble(Exit::Failed).because(format!("the server returned {}", answer.explanation()));
-        Err(match answer.problem_type() {
+            self.trouble(Exit::Failed).because(format!("the server returned {}", response.explanation()));
+        Err(match response.problem_type() {
             Some(kind) if kind.ends_with("table-not-found") => {
                 trouble.next("add --create-table to create the table, or use the table's ID, such as 0x1")
             }

@@ -33,9 +33,9 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
     let mut target = admin.into_target();
     let page = format!("{target}/console/");
     target.token = None;
-    let answer = Connection::new(target).call(Call::new(Method::GET, "/admin/atlas")).await;
-    let answer = answer.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
-    let (address, how) = match answer.status {
+    let response = Connection::new(target).call(Call::new(Method::GET, "/admin/atlas")).await;
+    let response = response.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
+    let (address, how) = match response.status {
         StatusCode::UNAUTHORIZED => match user_of(&args).await? {
             Some(user) => {
                 let token = users::new_token(&args.admin, WHAT, user.clone(), TOKEN_LASTS).await?;
@@ -50,7 +50,7 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
             }
         },
         status if status.is_client_error() => {
-            return Err(CliError::new(Exit::Failed, WHAT).because(answer.explanation()).next(
+            return Err(CliError::new(Exit::Failed, WHAT).because(response.explanation()).next(
                 "check that --url is the address of a Skein server; the admin port is 9990 by default",
             ));
         }
@@ -74,16 +74,16 @@ async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
     if args.user.is_some() {
         return Ok(args.user.clone());
     }
-    let answer = connection(&args.admin, WHAT)?.call(Call::new(Method::GET, TOKENS)).await;
-    let answer = answer.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
-    if answer.problem_type().is_some_and(|kind| kind.ends_with(":forbidden")) {
+    let response = connection(&args.admin, WHAT)?.call(Call::new(Method::GET, TOKENS)).await;
+    let response = response.map_err(|e| unreachable(&args.admin, WHAT, &e))?;
+    if response.problem_type().is_some_and(|kind| kind.ends_with(":forbidden")) {
         return Ok(None);
     }
     let failed = || CliError::new(Exit::Failed, WHAT);
-    if !answer.status.is_success() {
-        return Err(failed().because(answer.explanation()));
+    if !response.status.is_success() {
+        return Err(failed().because(response.explanation()));
     }
-    let users: Vec<UserBody> = parse(&answer, WHAT)?;
+    let users: Vec<UserBody> = parse(&response, WHAT)?;
     let own = std::env::var("SKEIN_TOKEN").ok();
     let own =
         own.and_then(|text| AccessToken::parse(text.trim().as_bytes()).ok()).map(|it| it.id.to_string());

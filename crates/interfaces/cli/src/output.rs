@@ -77,9 +77,9 @@ pub fn confirmed() -> Result<bool, CliError> {
             .next("add --yes to continue without confirmation"));
     }
     out("continue? [y/N]");
-    let mut answer = String::new();
+    let mut response = String::new();
     io::stdin()
-        .read_line(&mut answer)
+        .read_line(&mut response)
         .map_err(|e| CliError::new(Exit::Failed, "cannot read the confirmation").because_of(&e))?;
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    Ok(matches!(response.trim(), "y" | "Y" | "yes"))
 }

@@ -3,7 +3,7 @@
 
 use crate::admin::{connection, unreachable};
 use crate::args::{DrainArgs, ForgetArgs, RejoinArgs};
-use crate::client::{Answer, Call, Connection};
+use crate::client::{Call, Connection, HttpResponse};
 use crate::error::{CliError, Exit};
 use crate::output;
 use crate::output::confirmed;
@@ -167,7 +167,7 @@ async fn ask_to_forget(admin: &mut Connection, args: &ForgetArgs, what: &str) ->
     })
 }
 
-fn done(answer: Answer, what: &str) -> Result<Answer, CliError> {
+fn done(answer: HttpResponse, what: &str) -> Result<HttpResponse, CliError> {
     match answer.status {
         StatusCode::OK => Ok(answer),
         _ => Err(CliError::new(Exit::Failed, what).because(answer.explanation())),

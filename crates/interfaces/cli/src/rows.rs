@@ -4,7 +4,7 @@
 mod json;
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
-use crate::client::{Answer, Call, Connection, Target, path_segment};
+use crate::client::{Call, Connection, HttpResponse, Target, path_segment};
 use crate::error::{CliError, Exit};
 use crate::output;
 use bytes::Bytes;
@@ -92,7 +92,7 @@ async fn get_latest(row: &RowArgs) -> Result<Exit, CliError> {
     }
     if !head.status.is_success() {
         let body = body.collect().await.map_err(|error| failed(&error))?.to_bytes();
-        let response = Answer { status: head.status, etag: None, read_time: TxClock::ZERO, body };
+        let response = HttpResponse { status: head.status, etag: None, read_time: TxClock::ZERO, body };
         let is_missing = response.problem_type().is_some_and(|kind| kind.ends_with("row-not-found"));
         let exit = if is_missing { Exit::RowNotFound } else { Exit::Failed };
         return Err(CliError::new(exit, cannot("read", row)).because(response.explanation()));

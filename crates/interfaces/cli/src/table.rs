@@ -213,10 +213,10 @@ async fn send<T: DeserializeOwned>(
     call: Call,
     text: impl FnOnce(T) -> String,
 ) -> Result<Exit, CliError> {
-    let answer = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
+    let response = request(&mut connection(&args.admin, what)?, &args.admin, what, call).await?;
     match args.json {
-        true => output::out(String::from_utf8_lossy(&answer.body).trim_end()),
-        false => output::out(text(parse(&answer, what)?).trim_end()),
+        true => output::out(String::from_utf8_lossy(&response.body).trim_end()),
+        false => output::out(text(parse(&response, what)?).trim_end()),
     }
     Ok(Exit::Done)
 }

@@ -55,13 +55,13 @@ pub async fn ensure(admin: &mut Connection, name: &str, id: Option<TableId>) -> 
         Some(id) => call.body(format!("{{\"id\":\"{id}\"}}")),
         None => call,
     };
-    let answer = admin.call(call).await?;
-    if !answer.status.is_success() {
-        return Err(TableError::Refused(answer.explanation()));
+    let response = admin.call(call).await?;
+    if !response.status.is_success() {
+        return Err(TableError::Refused(response.explanation()));
     }
-    let table: Option<Table> = serde_json::from_slice(&answer.body).ok();
+    let table: Option<Table> = serde_json::from_slice(&response.body).ok();
     match table.and_then(|table| Some((table.id.parse().ok()?, table.created))) {
         Some((id, created)) => Ok(Ensured { id, created }),
-        None => Err(TableError::Refused(answer.explanation())),
+        None => Err(TableError::Refused(response.explanation())),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::admin::{connection, parse, request};
 use crate::args::{AdminArgs, UserArgs, UserVerb};
-use crate::client::{Answer, Call, Connection, path_segment};
+use crate::client::{Call, Connection, HttpResponse, path_segment};
 use crate::error::{CliError, Exit};
 use crate::units::{Span, date_and_time};
 use crate::{local_key, output};
@@ -95,7 +95,7 @@ pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
 }
 
 impl Session {
-    async fn call(&mut self, call: Call) -> Result<Answer, CliError> {
+    async fn call(&mut self, call: Call) -> Result<HttpResponse, CliError> {
         request(&mut self.admin, &self.args, &self.what, call).await
     }
 
@@ -138,7 +138,7 @@ impl Session {
         may: Option<String>,
         replaces: Option<(String, Span)>,
         ends: Option<Span>,
-    ) -> Result<(String, Answer), CliError> {
+    ) -> Result<(String, HttpResponse), CliError> {
         let token = local_key::draw().map_err(|error| {
             CliError::new(Exit::Failed, &self.what)
                 .because("cannot generate a random token")
@@ -165,14 +165,14 @@ impl Session {
     }
 }
 
-fn print_change(response: &Answer, json: bool) {
+fn print_change(response: &HttpResponse, json: bool) {
     match json {
         true => output::out(String::from_utf8_lossy(&response.body).trim_end()),
         false => output::out(in_force(response)),
     }
 }
 
-fn print_token((token, answer): (String, Answer), json: bool) -> Exit {
+fn print_token((token, answer): (String, HttpResponse), json: bool) -> Exit {
     // Scripts read the token from standard output.
     output::err(in_force(&answer));
     output::out(if json { serde_json::json!({"token": token}).to_string() } else { token });
@@ -202,7 +202,7 @@ fn read(file: &Path) -> std::io::Result<Vec<u8>> {
 }
 
 /// Describes the peers on which a change has taken effect.
-fn in_force(answer: &Answer) -> String {
+fn in_force(answer: &HttpResponse) -> String {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "camelCase")]
     struct Changed {

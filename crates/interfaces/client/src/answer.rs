@@ -18,7 +18,7 @@ const BODY_BYTES_COPIED: usize = 4 << 10;
 
 /// A complete response.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -47,17 +47,17 @@ struct Problem {
     writer: Option<String>,
 }
 
-impl Answer {
+impl HttpResponse {
     /// A placeholder for a response whose body is a large value and was not read.
-    pub(crate) fn too_large(size: u64) -> Answer {
+    pub(crate) fn too_large(size: u64) -> HttpResponse {
         let detail = format!("The value has {size} bytes, so it has to be read with `download`.");
         let problem = serde_json::json!({ "type": "urn:skein:problem:too-large", "detail": detail });
-        Answer { status: 413, headers: HeaderMap::new(), body: problem.to_string().into() }
+        HttpResponse { status: 413, headers: HeaderMap::new(), body: problem.to_string().into() }
     }
 
     /// Parses an HTTP/1.1 message, treating everything after the headers as the body. Returns
     /// `None` if the message is invalid.
-    pub(crate) fn parse(message: Bytes) -> Option<Answer> {
+    pub(crate) fn parse(message: Bytes) -> Option<HttpResponse> {
         let mut parsed = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut parsed);
         let httparse::Status::Complete(end) = response.parse(&message).ok()? else { return None };
@@ -71,7 +71,7 @@ impl Answer {
         // memory.
         let body = message.slice(end..);
         let body = if body.len() < BODY_BYTES_COPIED { Bytes::copy_from_slice(&body) } else { body };
-        Some(Answer { status, headers, body })
+        Some(HttpResponse { status, headers, body })
     }
 
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
@@ -139,12 +139,12 @@ impl Answer {
 mod tests {
     use super::*;
 
-    fn response(status: u16, kind: &str) -> Answer {
+    fn response(status: u16, kind: &str) -> HttpResponse {
         let body = match kind {
             "" => "<html>Bad gateway</html>".to_owned(),
             kind => format!(r#"{{"type":"urn:skein:problem:{kind}","detail":"why","requestId":"r"}}"#),
         };
-        Answer { status, headers: HeaderMap::new(), body: body.into() }
+        HttpResponse { status, headers: HeaderMap::new(), body: body.into() }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The `Client` type and topology discovery.
 
-use crate::answer::Answer;
+use crate::answer::HttpResponse;
 use crate::cache::Cache;
 use crate::config::{Config, TIME_MAX};
 use crate::copies::Copies;
@@ -278,7 +278,7 @@ impl Inner {
     }
 
     /// Records the timestamps in a response.
-    pub(crate) fn saw(&self, response: &Answer) {
+    pub(crate) fn saw(&self, response: &HttpResponse) {
         for name in ["value-txclock", "read-txclock"] {
             if let Some(time) = response.clock(name) {
                 self.saw_time(time);

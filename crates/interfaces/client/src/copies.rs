@@ -1,6 +1,6 @@
 //! Write concern: writes that wait for acknowledgements from other cells in a replication group.
 
-use crate::answer::Answer;
+use crate::answer::HttpResponse;
 use crate::error::Error;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,7 +69,7 @@ pub struct CopyReport {
 }
 
 impl CopyReport {
-    pub(crate) fn of(response: &Answer) -> CopyReport {
+    pub(crate) fn of(response: &HttpResponse) -> CopyReport {
         let Some(list) = response.header("copies") else { return CopyReport::default() };
         let status = |text: &str| match text {
             "written" => CopyStatus::Written,

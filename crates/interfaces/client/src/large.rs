@@ -1,7 +1,7 @@
 //! Resumable streaming uploads and downloads for values of any size. If a peer fails, the transfer
 //! resumes on another peer.
 
-use crate::answer::Answer;
+use crate::answer::HttpResponse;
 use crate::client::{Client, draw_tx_id};
 use crate::error::Error;
 use crate::pool::Call;
@@ -148,7 +148,7 @@ impl Client {
         key: &[u8],
         at: Option<TxClock>,
         from: Option<u64>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<HttpResponse, Error> {
         let mut call = at
             .iter()
             .fold(Call::new(method, table.row_path(key)?), |call, at| call.header("read-txclock", at));
@@ -160,7 +160,7 @@ impl Client {
 }
 
 /// The number of bytes uploaded so far, according to a response.
-fn stored(response: &Answer) -> Result<u64, Error> {
+fn stored(response: &HttpResponse) -> Result<u64, Error> {
     response
         .header("upload-offset")
         .and_then(|offset| offset.parse().ok())

@@ -5,9 +5,9 @@
 //! Each new connection first requests the peer's cell ID. The address may have been reassigned to
 //! another cell, and rows must not be written to the wrong database.
 
-use crate::answer::Answer;
+use crate::answer::HttpResponse;
 use crate::config::Token;
-use crate::shared::{ANSWER_BYTES_MAX, SharedConnection, asking, connect};
+use crate::shared::{RESPONSE_BYTES_MAX, SharedConnection, asking, connect};
 use crate::socket::Connector;
 use crate::topology::Topology;
 use bytes::{Bytes, BytesMut};
@@ -250,7 +250,7 @@ impl Pool {
         call: &Call,
         request_id: &str,
         until: Instant,
-    ) -> Result<Answer, Fault> {
+    ) -> Result<HttpResponse, Fault> {
         // The peer may close a shared connection before it receives the request. If so, retry once.
         let mut tries = if call.is_small() { 2 } else { 0 };
         while 0 < tries
@@ -259,7 +259,7 @@ impl Pool {
             tries -= 1;
             match timeout_at(until, connection.ask(|out| call.write(out, request_id))).await {
                 Ok(Ok(message)) => {
-                    let response = Answer::parse(message);
+                    let response = HttpResponse::parse(message);
                     let response = response
                         .ok_or_else(|| Fault::Ambiguous(format!("{address} sent an invalid response")))?;
                     self.worked(address, None);
@@ -284,19 +284,19 @@ impl Pool {
         // Only responses that contain a value advertise range support.
         let size = hyper::body::Body::size_hint(&body).lower();
         if (VALUE_BYTES_MAX as u64) < size && head.headers.contains_key("accept-ranges") {
-            return Ok(Answer::too_large(size));
+            return Ok(HttpResponse::too_large(size));
         }
         let ambiguous = |why: String| {
             self.failed(address);
             Fault::Ambiguous(format!("the response from {address} ended early: {why}"))
         };
-        let body = match timeout_at(until, Limited::new(body, ANSWER_BYTES_MAX).collect()).await {
+        let body = match timeout_at(until, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await {
             Ok(Ok(body)) => body.to_bytes(),
             Ok(Err(why)) => return Err(ambiguous(why.to_string())),
             Err(_) => return Err(ambiguous("it stalled".to_owned())),
         };
         self.worked(address, Some(sender));
-        Ok(Answer { status: head.status.as_u16(), headers: head.headers, body })
+        Ok(HttpResponse { status: head.status.as_u16(), headers: head.headers, body })
     }
 
     /// Returns a shared connection to the peer at `address`, or `None` if the peer does not support
@@ -475,11 +475,11 @@ async fn meet(mut sender: Sender, hello: Request<Full<Bytes>>) -> Result<(CellId
     let (status, body, opened) = if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let (connection, first) = SharedConnection::begin(response).await.map_err(|why| why.to_string())?;
         let message = first.await.map_err(|_| "it closed the connection".to_owned())?;
-        let response = Answer::parse(message).ok_or("its response is invalid")?;
+        let response = HttpResponse::parse(message).ok_or("its response is invalid")?;
         (response.status, response.body, Opened::Shared(connection))
     } else {
         let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         (status, body.map_err(|why| why.to_string())?.to_bytes(), Opened::Plain(sender))
     };
     if status != 200 {

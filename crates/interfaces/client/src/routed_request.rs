@@ -8,7 +8,7 @@
 //! a response that is conclusive for the ID counts. A response that concerns only the current
 //! attempt, such as an overload error, implies nothing about the earlier attempt.
 
-use crate::answer::{Answer, Verdict};
+use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Inner, draw_tx_id, jitter};
 use crate::error::{Error, Refused};
 use crate::pool::{Call, Fault};
@@ -91,13 +91,13 @@ struct Progress {
 impl Inner {
     /// Retries a request until it gets a final response, and returns that response regardless of
     /// its status.
-    pub(crate) async fn run(&self, request: &RoutedRequest<'_>) -> Result<Answer, Error> {
+    pub(crate) async fn run(&self, request: &RoutedRequest<'_>) -> Result<HttpResponse, Error> {
         let span =
             tracing::debug_span!("skein_request", method = %request.call.method, path = request.call.path);
         self.run_inside(request).instrument(span).await
     }
 
-    async fn run_inside(&self, request: &RoutedRequest<'_>) -> Result<Answer, Error> {
+    async fn run_inside(&self, request: &RoutedRequest<'_>) -> Result<HttpResponse, Error> {
         check_path(&request.call.path)?;
         let mut progress = Progress {
             begun: Instant::now(),
@@ -186,7 +186,12 @@ impl Inner {
         }
     }
 
-    fn weigh(&self, address: &str, response: Result<Answer, Fault>, progress: &mut Progress) -> Weighed {
+    fn weigh(
+        &self,
+        address: &str,
+        response: Result<HttpResponse, Fault>,
+        progress: &mut Progress,
+    ) -> Weighed {
         match response {
             Ok(response) => {
                 self.saw(&response);
@@ -225,9 +230,9 @@ impl Inner {
     async fn settle(
         &self,
         request: &RoutedRequest<'_>,
-        refusal: Answer,
+        refusal: HttpResponse,
         progress: Progress,
-    ) -> Result<Answer, Error> {
+    ) -> Result<HttpResponse, Error> {
         let Some(id) = &request.write else { return Ok(refusal) };
         // A different cell would record the transaction as aborted, even if it committed in this
         // cell.
@@ -252,14 +257,14 @@ impl Inner {
 }
 
 enum Weighed {
-    Done(Answer),
-    Final(Answer),
+    Done(HttpResponse),
+    Final(HttpResponse),
     Again(Option<Duration>),
     Foreign(CellId),
 }
 
 /// Converts a failure response to an error.
-pub(crate) fn error_of(response: &Answer, write: Option<&TxId>) -> Error {
+pub(crate) fn error_of(response: &HttpResponse, write: Option<&TxId>) -> Error {
     let refused: Refused = response.refused();
     match (refused.kind.as_str(), write) {
         ("stale", _) => match response.clock("value-txclock") {

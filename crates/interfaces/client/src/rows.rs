@@ -1,6 +1,6 @@
 //! Single-row reads and writes, and transaction status queries.
 
-use crate::answer::Answer;
+use crate::answer::HttpResponse;
 use crate::batch::Batch;
 use crate::client::{Client, Inner};
 use crate::copies::CopyReport;
@@ -359,7 +359,7 @@ impl Client {
         key: &[u8],
         at: Option<TxClock>,
         deadline: tokio::time::Instant,
-    ) -> Result<(Row, Option<Answer>), Error> {
+    ) -> Result<(Row, Option<HttpResponse>), Error> {
         let mut known = self.inner.cache().get(table.name(), key);
         if let (Some(known), Some(at)) = (&known, at)
             && known.known_from() <= at
@@ -491,7 +491,7 @@ fn only_a_size() -> Error {
 }
 
 /// The result of a write, from a conclusive response.
-pub(crate) fn written(response: &Answer, id: TxId) -> Result<Written, Error> {
+pub(crate) fn written(response: &HttpResponse, id: TxId) -> Result<Written, Error> {
     if !(200..300).contains(&response.status) {
         return Err(error_of(response, Some(&id)));
     }
@@ -509,7 +509,7 @@ pub(crate) fn written(response: &Answer, id: TxId) -> Result<Written, Error> {
     }
 }
 
-fn time_of(response: &Answer) -> Result<TxClock, Error> {
+fn time_of(response: &HttpResponse) -> Result<TxClock, Error> {
     response.clock("value-txclock").ok_or_else(|| unusable("Value-TxClock is missing"))
 }
 
@@ -517,7 +517,7 @@ pub(crate) fn unusable(detail: &str) -> Error {
     Error::Unusable { detail: detail.to_owned() }
 }
 
-fn content_type(response: &Answer) -> ContentType {
+fn content_type(response: &HttpResponse) -> ContentType {
     match response.header("content-type") {
         None | Some("application/json") => ContentType::Json,
         Some(other) => ContentType::Other(other.into()),

@@ -1,7 +1,7 @@
 //! Scans: a table snapshot, streamed in parallel slices. After a connection failure, each slice
 //! resumes from its last row.
 
-use crate::answer::{Answer, Verdict};
+use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::{Call, Fault};
@@ -274,7 +274,7 @@ struct SliceTask {
 enum Ended {
     /// The slice is complete.
     Whole,
-    Refused(Answer),
+    Refused(HttpResponse),
     /// The attempt failed, but the slice can be resumed.
     Broken(String),
     /// The scan was dropped.
@@ -353,7 +353,11 @@ impl SliceTask {
                 ));
             };
             let body = body.to_bytes();
-            return Ended::Refused(Answer { status: head.status.as_u16(), headers: head.headers, body });
+            return Ended::Refused(HttpResponse {
+                status: head.status.as_u16(),
+                headers: head.headers,
+                body,
+            });
         }
         self.take(address, body, deadline).await
     }

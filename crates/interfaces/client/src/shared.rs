@@ -27,7 +27,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite as _};
 use tokio::sync::oneshot;
 
 /// The maximum response size in bytes: enough for a value, or for the topology of a large cell.
-pub(crate) const ANSWER_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
+pub(crate) const RESPONSE_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 /// Free space in the receive buffer before each read, in bytes.
 const READ_BYTES: usize = 16 << 10;
 
@@ -288,7 +288,7 @@ impl SharedLine {
         loop {
             let mut in_flight = self.state.in_flight();
             while let Some((number, message)) =
-                frames::take(&mut self.inbox, ANSWER_BYTES_MAX).map_err(io::Error::other)?
+                frames::take(&mut self.inbox, RESPONSE_BYTES_MAX).map_err(io::Error::other)?
             {
                 if number == frames::CLOSING {
                     in_flight.closed =

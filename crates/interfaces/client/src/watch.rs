@@ -1,7 +1,7 @@
 //! Watches: a change feed (change data capture) for a table. After a connection failure, a watch
 //! resumes where it left off, on any peer.
 
-use crate::answer::{Answer, Verdict};
+use crate::answer::{HttpResponse, Verdict};
 use crate::client::{Client, Inner, jitter};
 use crate::error::Error;
 use crate::pool::Call;
@@ -163,7 +163,7 @@ impl WatchTask {
             let body = timeout_at(until, Limited::new(body, PROBLEM_BYTES_MAX).collect()).await;
             let Ok(Ok(body)) = body else { return Attempt::Broken(format!("status {}", head.status)) };
             let response =
-                Answer { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() };
+                HttpResponse { status: head.status.as_u16(), headers: head.headers, body: body.to_bytes() };
             return match response.verdict() {
                 Verdict::NotDone(_) | Verdict::Ambiguous => Attempt::Broken(response.refused().to_string()),
                 Verdict::Settled | Verdict::Final => Attempt::Refused(error_of(&response, None)),

@@ -11,7 +11,7 @@ use crate::http::body::Body;
 use crate::http::conditions::latest_in_headers;
 use crate::http::headers::{RequestHeaders, SERVER_TX_CLOCK, X_REQUEST_ID, clip, sane_request_id};
 use crate::http::params::{Place, RawParams, key_bytes};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::reply::{empty, number_value};
 use crate::http::request_body::{RequestBody, discard};
 use crate::http::route::{Label, Needs, Port, Verb};
@@ -39,7 +39,7 @@ use tokio::time::Instant;
 const REFRESH_WITHIN: Duration = Duration::from_millis(500);
 
 /// The maximum body size that is read and discarded for an unauthenticated client.
-const STRANGERS_BODY_BYTES_MAX: u64 = 1 << 20;
+const UNAUTHENTICATED_BODY_BYTES_MAX: u64 = 1 << 20;
 
 impl Handler for State {
     fn requires_users(&self) -> bool {
@@ -97,7 +97,8 @@ async fn handle(
         }
         Err(mut problem) => {
             // An unauthenticated client must not make the server read a large body.
-            let is_large = body.size_hint().exact().is_none_or(|length| STRANGERS_BODY_BYTES_MAX < length);
+            let is_large =
+                body.size_hint().exact().is_none_or(|length| UNAUTHENTICATED_BODY_BYTES_MAX < length);
             if problem.kind == Kind::Unauthenticated && is_large {
                 problem = problem.closing();
             }
@@ -226,7 +227,7 @@ async fn answer<'a>(
     parts: &'a Parts,
     body: &mut RequestBody,
     seen: &mut Seen<'a>,
-) -> Answer {
+) -> HttpResult {
     let path = parts.uri.path();
     let found = state.routes.find(port, path).map(|found| (found, found.resource.route(verb)));
     (seen.route, seen.label) = found.map_or((None, Label::UNKNOWN), |(_, route)| (Some(route), route.label));
@@ -321,7 +322,7 @@ fn authenticate(
     conn: &Arc<Connection>,
     headers: &RequestHeaders<'_>,
     memory: &mut Option<MemoryBudget>,
-) -> Answer<Principal> {
+) -> HttpResult<Principal> {
     let user = state.user(conn, headers)?;
     *memory = Some(conn.charge(Requester::of(&user)));
     state.check_rate(&user)?;
@@ -348,7 +349,7 @@ async fn row_or_scan(
     headers: &mut RequestHeaders<'_>,
     body: &mut RequestBody,
     label: &mut Label,
-) -> Answer {
+) -> HttpResult {
     let table = table_names::in_path(view, found.name, rows == RowPath::Table).await?;
     check_verb(found, verb)?;
     if verb == Verb::Options {
@@ -470,7 +471,7 @@ fn describe_ports(config: &ServerConfig, port: Port) -> Ports {
     Ports { role, other, advertised: advertised.unwrap_or(other), instance: *INSTANCE }
 }
 
-fn check_verb(found: &Found<'_>, verb: Verb) -> Answer<()> {
+fn check_verb(found: &Found<'_>, verb: Verb) -> HttpResult<()> {
     let (route, allow) = (found.resource.route(verb), &found.resource.allow);
     if verb == Verb::Options || route.verbs.contains(&verb) {
         return Ok(());

@@ -170,8 +170,8 @@ pub(super) fn admin(processes: &Processes) -> Result<Connection, String> {
 /// Creates the cell, unless an earlier demo has done so.
 pub(super) async fn first_atlas(processes: &Processes) -> Result<(), String> {
     patiently(|| async {
-        let answer = admin(processes)?.call(Call::new(Method::GET, "/admin/status")).await;
-        let status = serde_json::from_slice::<serde_json::Value>(&answer.map_err(|e| e.to_string())?.body);
+        let response = admin(processes)?.call(Call::new(Method::GET, "/admin/status")).await;
+        let status = serde_json::from_slice::<serde_json::Value>(&response.map_err(|e| e.to_string())?.body);
         match status.map_err(|e| e.to_string())?["atlasVersion"].as_u64() {
             Some(1..) => Ok(()),
             _ => apply_atlas(processes).await,

@@ -5,7 +5,7 @@
 //! only if another transaction completes a cycle. Examples are lost updates, write skew, and
 //! changes to a held row.
 
-use super::{Answer, Asked, Demand, History, Row, Truth, Violation};
+use super::{Asked, CallResult, Demand, History, Row, Truth, Violation};
 use skein_model::TxClock;
 
 /// Checks every transaction that requires unchanged rows against the stored versions.
@@ -16,7 +16,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
         };
         let rows = || changes.keys().chain(held);
         match &call.answer {
-            Answer::Committed(time) => {
+            CallResult::Committed(time) => {
                 let before = |row: &Row| truth.at(row, TxClock(time.0.saturating_sub(1))).0;
                 if let Some(row) = rows().find(|row| *since < before(row)) {
                     return Err(Violation(format!(
@@ -26,7 +26,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                     )));
                 }
             }
-            Answer::Stale(latest)
+            CallResult::Stale(latest)
                 // If retention may have dropped a tombstone, its timestamp is not known.
                 if latest <= since
                     || !rows().any(|row| match truth.at(row, *latest) {

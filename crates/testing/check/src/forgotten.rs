@@ -2,7 +2,7 @@
 //! restores what may have been dropped, so that the other checkers can treat the stored versions as
 //! complete.
 
-use super::{Answer, Asked, Change, History, Row, Truth};
+use super::{Asked, CallResult, Change, History, Row, Truth};
 use skein_model::TxClock;
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub fn restore(history: &mut History, truth: &mut Truth) -> u64 {
     let mut written: BTreeMap<(Row, TxClock), Option<_>> = BTreeMap::new();
     for merged in history.transactions().values() {
-        let Some(Answer::Committed(time)) = merged.answer else { continue };
+        let Some(CallResult::Committed(time)) = merged.answer else { continue };
         let changes = merged.changes.iter();
         written.extend(changes.map(|(row, change)| ((row.clone(), *time), Change::value(change).cloned())));
     }
@@ -36,8 +36,10 @@ pub fn restore(history: &mut History, truth: &mut Truth) -> u64 {
     }
     truth.forgets = true;
     for call in history.calls_mut() {
-        if let (Asked::Read { row, .. }, Answer::Found { read_time, time: time @ TxClock::ZERO, value: None }) =
-            (&call.asked, &mut call.answer)
+        if let (
+            Asked::Read { row, .. },
+            CallResult::Found { read_time, time: time @ TxClock::ZERO, value: None },
+        ) = (&call.asked, &mut call.answer)
             && let (deleted, None) = truth.at(row, *read_time)
         {
             *time = deleted;

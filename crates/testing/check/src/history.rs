@@ -118,7 +118,7 @@ pub enum Asked {
 
 /// The response to a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum CallResult {
     /// A read found this version; timestamp 0 and no value for a row never written.
     Found {
         /// The timestamp at which the row was read.
@@ -165,7 +165,7 @@ pub struct Call {
     /// The request.
     pub asked: Asked,
     /// The response.
-    pub answer: Answer,
+    pub answer: CallResult,
 }
 
 /// The calls of all clients.
@@ -187,7 +187,7 @@ pub struct Merged<'a> {
     /// When the outcome was first reported.
     pub answered: Moment,
     /// The outcome, if a response reported it together with the reason.
-    pub answer: Option<&'a Answer>,
+    pub answer: Option<&'a CallResult>,
 }
 
 /// Identifies a call in its history until the response arrives.
@@ -197,16 +197,16 @@ pub struct CallId(usize);
 impl History {
     /// Records the start of a call. Until [`History::end`], its outcome counts as unknown.
     pub fn begin(&mut self, client: u64, invoked: Moment, asked: Asked) -> CallId {
-        let answer = Answer::Unknown("no response arrived".into());
+        let answer = CallResult::Unknown("no response arrived".into());
         self.calls.push(Call { client, invoked, answered: Moment::MAX, asked, answer });
         CallId(self.calls.len() - 1)
     }
 
     /// Records the response to a call.
-    pub fn end(&mut self, call: CallId, answered: Moment, answer: Answer) {
+    pub fn end(&mut self, call: CallId, answered: Moment, answer: CallResult) {
         let call = &mut self.calls[call.0];
         // A call with an unknown outcome has no end: its effect may happen at any later time.
-        call.answered = if matches!(answer, Answer::Unknown(_)) { Moment::MAX } else { answered };
+        call.answered = if matches!(answer, CallResult::Unknown(_)) { Moment::MAX } else { answered };
         call.answer = answer;
     }
 
@@ -233,8 +233,9 @@ impl History {
         for call in &self.calls {
             let (Asked::Write { id, .. } | Asked::Status { id }) = &call.asked else { continue };
             let Some(merged) = all.get_mut(id) else { continue };
-            // [`Answer::Aborted`] is ignored: it reports a rejection without the reason.
-            if matches!(call.answer, Answer::Committed(_) | Answer::Collision | Answer::Stale(_)) {
+            // [`CallResult::Aborted`] is ignored: it reports a rejection without the reason.
+            if matches!(call.answer, CallResult::Committed(_) | CallResult::Collision | CallResult::Stale(_))
+            {
                 merged.answered = merged.answered.min(call.answered);
                 merged.answer = Some(&call.answer);
             }
@@ -249,7 +250,10 @@ impl History {
             let (Asked::Write { id, .. } | Asked::Status { id }) = &call.asked else { continue };
             let sent = matches!(call.asked, Asked::Write { .. });
             match &call.answer {
-                Answer::Committed(_) | Answer::Collision | Answer::Stale(_) | Answer::Aborted => {
+                CallResult::Committed(_)
+                | CallResult::Collision
+                | CallResult::Stale(_)
+                | CallResult::Aborted => {
                     open.insert(id, false);
                 }
                 _ if sent => {
@@ -262,8 +266,8 @@ impl History {
     }
 
     /// Settles the history: queries each transaction with an unknown outcome, which aborts it if it
-    /// is undecided. `status` returns [`Answer::Committed`] or [`Answer::Aborted`].
-    pub fn settle(&mut self, now: Moment, mut status: impl FnMut(&TxId) -> Answer) {
+    /// is undecided. `status` returns [`CallResult::Committed`] or [`CallResult::Aborted`].
+    pub fn settle(&mut self, now: Moment, mut status: impl FnMut(&TxId) -> CallResult) {
         for id in self.unsettled() {
             let answer = status(&id);
             let call = self.begin(u64::MAX, now, Asked::Status { id });

@@ -32,7 +32,7 @@ pub mod watches;
 #[cfg(test)]
 mod tests;
 
-pub use history::{Answer, Asked, Call, Change, Demand, History, Moment, Row, When};
+pub use history::{Asked, Call, CallResult, Change, Demand, History, Moment, Row, When};
 pub use truth::Truth;
 pub use watches::Watched;
 

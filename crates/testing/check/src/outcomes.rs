@@ -1,7 +1,7 @@
 //! Checks that acknowledged writes are present exactly once at their timestamp, that rejected
 //! writes are absent, and that all versions come from a known transaction.
 
-use super::{Answer, Asked, Change, History, Row, Truth, Violation};
+use super::{Asked, CallResult, Change, History, Row, Truth, Violation};
 use bytes::Bytes;
 use skein_model::{TxClock, TxId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Known<'a> {
     changes: Option<&'a BTreeMap<Row, Change>>,
     committed: Option<TxClock>,
-    refused: Option<&'a Answer>,
-    /// Whether all calls that sent the transaction returned [`Answer::Nothing`].
+    refused: Option<&'a CallResult>,
+    /// Whether all calls that sent the transaction returned [`CallResult::Nothing`].
     nothing: Option<bool>,
 }
 
@@ -28,11 +28,11 @@ fn known(history: &History) -> Result<BTreeMap<&TxId, Known<'_>>, Violation> {
         let known = all.entry(id).or_default();
         if let Asked::Write { changes, .. } = &call.asked {
             known.changes.get_or_insert(changes);
-            let nothing = matches!(call.answer, Answer::Nothing(_));
+            let nothing = matches!(call.answer, CallResult::Nothing(_));
             known.nothing = Some(known.nothing.unwrap_or(true) && nothing);
         }
         match &call.answer {
-            Answer::Committed(time) => match known.committed.replace(*time) {
+            CallResult::Committed(time) => match known.committed.replace(*time) {
                 Some(before) if before != *time => {
                     return Err(Violation(format!(
                         "transaction {id} was said to be written at {before} and at {time}"
@@ -40,8 +40,10 @@ fn known(history: &History) -> Result<BTreeMap<&TxId, Known<'_>>, Violation> {
                 }
                 _ => {}
             },
-            Answer::Collision | Answer::Stale(_) | Answer::Aborted => known.refused = Some(&call.answer),
-            Answer::Nothing(_) | Answer::Unknown(_) => {}
+            CallResult::Collision | CallResult::Stale(_) | CallResult::Aborted => {
+                known.refused = Some(&call.answer)
+            }
+            CallResult::Nothing(_) | CallResult::Unknown(_) => {}
             other => return Err(Violation(format!("transaction {id} received the response {other:?}"))),
         }
         if let (Some(time), Some(refused)) = (known.committed, known.refused) {

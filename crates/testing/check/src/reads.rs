@@ -1,7 +1,7 @@
 //! Checks that every read and scan is a consistent snapshot at its timestamp, and that this
 //! timestamp is not before the writes that it must include.
 
-use super::{Answer, Asked, Call, History, Moment, Row, Truth, Violation, When};
+use super::{Asked, Call, CallResult, History, Moment, Row, Truth, Violation, When};
 use bytes::Bytes;
 use skein_model::{Slice, TableId, TxClock};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     let acknowledged = Acknowledged::of(history);
     for call in history.calls() {
         match (&call.asked, &call.answer) {
-            (Asked::Read { row, at }, Answer::Found { read_time, time, value }) => {
+            (Asked::Read { row, at }, CallResult::Found { read_time, time, value }) => {
                 if at.time().is_some_and(|at| at != *read_time) {
                     return Err(Violation(format!("asked for {at:?}, read at {read_time}: {call:?}")));
                 }
@@ -30,7 +30,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                     )));
                 }
             }
-            (Asked::Scan { table, slice, at }, Answer::Scanned { until, rows, complete }) => {
+            (Asked::Scan { table, slice, at }, CallResult::Scanned { until, rows, complete }) => {
                 if at.time().is_some_and(|at| at != *until) {
                     return Err(Violation(format!("asked for {at:?}, scanned at {until}: {}", brief(call))));
                 }
@@ -50,7 +50,7 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
                 snapshot(truth, *table, *slice, *until, rows, *complete)
                     .map_err(|why| Violation(format!("{why}: {}", brief(call))))?;
             }
-            (_, Answer::Nothing(_) | Answer::Unknown(_))
+            (_, CallResult::Nothing(_) | CallResult::Unknown(_))
             | (Asked::Write { .. } | Asked::Status { .. }, _) => {}
             _ => return Err(Violation(format!("the response does not match the request: {call:?}"))),
         }
@@ -105,7 +105,7 @@ impl<'a> Acknowledged<'a> {
         let mut latest: BTreeMap<Moment, (TxClock, &Row)> = BTreeMap::new();
         let mut rows: BTreeMap<&Row, Vec<(Moment, TxClock)>> = BTreeMap::new();
         for call in history.calls() {
-            if let (Asked::Write { changes, .. }, Answer::Committed(time)) = (&call.asked, &call.answer)
+            if let (Asked::Write { changes, .. }, CallResult::Committed(time)) = (&call.asked, &call.answer)
                 && let Some(row) = changes.keys().next()
             {
                 changes.keys().for_each(|row| rows.entry(row).or_default().push((call.answered, *time)));

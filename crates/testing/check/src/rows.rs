@@ -5,7 +5,7 @@
 
 use super::history::Merged;
 use super::linear::{self, Action, Version};
-use super::{Answer, Asked, Change, Demand, History, Row, Truth, Violation, When};
+use super::{Asked, CallResult, Change, Demand, History, Row, Truth, Violation, When};
 use skein_model::TxClock;
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     let mut rows: BTreeMap<&Row, Vec<linear::RowCall>> = BTreeMap::new();
     for call in history.calls() {
-        if let (Asked::Read { row, at: When::Present }, Answer::Found { time, value, .. }) =
+        if let (Asked::Read { row, at: When::Present }, CallResult::Found { time, value, .. }) =
             (&call.asked, &call.answer)
         {
             let action = Action::Read(Version { time: time.0, live: value.is_some() });
@@ -40,16 +40,18 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
 fn action(merged: &Merged<'_>, change: &Change, forgets: bool) -> Option<Action> {
     let single = merged.changes.len() == 1;
     match (merged.answer?, change, merged.demand) {
-        (Answer::Committed(TxClock(time)), Change::Create(_), _) => Some(Action::Create(Some(*time))),
-        (Answer::Committed(TxClock(time)), Change::Put(_), Demand::Version(expected)) => {
+        (CallResult::Committed(TxClock(time)), Change::Create(_), _) => Some(Action::Create(Some(*time))),
+        (CallResult::Committed(TxClock(time)), Change::Put(_), Demand::Version(expected)) => {
             Some(Action::WriteIf { expected: expected.0, result: Ok(*time) })
         }
-        (Answer::Committed(TxClock(time)), change, _) => {
+        (CallResult::Committed(TxClock(time)), change, _) => {
             Some(Action::Write(Version { time: *time, live: change.value().is_some() }))
         }
-        (Answer::Collision, Change::Create(_), _) if single => Some(Action::Create(None)),
-        (Answer::Stale(TxClock::ZERO), _, Demand::Version(_)) if single && forgets => Some(Action::FoundNone),
-        (Answer::Stale(latest), _, Demand::Version(expected)) if single => {
+        (CallResult::Collision, Change::Create(_), _) if single => Some(Action::Create(None)),
+        (CallResult::Stale(TxClock::ZERO), _, Demand::Version(_)) if single && forgets => {
+            Some(Action::FoundNone)
+        }
+        (CallResult::Stale(latest), _, Demand::Version(expected)) if single => {
             Some(Action::WriteIf { expected: expected.0, result: Err(latest.0) })
         }
         _ => None,

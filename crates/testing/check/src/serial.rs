@@ -13,7 +13,7 @@
 //! Reads and scans with a given timestamp or maximum age guarantee only what [`super::reads`]
 //! checks, so they are omitted.
 
-use super::{Answer, Asked, Demand, History, Moment, Row, Truth, Violation, When};
+use super::{Asked, CallResult, Demand, History, Moment, Row, Truth, Violation, When};
 use skein_model::{TxClock, TxId};
 use std::collections::BTreeMap;
 
@@ -104,7 +104,7 @@ impl Order {
 pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     let (mut deeds, mut writers, mut made_of) = (Vec::new(), BTreeMap::new(), Vec::new());
     for (id, sent) in history.transactions() {
-        let Some(Answer::Committed(time)) = sent.answer else { continue };
+        let Some(CallResult::Committed(time)) = sent.answer else { continue };
         let number = deeds.len();
         writers.extend(sent.changes.keys().map(|row| ((row, *time), number)));
         if let Demand::Unchanged { since, held } = sent.demand {
@@ -138,12 +138,15 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
     for call in history.calls() {
         let (invoked, answered) = (call.invoked, call.answered);
         match (&call.asked, &call.answer) {
-            (Asked::Read { row, at: When::Present }, Answer::Found { time, .. }) => {
+            (Asked::Read { row, at: When::Present }, CallResult::Found { time, .. }) => {
                 order.after.push(Vec::new());
                 saw(&mut order, deeds.len(), row, *time);
                 deeds.push(Deed { what: What::Read(row, *time), invoked, answered });
             }
-            (Asked::Scan { table, slice, at: When::Present }, Answer::Scanned { until, rows, complete }) => {
+            (
+                Asked::Scan { table, slice, at: When::Present },
+                CallResult::Scanned { until, rows, complete },
+            ) => {
                 order.after.push(Vec::new());
                 // An incomplete scan says nothing about the rows after its last one.
                 let last = if *complete { None } else { Some(rows.last().map(|(key, ..)| key)) };

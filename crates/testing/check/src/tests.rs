@@ -29,24 +29,24 @@ struct Story {
 }
 
 impl Story {
-    fn call(&mut self, asked: Asked, response: Answer) -> &mut Story {
+    fn call(&mut self, asked: Asked, response: CallResult) -> &mut Story {
         self.now += 10;
         let call = self.history.begin(1, self.now, asked);
         self.history.end(call, self.now + 5, response);
         self
     }
 
-    fn change(&mut self, n: u64, key: &str, change: Change, response: Answer) -> &mut Story {
+    fn change(&mut self, n: u64, key: &str, change: Change, response: CallResult) -> &mut Story {
         let changes = BTreeMap::from([(row(key), change)]);
         self.call(Asked::Write { id: id(n), demand: Demand::None, changes }, response)
     }
 
-    fn put(&mut self, n: u64, key: &str, response: Answer) -> &mut Story {
+    fn put(&mut self, n: u64, key: &str, response: CallResult) -> &mut Story {
         self.change(n, key, Change::Put(bytes(&n.to_string())), response)
     }
 
     fn written(&mut self, n: u64, key: &str, time: u64) -> &mut Story {
-        self.put(n, key, Answer::Committed(TxClock(time))).holds(key, time, Some(n))
+        self.put(n, key, CallResult::Committed(TxClock(time))).holds(key, time, Some(n))
     }
 
     /// Adds a version to the final state.
@@ -63,7 +63,7 @@ impl Story {
         time: u64,
         value: Option<u64>,
     ) -> &mut Story {
-        let response = Answer::Found {
+        let response = CallResult::Found {
             read_time: TxClock(read_time),
             time: TxClock(time),
             value: value.map(|n| bytes(&n.to_string())),
@@ -75,18 +75,18 @@ impl Story {
     /// A read that may miss writes acknowledged less than `age` ago.
     fn read_within(&mut self, age: Moment, read_time: u64, time: u64, value: Option<u64>) -> &mut Story {
         let (read_time, time) = (TxClock(read_time), TxClock(time));
-        let response = Answer::Found { read_time, time, value: value.map(|n| bytes(&n.to_string())) };
+        let response = CallResult::Found { read_time, time, value: value.map(|n| bytes(&n.to_string())) };
         self.call(Asked::Read { row: row("a"), at: When::Within(age) }, response)
     }
 
     fn scan(&mut self, until: u64, complete: bool, rows: &[(&str, u64, u64)]) -> &mut Story {
         let rows =
             rows.iter().map(|(key, time, n)| (bytes(key), TxClock(*time), bytes(&n.to_string()))).collect();
-        let response = Answer::Scanned { until: TxClock(until), rows, complete };
+        let response = CallResult::Scanned { until: TxClock(until), rows, complete };
         self.call(Asked::Scan { table: TABLE, slice: Slice::ALL, at: When::Present }, response)
     }
 
-    fn status(&mut self, n: u64, response: Answer) -> &mut Story {
+    fn status(&mut self, n: u64, response: CallResult) -> &mut Story {
         self.call(Asked::Status { id: id(n) }, response)
     }
 
@@ -112,7 +112,7 @@ fn moved(
     held: &[&str],
     written: &[(&str, u64, i64)],
     time: u64,
-) -> Answer {
+) -> CallResult {
     let mut changes = BTreeMap::new();
     for (key, after, amount) in written {
         let value = Balance { after: TxClock(*after), amount: *amount }.encode(&format!("{n}.{key}"));
@@ -120,8 +120,8 @@ fn moved(
         changes.insert(row(key), Change::Put(value));
     }
     let demand = Demand::Unchanged { since: TxClock(since), held: held.iter().map(|key| row(key)).collect() };
-    story.call(Asked::Write { id: id(n), demand, changes }, Answer::Committed(TxClock(time)));
-    Answer::Committed(TxClock(time))
+    story.call(Asked::Write { id: id(n), demand, changes }, CallResult::Committed(TxClock(time)));
+    CallResult::Committed(TxClock(time))
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_refusal_for_no_reason_is_noticed() {
         story.written(1, "a", 10);
         let demand = Demand::Unchanged { since: TxClock(9), held: [row("a")].into() };
         let changes = BTreeMap::from([(row("b"), Change::Delete)]);
-        story.call(Asked::Write { id: id(2), demand, changes }, Answer::Stale(TxClock(latest)));
+        story.call(Asked::Write { id: id(2), demand, changes }, CallResult::Stale(TxClock(latest)));
         story
     };
     refused(10).fine();
@@ -167,8 +167,8 @@ fn a_refusal_for_no_reason_is_noticed() {
     refused(12).wrong("was refused because of a version of 12");
 }
 
-fn unknown() -> Answer {
-    Answer::Unknown("timed out".into())
+fn unknown() -> CallResult {
+    CallResult::Unknown("timed out".into())
 }
 
 #[test]
@@ -176,31 +176,34 @@ fn what_could_have_happened_is_accepted() {
     let mut story = story();
     story.written(1, "a", 10).read("a", None, 12, 10, Some(1)).written(2, "b", 15);
     story.scan(20, true, &[("a", 10, 1), ("b", 15, 2)]).scan(21, false, &[("a", 10, 1)]);
-    story.change(3, "a", Change::Delete, Answer::Committed(TxClock(30))).holds("a", 30, None);
+    story.change(3, "a", Change::Delete, CallResult::Committed(TxClock(30))).holds("a", 30, None);
     story.read("a", None, 31, 30, None).read("a", Some(29), 29, 10, Some(1)).scan(35, true, &[("b", 15, 2)]);
-    story.change(4, "b", Change::Create(bytes("4")), Answer::Collision).put(
+    story.change(4, "b", Change::Create(bytes("4")), CallResult::Collision).put(
         5,
         "c",
-        Answer::Nothing("no leader".into()),
+        CallResult::Nothing("no leader".into()),
     );
-    story.status(5, Answer::Aborted).read("c", None, 40, 0, None).fine();
+    story.status(5, CallResult::Aborted).read("c", None, 40, 0, None).fine();
 }
 
 #[test]
 fn an_acknowledged_write_that_is_not_there_is_noticed() {
-    story().put(1, "a", Answer::Committed(TxClock(10))).wrong("lost");
-    story().put(1, "a", unknown()).status(1, Answer::Committed(TxClock(10))).wrong("lost");
+    story().put(1, "a", CallResult::Committed(TxClock(10))).wrong("lost");
+    story().put(1, "a", unknown()).status(1, CallResult::Committed(TxClock(10))).wrong("lost");
 }
 
 #[test]
 fn a_write_at_another_time_or_with_another_value_is_noticed() {
-    story().put(1, "a", Answer::Committed(TxClock(10))).holds("a", 11, Some(1)).wrong("never acknowledged");
-    story().put(1, "a", Answer::Committed(TxClock(10))).holds("a", 10, Some(2)).wrong("wrote");
+    story()
+        .put(1, "a", CallResult::Committed(TxClock(10)))
+        .holds("a", 11, Some(1))
+        .wrong("never acknowledged");
+    story().put(1, "a", CallResult::Committed(TxClock(10))).holds("a", 10, Some(2)).wrong("wrote");
 }
 
 #[test]
 fn a_refused_write_that_is_there_is_noticed() {
-    for response in [Answer::Aborted, Answer::Collision, Answer::Stale(TxClock(5))] {
+    for response in [CallResult::Aborted, CallResult::Collision, CallResult::Stale(TxClock(5))] {
         story().put(1, "a", response).holds("a", 10, Some(1)).wrong("never acknowledged");
     }
 }
@@ -213,16 +216,16 @@ fn a_transaction_written_twice_is_noticed() {
 
 #[test]
 fn a_write_that_was_said_not_to_have_happened_and_did_is_noticed() {
-    let nothing = || Answer::Nothing("no leader".into());
+    let nothing = || CallResult::Nothing("no leader".into());
     let mut story = story();
-    story.put(1, "a", nothing()).holds("a", 10, Some(1)).status(1, Answer::Committed(TxClock(10)));
+    story.put(1, "a", nothing()).holds("a", 10, Some(1)).status(1, CallResult::Committed(TxClock(10)));
     story.wrong("was said not to be written");
     story.put(1, "a", unknown()).fine();
 }
 
 #[test]
 fn contradicting_answers_are_noticed() {
-    story().written(1, "a", 10).status(1, Answer::Aborted).wrong("and also");
+    story().written(1, "a", 10).status(1, CallResult::Aborted).wrong("and also");
 }
 
 #[test]
@@ -230,7 +233,7 @@ fn an_unknown_outcome_that_stays_unknown_is_noticed() {
     let mut story = story();
     story.put(1, "a", unknown()).wrong("still unknown");
     assert_eq!(story.history.unsettled(), [id(1)]);
-    story.history.settle(99, |_| Answer::Aborted);
+    story.history.settle(99, |_| CallResult::Aborted);
     story.fine();
 }
 
@@ -238,7 +241,7 @@ fn an_unknown_outcome_that_stays_unknown_is_noticed() {
 fn an_unknown_write_may_appear_late() {
     let mut story = story();
     story.put(1, "a", unknown()).read("a", None, 5, 0, None).read("a", None, 12, 10, Some(1));
-    story.holds("a", 10, Some(1)).status(1, Answer::Committed(TxClock(10))).fine();
+    story.holds("a", 10, Some(1)).status(1, CallResult::Committed(TxClock(10))).fine();
     story.read("a", None, 13, 0, None).wrong("a read found");
 }
 
@@ -267,7 +270,7 @@ fn a_lost_update_is_noticed() {
     for n in [2, 3] {
         let changes = BTreeMap::from([(row("a"), Change::Put(bytes(&n.to_string())))]);
         let asked = Asked::Write { id: id(n), demand: Demand::Version(TxClock(10)), changes };
-        story.call(asked, Answer::Committed(TxClock(10 * n))).holds("a", 10 * n, Some(n));
+        story.call(asked, CallResult::Committed(TxClock(10 * n))).holds("a", 10 * n, Some(n));
     }
     story.wrong("not linearizable");
 }
@@ -307,7 +310,7 @@ fn a_scan_that_shows_a_write_without_one_that_had_ended_before_it_is_noticed() {
         let scan = story.history.begin(2, 1, asked);
         story.written(1, "a", 20).written(2, "b", 10);
         let rows = rows.into_iter().map(|(key, time, n)| (bytes(key), TxClock(time), bytes(&n.to_string())));
-        let response = Answer::Scanned { until: TxClock(until), rows: rows.collect(), complete: true };
+        let response = CallResult::Scanned { until: TxClock(until), rows: rows.collect(), complete: true };
         story.history.end(scan, story.now + 10, response);
         story
     };
@@ -350,7 +353,7 @@ fn a_watcher_that_misses_a_version_or_hears_of_one_too_many_is_noticed() {
 
 #[test]
 fn what_retention_forgets_is_no_loss_and_what_comes_back_from_it_is_noticed() {
-    let committed = |time| Answer::Committed(TxClock(time));
+    let committed = |time| CallResult::Committed(TxClock(time));
     let deleted = |story: &mut Story| {
         story.put(1, "a", committed(10)).change(2, "a", Change::Delete, committed(20));
     };

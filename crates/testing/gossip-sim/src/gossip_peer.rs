@@ -103,10 +103,10 @@ impl GossipPeer {
                 Effect::Event(GossipEvent::LinkDown { peer, why: Down::Silent | Down::Lost }) => {
                     post.report(Report::LinkDown(node_of(peer.id)));
                 }
-                Effect::Event(GossipEvent::Answered(answer)) => post.report(Report::Answer {
-                    counted: answer.coverage.counted,
-                    known: answer.coverage.known,
-                    value: answer.sum().unwrap_or_default(),
+                Effect::Event(GossipEvent::Answered(response)) => post.report(Report::Answer {
+                    counted: response.coverage.counted,
+                    known: response.coverage.known,
+                    value: response.sum().unwrap_or_default(),
                 }),
                 Effect::Remember | Effect::Event(_) => {}
             }

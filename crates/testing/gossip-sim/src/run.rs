@@ -348,17 +348,18 @@ impl<P: Subject> Run<'_, P> {
             let survivors = self.cluster.live().len();
             self.cluster.run(query.within.0 + Duration::from_secs(1));
             let sent = self.cluster.sim.counters().since(&before);
-            let Some(answer) = self.cluster.answers.iter().find(|answer| answer.asker == asker).copied()
+            let Some(response) =
+                self.cluster.answers.iter().find(|response| response.asker == asker).copied()
             else {
                 counted = 0.0;
                 continue;
             };
-            exact += usize::from(answer.value == truth && answer.counted == live.len());
-            slowest = slowest.max(answer.at.since(asked_at).as_micros() as f64 / bound.max(1) as f64);
+            exact += usize::from(response.value == truth && response.counted == live.len());
+            slowest = slowest.max(response.at.since(asked_at).as_micros() as f64 / bound.max(1) as f64);
             let messages = sum::<P>(&sent, |class| class == Class::Query).messages as f64;
             costliest = costliest.max(messages / live.len() as f64);
-            counted = counted.min(answer.counted.min(survivors) as f64 / survivors as f64);
-            lies += usize::from(answer.counted > live.len() || answer.counted > answer.known);
+            counted = counted.min(response.counted.min(survivors) as f64 / survivors as f64);
+            lies += usize::from(response.counted > live.len() || response.counted > response.known);
         }
         self.note(Measure::QueryExact, exact as f64 / query.rounds.0 as f64);
         self.note(Measure::QueryOverBound, slowest);

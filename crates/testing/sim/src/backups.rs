@@ -7,7 +7,7 @@ use super::system::Peer;
 use super::tables::SHELF;
 use super::workload::{Client, TABLE};
 use skein_backup::{BackupError, Coverage, Depth, Job, Snapshot};
-use skein_check::{Answer, Asked, When};
+use skein_check::{Asked, CallResult, When};
 use skein_model::schedule::Keep;
 use skein_model::system_tables::OUTCOMES;
 use skein_model::{KeyRange, Slice, TableId, TxClock, TxId, locked};
@@ -68,7 +68,7 @@ pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
                 shared.begin(RESTORER, Asked::Scan { table: TABLE, slice: Slice::ALL, at: When::At(until) });
             let rows = restored(&snapshot, TABLE).await?.into_iter();
             let rows = rows.filter_map(|row| Some((row.key, row.time, row.value?.bytes))).collect();
-            shared.end(RESTORER, call, Answer::Scanned { until, rows, complete: true });
+            shared.end(RESTORER, call, CallResult::Scanned { until, rows, complete: true });
             if snapshot.tables().contains(&SHELF) {
                 let rows = restored(&snapshot, SHELF).await?.into_iter().map(|row| (row.key, row.time));
                 shared.tables.borrow_mut().seen.push((until, rows.collect()));

@@ -10,13 +10,13 @@ mod supervise;
 
 use super::machine::Machine;
 use super::plan::Plan;
-use super::system::{Digest, KeyAnswer, NoStart, Peer, Place, ScanRows, System, Trouble};
+use super::system::{Digest, KeyResponse, NoStart, Peer, Place, ScanRows, System, Trouble};
 use super::trace::Trace;
 use super::world::{Failure, Outcome, run};
 use board::Board;
 use bytes::Bytes;
 use requests::{Ask, CohortResponse, Link};
-use skein_check::{Answer, Row, When};
+use skein_check::{CallResult, Row, When};
 use skein_cohort::Cohort;
 use skein_model::locked;
 use skein_model::{Atlas, CellId, HostId, RaftGroupId, Slice, TableId, Transaction, TxId, row_hash};
@@ -156,27 +156,27 @@ impl CohortsPeer {
 }
 
 impl Peer for CohortsPeer {
-    async fn read(&self, row: &Row, at: When, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn read(&self, row: &Row, at: When, deadline: Instant) -> Result<CallResult, Trouble> {
         let cohort = self.owner(row.table, &row.key)?;
         let ask = Ask::Read { table: row.table, key: row.key.clone(), at: at.time() };
         Box::pin(self.inner.ask(cohort, ask, deadline)).await?.into_answer()
     }
 
-    async fn write(&self, tx: Transaction, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn write(&self, tx: Transaction, deadline: Instant) -> Result<CallResult, Trouble> {
         let first = tx.ops.first().ok_or_else(|| Trouble::Nothing("it does nothing".into()))?;
         let cohort = self.owner(first.table, &first.key)?;
         Box::pin(self.inner.ask(cohort, Ask::Write { tx, again: false }, deadline)).await?.into_answer()
     }
 
-    async fn status(&self, id: TxId, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn status(&self, id: TxId, deadline: Instant) -> Result<CallResult, Trouble> {
         // The transaction is committed if any cohort has recorded it as written. Otherwise this
         // query has aborted it in all of them.
         let cohorts = locked(&self.inner.board).atlas().cohorts.len();
-        let mut response = Answer::Aborted;
+        let mut response = CallResult::Aborted;
         for cohort in 0..cohorts {
             let ask = Ask::Status { id: id.clone() };
             let answer = Box::pin(self.inner.ask(cohort, ask, deadline)).await?.into_answer()?;
-            if matches!(answer, Answer::Committed(_)) {
+            if matches!(answer, CallResult::Committed(_)) {
                 response = answer;
             }
         }
@@ -222,7 +222,7 @@ impl Peer for CohortsPeer {
         (0..count).map(leader).collect()
     }
 
-    async fn put_key(&self, _: &str, _: u64, _: Bytes, _: Instant) -> Result<KeyAnswer, Trouble> {
+    async fn put_key(&self, _: &str, _: u64, _: Bytes, _: Instant) -> Result<KeyResponse, Trouble> {
         Err(Trouble::Nothing("cohorts alone have no catalog".into()))
     }
 
@@ -254,13 +254,13 @@ impl Peer for CohortsPeer {
 }
 
 impl CohortResponse {
-    fn into_answer(self) -> Result<Answer, Trouble> {
+    fn into_answer(self) -> Result<CallResult, Trouble> {
         Ok(match self {
-            CohortResponse::Found { read_time, time, value } => Answer::Found { read_time, time, value },
-            CohortResponse::Committed(time) => Answer::Committed(time),
-            CohortResponse::Collision => Answer::Collision,
-            CohortResponse::Stale(latest) => Answer::Stale(latest),
-            CohortResponse::Aborted => Answer::Aborted,
+            CohortResponse::Found { read_time, time, value } => CallResult::Found { read_time, time, value },
+            CohortResponse::Committed(time) => CallResult::Committed(time),
+            CohortResponse::Collision => CallResult::Collision,
+            CohortResponse::Stale(latest) => CallResult::Stale(latest),
+            CohortResponse::Aborted => CallResult::Aborted,
             CohortResponse::Nothing(why) => return Err(Trouble::Nothing(why)),
             CohortResponse::Unknown(why) => return Err(Trouble::Unknown(why)),
             CohortResponse::Broken(why) => return Err(Trouble::Broken(why)),

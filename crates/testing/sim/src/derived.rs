@@ -6,7 +6,7 @@ use super::shared::Shared;
 use super::system::{Peer, Trouble};
 use super::workload::{Client, author_of};
 use bytes::Bytes;
-use skein_check::{Answer, Moment, Row, When};
+use skein_check::{CallResult, Moment, Row, When};
 use skein_model::{ContentType, Patch, RowOp, TableId, Transaction, Ttl, TxClock, TxId, Value, WriteOp};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ impl<P: Peer> Client<P> {
         for first in [true, false] {
             let deadline = self.deadline();
             match self.peer.write(tx.clone(), deadline).await {
-                Ok(Answer::Committed(_)) => {
+                Ok(CallResult::Committed(_)) => {
                     let mut counters = self.shared.counters.borrow_mut();
                     counters.open.retain(|(open, _)| *open != id);
                     counters.add(&id, &added);
@@ -76,7 +76,7 @@ impl<P: Peer> Client<P> {
                     return self.shared.count("additions to counters");
                 }
                 // The transaction stays open, and the final check finds that it was not written.
-                Ok(Answer::Aborted) => return,
+                Ok(CallResult::Aborted) => return,
                 Err(Trouble::Nothing(_)) if first => return,
                 Ok(other) => return self.shared.break_with(format!("{id} adds to counters: {other:?}")),
                 Err(Trouble::Broken(why) | Trouble::Gone(why)) => {
@@ -109,7 +109,7 @@ impl<P: Peer> Client<P> {
             let author = Some(author_of(&id.to_string()));
             let tx = Transaction { id, id_from_client: false, condition: None, author, ops: vec![op] };
             let lasts_until = self.shared.invoked() + u64::from(seconds) * 1_000_000;
-            if let Ok(Answer::Committed(time)) = self.peer.write(tx, deadline).await {
+            if let Ok(CallResult::Committed(time)) = self.peer.write(tx, deadline).await {
                 self.check_not_ahead(time);
                 let mut leases = self.shared.leases.borrow_mut();
                 let until = leases.entry(row.key).or_default();
@@ -118,16 +118,16 @@ impl<P: Peer> Client<P> {
             return self.shared.count("rows written that expire");
         }
         let lasts_until = self.shared.leases.borrow().get(&row.key).copied().unwrap_or_default();
-        let answer = self.peer.read(&row, When::Present, deadline).await;
+        let response = self.peer.read(&row, When::Present, deadline).await;
         // A rollback loses acknowledged writes on purpose.
         let is_exact = self.shared.plan.has_correct_clocks() && self.shared.plan.rollback.is_none();
-        if let Ok(Answer::Found { value: None, .. }) = answer
+        if let Ok(CallResult::Found { value: None, .. }) = response
             && let early @ 1.. = lasts_until.saturating_sub(self.shared.answered())
             && is_exact
         {
             return self.shared.break_with(format!("{row:?} has expired {early} µs early"));
         }
-        if let Ok(Answer::Found { read_time, time, value: Some(_) }) = answer {
+        if let Ok(CallResult::Found { read_time, time, value: Some(_) }) = response {
             let end = Ttl::fixed(seconds).end(time);
             if end <= read_time {
                 let what = format!("{row:?} was written at {time}, and is still there at {read_time}");
@@ -148,9 +148,9 @@ pub async fn check_counters<P: Peer>(
     loop {
         let last = shared.counters.borrow().open.last().cloned();
         let Some((id, added)) = last else { break };
-        let answer = peer.status(id.clone(), deadline()).await?;
+        let response = peer.status(id.clone(), deadline()).await?;
         let mut counters = shared.counters.borrow_mut();
-        if let Answer::Committed(_) = answer {
+        if let CallResult::Committed(_) = response {
             counters.add(&id, &added);
         }
         counters.open.retain(|(open, _)| *open != id);
@@ -158,7 +158,7 @@ pub async fn check_counters<P: Peer>(
     let committed = shared.counters.borrow().committed.clone();
     for (key, sum) in committed {
         let row = Row { table: COUNTERS, key };
-        let Answer::Found { value, time, .. } = peer.read(&row, When::Present, deadline()).await? else {
+        let CallResult::Found { value, time, .. } = peer.read(&row, When::Present, deadline()).await? else {
             return Err(Trouble::Broken(format!("{row:?} cannot be read")));
         };
         let found = value.as_deref().and_then(|value| std::str::from_utf8(value).ok()?.parse::<i64>().ok());

@@ -63,8 +63,8 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
             waiting(format!("the outcome of transaction {id}, one of {left}"));
             let call = shared.begin(ASKER, Asked::Status { id: id.clone() });
             match peer.status(id.clone(), soon()).await {
-                Ok(answer) => {
-                    shared.end(ASKER, call, answer);
+                Ok(response) => {
+                    shared.end(ASKER, call, response);
                     break;
                 }
                 Err(trouble) => refused(&shared, trouble).await,

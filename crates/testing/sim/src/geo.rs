@@ -154,9 +154,9 @@ async fn peer(stage: Rc<Stage>, index: usize) -> turmoil::Result {
         tokio::select! {
             biased;
             Some(job) = next_job.recv() => drop(spawn_local(job(cell.clone()))),
-            Some((request, answer)) = requests.recv() => {
+            Some((request, response)) = requests.recv() => {
                 let cell = cell.clone();
-                spawn_local(Box::pin(async move { answer.send(cell.answer_link(stage::GROUP, request).await) }));
+                spawn_local(Box::pin(async move { response.send(cell.answer_link(stage::GROUP, request).await) }));
             }
         }
     }

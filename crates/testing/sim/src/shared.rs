@@ -9,7 +9,7 @@ use super::tables::Tables;
 use super::tally::Tally;
 use super::trace::Trace;
 use skein_check::history::CallId;
-use skein_check::{Answer, Asked, Demand, History, Moment, Truth, Watched, linear};
+use skein_check::{Asked, CallResult, Demand, History, Moment, Truth, Watched, linear};
 use skein_model::{Atlas, HostId, Slice, Transaction, TxClock, TxId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -233,7 +233,7 @@ impl Shared {
     }
 
     /// Records the response to a client's call.
-    pub fn end(&self, client: u64, call: CallId, response: Answer) {
+    pub fn end(&self, client: u64, call: CallId, response: CallResult) {
         self.trace.say(|| format!("client {client:x}: -> {}", brief(&response)));
         self.history.borrow_mut().end(call, self.answered(), response);
     }
@@ -267,9 +267,9 @@ pub fn hosts_of(machines: &BTreeSet<usize>) -> BTreeSet<HostId> {
 }
 
 /// A one-line summary of a response.
-fn brief(response: &Answer) -> String {
+fn brief(response: &CallResult) -> String {
     match response {
-        Answer::Scanned { until, rows, complete } => {
+        CallResult::Scanned { until, rows, complete } => {
             format!("{} rows at {until}, complete: {complete}", rows.len())
         }
         other => format!("{other:?}"),

@@ -4,7 +4,7 @@ use super::machine::Machine;
 use super::net::SimNetwork;
 use super::shared::{Phase, Shared};
 use bytes::Bytes;
-use skein_check::{Answer, Row, When};
+use skein_check::{CallResult, Row, When};
 use skein_model::{
     Atlas, HostId, RaftGroupId, Slice, StoreId, TableEvent, TableId, Transaction, TxClock, TxId,
 };
@@ -129,13 +129,18 @@ pub trait Peer: 'static {
     const WATCHES: bool = false;
 
     /// Reads a row.
-    fn read(&self, row: &Row, at: When, deadline: Instant) -> impl Future<Output = Result<Answer, Trouble>>;
+    fn read(
+        &self,
+        row: &Row,
+        at: When,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<CallResult, Trouble>>;
 
     /// Executes a transaction. The response is committed, collision, stale or aborted.
-    fn write(&self, tx: Transaction, deadline: Instant) -> impl Future<Output = Result<Answer, Trouble>>;
+    fn write(&self, tx: Transaction, deadline: Instant) -> impl Future<Output = Result<CallResult, Trouble>>;
 
     /// The outcome of a transaction: committed or aborted.
-    fn status(&self, id: TxId, deadline: Instant) -> impl Future<Output = Result<Answer, Trouble>>;
+    fn status(&self, id: TxId, deadline: Instant) -> impl Future<Output = Result<CallResult, Trouble>>;
 
     /// Starts a scan of the newest values or, with `history`, of all versions.
     fn scan(
@@ -224,7 +229,7 @@ pub trait Peer: 'static {
         expected: u64,
         value: Bytes,
         deadline: Instant,
-    ) -> impl Future<Output = Result<KeyAnswer, Trouble>>;
+    ) -> impl Future<Output = Result<KeyResponse, Trouble>>;
 
     /// Reads a catalog key's version (0 if absent) and value.
     fn get_key(&self, key: &str, deadline: Instant) -> impl Future<Output = Result<(u64, Bytes), Trouble>>;
@@ -238,7 +243,7 @@ pub trait Peer: 'static {
 
 /// The result of a conditional write to a catalog key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyAnswer {
+pub enum KeyResponse {
     /// The key was written and has this version.
     Written(u64),
     /// The key was not written, because it has this version.

@@ -5,7 +5,7 @@ use super::shared::Shared;
 use super::system::{Peer, Trouble};
 use super::workload::{Client, author_of};
 use bytes::Bytes;
-use skein_check::{Answer, Row, When};
+use skein_check::{CallResult, Row, When};
 use skein_model::{
     ContentType, Patch, RowOp, Slice, TableEvent, TableId, Transaction, TxClock, TxId, Value, WriteOp,
 };
@@ -51,8 +51,8 @@ pub struct Tables {
 }
 
 impl Tables {
-    fn settle(&mut self, id: &TxId, answer: &Answer) {
-        if let (Some(deed), Answer::Committed(time)) = (self.open.remove(id), answer) {
+    fn settle(&mut self, id: &TxId, answer: &CallResult) {
+        if let (Some(deed), CallResult::Committed(time)) = (self.open.remove(id), answer) {
             if let Deed::Event(_) = deed {
                 self.last_event = self.last_event.max(*time);
             }

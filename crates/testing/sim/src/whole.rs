@@ -4,7 +4,7 @@
 use super::machine::Machine;
 use super::plan::Plan;
 use super::system::{
-    Changes, Digest, Found, KeyAnswer, News, NoStart, Peer, Place, ScanRows, System, Trouble,
+    Changes, Digest, Found, KeyResponse, News, NoStart, Peer, Place, ScanRows, System, Trouble,
 };
 use super::tables::SHELF;
 use super::trace::Trace;
@@ -20,7 +20,7 @@ use skein_cell::{
     Cell, CellOptions, PutAtlasError, PutSchemaError, RequestError, Scan, ScanRequest, ScanWindow, TxOutcome,
     TxStatus, Watch, WatchEvent, WatchRequest,
 };
-use skein_check::{Answer, Row, When};
+use skein_check::{CallResult, Row, When};
 use skein_model::{
     Atlas, CellId, Cohort, ContentType, HostId, Order, Pick, RaftGroupId, Refusal, Slice, TableEvent,
     TableId, Transaction, TxClock, TxId, Value, VersionInfo,
@@ -182,7 +182,7 @@ impl Peer for WholePeer {
     const OVER_COHORTS: bool = true;
     const WATCHES: bool = true;
 
-    async fn read(&self, row: &Row, at: When, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn read(&self, row: &Row, at: When, deadline: Instant) -> Result<CallResult, Trouble> {
         let (table, key) = (row.table, row.key.clone());
         let read = match at {
             When::Within(age) => {
@@ -195,25 +195,25 @@ impl Peer for WholePeer {
             TABLE => checked(read.value, &read.info)?,
             _ => read.value.map(|value| value.bytes),
         };
-        Ok(Answer::Found { read_time: read.read_time, time: read.time, value })
+        Ok(CallResult::Found { read_time: read.read_time, time: read.time, value })
     }
 
-    async fn write(&self, tx: Transaction, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn write(&self, tx: Transaction, deadline: Instant) -> Result<CallResult, Trouble> {
         Ok(match Box::pin(self.cell.write(tx, deadline)).await.map_err(|error| self.trouble(error))? {
-            TxOutcome::Committed(time) => Answer::Committed(time),
-            TxOutcome::Refused(Refusal::Collision { .. }) => Answer::Collision,
-            TxOutcome::Refused(Refusal::Stale { latest, .. }) => Answer::Stale(latest),
+            TxOutcome::Committed(time) => CallResult::Committed(time),
+            TxOutcome::Refused(Refusal::Collision { .. }) => CallResult::Collision,
+            TxOutcome::Refused(Refusal::Stale { latest, .. }) => CallResult::Stale(latest),
             TxOutcome::Refused(Refusal::Change { why, .. }) => {
                 return Err(Trouble::Broken(format!("a counter cannot be changed: {why}")));
             }
-            TxOutcome::Aborted => Answer::Aborted,
+            TxOutcome::Aborted => CallResult::Aborted,
         })
     }
 
-    async fn status(&self, id: TxId, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn status(&self, id: TxId, deadline: Instant) -> Result<CallResult, Trouble> {
         Ok(match Box::pin(self.cell.tx_status(id, deadline)).await.map_err(|error| self.trouble(error))? {
-            TxStatus::Committed(time) => Answer::Committed(time),
-            TxStatus::Aborted => Answer::Aborted,
+            TxStatus::Committed(time) => CallResult::Committed(time),
+            TxStatus::Aborted => CallResult::Aborted,
         })
     }
 
@@ -345,15 +345,17 @@ impl Peer for WholePeer {
         expected: u64,
         value: Bytes,
         deadline: Instant,
-    ) -> Result<KeyAnswer, Trouble> {
+    ) -> Result<KeyResponse, Trouble> {
         let expect = if expected == 0 { KeyExpect::Absent } else { KeyExpect::Version(expected) };
         let value = Value { content_type: ContentType::Other("text/plain".into()), bytes: value };
         let command = Command::PutKey { key: key.to_owned(), value, expect };
         match Box::pin(self.cell.catalog().change(command, deadline)).await {
-            Ok(outcome) => Ok(KeyAnswer::Written(outcome.version)),
-            Err(CatalogError::Refused(CatalogRefusal::Stale { current, .. })) => Ok(KeyAnswer::Is(current)),
-            Err(CatalogError::Refused(CatalogRefusal::Exists { version, .. })) => Ok(KeyAnswer::Is(version)),
-            Err(CatalogError::Refused(CatalogRefusal::Missing { .. })) => Ok(KeyAnswer::Is(0)),
+            Ok(outcome) => Ok(KeyResponse::Written(outcome.version)),
+            Err(CatalogError::Refused(CatalogRefusal::Stale { current, .. })) => Ok(KeyResponse::Is(current)),
+            Err(CatalogError::Refused(CatalogRefusal::Exists { version, .. })) => {
+                Ok(KeyResponse::Is(version))
+            }
+            Err(CatalogError::Refused(CatalogRefusal::Missing { .. })) => Ok(KeyResponse::Is(0)),
             Err(error) => Err(catalog_trouble(error)),
         }
     }

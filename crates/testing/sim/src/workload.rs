@@ -5,12 +5,12 @@ use super::machine::EPOCH_MICROS;
 use super::plan::Request;
 use super::rng::Rng;
 use super::shared::{Phase, Sent, Shared};
-use super::system::{KeyAnswer, Peer, Trouble};
+use super::system::{KeyResponse, Peer, Trouble};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use skein_check::accounts::{self, Balance};
 use skein_check::linear::{self, Action, Version};
-use skein_check::{Answer, Asked, Change, Demand, Row, When};
+use skein_check::{Asked, CallResult, Change, Demand, Row, When};
 use skein_model::access::UserNumber;
 use skein_model::{
     ContentType, Expect, RowOp, Slice, TableId, Transaction, TxClock, TxId, Value, VersionInfo, WriteOp,
@@ -169,8 +169,8 @@ impl<P: Peer> Client<P> {
         &self,
         call: skein_check::history::CallId,
         what: &'static str,
-        response: Result<Answer, Trouble>,
-    ) -> Option<Answer> {
+        response: Result<CallResult, Trouble>,
+    ) -> Option<CallResult> {
         let response = match response {
             Ok(response) => {
                 self.shared.count(what);
@@ -182,19 +182,19 @@ impl<P: Peer> Client<P> {
         Some(response)
     }
 
-    fn trouble(&self, trouble: Trouble) -> Answer {
+    fn trouble(&self, trouble: Trouble) -> CallResult {
         match trouble {
             Trouble::Nothing(why) | Trouble::Gone(why) => {
                 self.shared.count("calls that came to nothing");
-                Answer::Nothing(why)
+                CallResult::Nothing(why)
             }
             Trouble::Unknown(why) => {
                 self.shared.count("calls whose outcome stayed unknown");
-                Answer::Unknown(why)
+                CallResult::Unknown(why)
             }
             Trouble::Broken(why) => {
                 self.shared.break_with(format!("client {:x}: {why}", self.number));
-                Answer::Unknown(why)
+                CallResult::Unknown(why)
             }
         }
     }
@@ -224,7 +224,7 @@ impl<P: Peer> Client<P> {
             When::At(_) => "reads back in time",
             When::Within(_) => "reads of lately",
         };
-        let Some(Answer::Found { read_time, time, value }) = self.note(call, what, response) else {
+        let Some(CallResult::Found { read_time, time, value }) = self.note(call, what, response) else {
             return None;
         };
         self.known.insert(row, time);
@@ -407,7 +407,7 @@ impl<P: Peer> Client<P> {
         let copies = copies.into_iter().map(|(copy, deadline)| self.send_copy(copy, &tx, &asked, deadline));
         let (response, _) = join(self.peer.write(tx.clone(), deadline), join_all(copies)).await;
         match self.note(call, what, response) {
-            Some(Answer::Committed(time)) => {
+            Some(CallResult::Committed(time)) => {
                 self.shared.count("commits");
                 if tx.id_from_client {
                     self.shared.commits.borrow_mut().insert(tx.id.clone(), time);
@@ -416,11 +416,11 @@ impl<P: Peer> Client<P> {
                 self.known.extend(changes.into_keys().map(|row| (row, time)));
                 return Some(time);
             }
-            Some(Answer::Stale(latest)) => {
+            Some(CallResult::Stale(latest)) => {
                 self.shared.count("refusals");
                 self.known.extend(changes.into_keys().map(|row| (row, latest)));
             }
-            Some(Answer::Collision | Answer::Aborted) => self.shared.count("refusals"),
+            Some(CallResult::Collision | CallResult::Aborted) => self.shared.count("refusals"),
             _ => {}
         }
         None
@@ -519,7 +519,7 @@ impl<P: Peer> Client<P> {
             (_, false) => "scans cut short",
         });
         self.shared.saw_time(until);
-        self.shared.end(self.number, call, Answer::Scanned { until, rows, complete });
+        self.shared.end(self.number, call, CallResult::Scanned { until, rows, complete });
     }
 
     /// Reads or writes a catalog key.
@@ -540,7 +540,7 @@ impl<P: Peer> Client<P> {
                 );
                 let response = self.peer.put_key(&key, expected, value, deadline).await;
                 let (answered, action) = match response {
-                    Ok(KeyAnswer::Written(version)) => {
+                    Ok(KeyResponse::Written(version)) => {
                         self.shared.count("catalog keys written");
                         self.keys.insert(key.clone(), version);
                         let action = match expected {
@@ -549,14 +549,14 @@ impl<P: Peer> Client<P> {
                         };
                         (self.shared.answered(), Some(action))
                     }
-                    Ok(KeyAnswer::Is(version)) => {
+                    Ok(KeyResponse::Is(version)) => {
                         self.shared.count("catalog keys found changed");
                         self.keys.insert(key.clone(), version);
                         let found = Version { time: version, live: version != 0 };
                         (self.shared.answered(), Some(Action::Read(found)))
                     }
                     Err(trouble) => match self.trouble(trouble) {
-                        Answer::Nothing(_) => (self.shared.answered(), None),
+                        CallResult::Nothing(_) => (self.shared.answered(), None),
                         _ => {
                             self.keys.remove(&key);
                             (u64::MAX, Some(lost))

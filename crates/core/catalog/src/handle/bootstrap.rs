@@ -133,7 +133,7 @@ impl Inner {
                 Err(CatalogError::NoFounder { host: founder, why: format!("returned an error: {text}") })
             }
             Ok(CatalogReply::Unknown(why)) => Err(CatalogError::Unknown { why }),
-            Err(LinkError::NoAnswer(why)) => Err(CatalogError::Unknown { why }),
+            Err(LinkError::NoResponse(why)) => Err(CatalogError::Unknown { why }),
             Err(LinkError::NotSent(text)) => {
                 Err(CatalogError::NoFounder { host: founder, why: format!("cannot be reached: {text}") })
             }

@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 /// The number of non-member hosts queried in each round. They may know members that this peer does
 /// not.
-const STRANGERS: usize = 3;
+const NON_MEMBERS: usize = 3;
 /// How long a change waits until the connected peers have learned it.
 const SPREAD_WITHIN: Duration = Duration::from_millis(500);
 
@@ -38,7 +38,7 @@ impl Inner {
         strangers.retain(|host| !members.contains(host) && *host != self.me.host);
         let turn = (self.random)() as usize % strangers.len().max(1);
         strangers.rotate_left(turn);
-        strangers.truncate(STRANGERS);
+        strangers.truncate(NON_MEMBERS);
         let mut round = VecDeque::new();
         for host in leading.into_iter().chain(self.last_leader()).chain(heard).chain(members).chain(strangers)
         {
@@ -99,7 +99,7 @@ impl Inner {
                         return Ok(reply);
                     }
                     Err(LinkError::NotSent(text)) => why = format!("host {host} cannot be reached: {text}"),
-                    Err(LinkError::NoAnswer(text)) => {
+                    Err(LinkError::NoResponse(text)) => {
                         why = format!("host {host} did not respond: {text}");
                         uncertain = true;
                     }
@@ -139,9 +139,9 @@ impl Inner {
         let answer = self.link.ask(host, link::encode(&ask), deadline);
         let bytes = match timeout_at(deadline, answer).await {
             Ok(answer) => answer?,
-            Err(_) => return Err(LinkError::NoAnswer("the request timed out".into())),
+            Err(_) => return Err(LinkError::NoResponse("the request timed out".into())),
         };
-        link::decode(&bytes).map_err(|error| LinkError::NoAnswer(error.to_string()))
+        link::decode(&bytes).map_err(|error| LinkError::NoResponse(error.to_string()))
     }
 
     pub(crate) async fn answer(&self, from: HostId, body: Bytes, deadline: Instant) -> Bytes {

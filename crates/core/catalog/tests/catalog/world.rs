@@ -84,10 +84,10 @@ impl CatalogLink for Wire {
                 return Err(LinkError::NotSent("the test cut it off".into()));
             };
             let response = tokio::time::timeout_at(deadline, catalog.answer(from, body, deadline)).await;
-            let response = response.map_err(|_| LinkError::NoAnswer("too late".into()))?;
+            let response = response.map_err(|_| LinkError::NoResponse("too late".into()))?;
             match net.carry(to, from).await {
                 Some(_) => Ok(response),
-                None => Err(LinkError::NoAnswer("the test lost the response".into())),
+                None => Err(LinkError::NoResponse("the test lost the response".into())),
             }
         })
     }
@@ -130,11 +130,11 @@ impl Peers for Wire {
                 None => return Err(PeerError::Unreachable("the test cut it off".into())),
             };
             let response = tokio::time::timeout_at(deadline, catalog.handle_request(me, body)).await;
-            let response = response.map_err(|_| PeerError::NoAnswer("too late".into()))?;
+            let response = response.map_err(|_| PeerError::NoResponse("too late".into()))?;
             let response = response.map_err(|error| PeerError::Refused(error.to_string()))?;
             match net.carry(to.host, me.host).await {
                 Some(_) => Ok(response),
-                None => Err(PeerError::NoAnswer("the test lost the response".into())),
+                None => Err(PeerError::NoResponse("the test lost the response".into())),
             }
         })
     }

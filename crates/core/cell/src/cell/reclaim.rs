@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The interval for polling other peers for progress.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// The timeout for a peer's response.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(5);
 
 impl PeerState {
     async fn reclaim_at(&self, host: HostId, ask: AskReclaim) -> PeerReclaim {
@@ -25,7 +25,7 @@ impl PeerState {
             Ok(body) => body,
             Err(error) => return PeerReclaim::silent(error),
         };
-        let deadline = Instant::now() + ANSWER_WITHIN;
+        let deadline = Instant::now() + RESPONSE_WITHIN;
         match self.client.request(host, Service::Reclaim, body, deadline).await {
             Ok(response) => {
                 wire::decode("space reclamation response", &response).unwrap_or_else(PeerReclaim::silent)

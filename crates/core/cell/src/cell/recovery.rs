@@ -274,7 +274,7 @@ impl Admin {
         }
         self.peer.client.request(host, Service::Recovery, body, deadline).await.map_err(|error| match error {
             CallError::NotSent { why, .. } => StepError { is_running: false, why },
-            CallError::NoAnswer { why, .. } => failed(why),
+            CallError::NoResponse { why, .. } => failed(why),
             CallError::Failed(failure) => failed(failure.text),
         })
     }

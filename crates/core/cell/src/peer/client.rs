@@ -72,10 +72,10 @@ impl PeerClient {
                 why: "this peer was started without --peer-addr".into(),
             });
         };
-        let answer = transport.request(to, service as u8, body, deadline).await;
+        let response = transport.request(to, service as u8, body, deadline).await;
         self.gossip
-            .reached(to, !matches!(answer, Err(CallError::NotSent { .. } | CallError::NoAnswer { .. })));
-        answer
+            .reached(to, !matches!(response, Err(CallError::NotSent { .. } | CallError::NoResponse { .. })));
+        response
     }
 
     /// The hosts that are connected now.
@@ -106,8 +106,8 @@ impl Peers for PeerClient {
         let client = self.clone();
         Box::pin(async move {
             let envelope = Envelope { group, from: client.me.store, to: to.store };
-            let answer = client.request(to.host, Service::Group, envelope.seal(&body), deadline).await;
-            answer.map_err(peer_error)
+            let response = client.request(to.host, Service::Group, envelope.seal(&body), deadline).await;
+            response.map_err(peer_error)
         })
     }
 
@@ -130,7 +130,7 @@ impl Peers for PeerClient {
 fn peer_error(error: CallError) -> PeerError {
     match error {
         CallError::NotSent { why, .. } => PeerError::Unreachable(why),
-        CallError::NoAnswer { why, .. } => PeerError::NoAnswer(why),
+        CallError::NoResponse { why, .. } => PeerError::NoResponse(why),
         CallError::Failed(failure) => PeerError::Refused(failure.text),
     }
 }
@@ -146,14 +146,14 @@ impl CatalogLink for PeerClient {
         Box::pin(async move {
             client.request(to, Service::Catalog, body, deadline).await.map_err(|error| match error {
                 CallError::NotSent { why, .. } => LinkError::NotSent(why),
-                CallError::NoAnswer { why, .. } => LinkError::NoAnswer(why),
+                CallError::NoResponse { why, .. } => LinkError::NoResponse(why),
                 // The peer rejected the request without acting on it.
                 CallError::Failed(failure)
                     if matches!(failure.code, failure::REFUSED | failure::NOT_READY) =>
                 {
                     LinkError::NotSent(failure.text)
                 }
-                CallError::Failed(failure) => LinkError::NoAnswer(failure.text),
+                CallError::Failed(failure) => LinkError::NoResponse(failure.text),
             })
         })
     }

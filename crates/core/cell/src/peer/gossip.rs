@@ -554,7 +554,7 @@ impl Driver {
                 self.view_changed();
             }
             GossipEvent::Facts(skein_gossip::facts::FactsEvent::Quoted { facts }) => self.quoted(&facts),
-            GossipEvent::Answered(answer) => self.answered(*answer),
+            GossipEvent::Answered(response) => self.answered(*response),
             GossipEvent::Health(_) => {
                 self.view.look_at_health(&self.node);
                 self.view_changed();

@@ -30,7 +30,7 @@ pub(super) fn stopping() -> Failure {
 const APPLIES_WITHIN: Duration = Duration::from_millis(500);
 
 /// Responses up to this size are sent without reserving memory.
-const SMALL_ANSWER_BYTES: usize = 4 << 10;
+const SMALL_RESPONSE_BYTES: usize = 4 << 10;
 
 fn no_room() -> RequestError {
     RequestError::overloaded("active requests have exhausted the memory budget".into())
@@ -92,7 +92,7 @@ impl PeerState {
             _ => self.router.answer(ask, deadline).await,
         };
         let answer = encode(&answer)?;
-        if answer.len() <= SMALL_ANSWER_BYTES {
+        if answer.len() <= SMALL_RESPONSE_BYTES {
             return Ok(answer);
         }
         match memory.try_reserve_for_answer(answer.len()) {

@@ -26,7 +26,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// How long a fault must last before it is reported.
 const GRACE: Duration = Duration::from_secs(2);
 /// The timeout for a peer's response. A connected peer that is slower still counts as up.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
 /// Connected peers are probed every tenth round, because idle connections are closed.
 const ASK_EVERY: u64 = 10;
 /// How long after a remote leader was last seen that requests can still be expected to reach it or
@@ -328,7 +328,7 @@ impl PeerState {
     /// Returns whether a host leads a cohort, or the reason that it is unreachable. A host that
     /// times out is treated as not leading.
     async fn ask_whether_it_leads(&self, host: HostId) -> Result<bool, String> {
-        let deadline = Instant::now() + ANSWER_WITHIN;
+        let deadline = Instant::now() + RESPONSE_WITHIN;
         match self.client.request(host, Service::Status, Bytes::new(), deadline).await {
             Ok(response) => {
                 let report = wire::decode::<HostReport>("status", &response);
@@ -337,7 +337,7 @@ impl PeerState {
             Err(CallError::NotSent { why, .. }) => {
                 Err(self.client.transport().and_then(|transport| transport.failure(host)).unwrap_or(why))
             }
-            Err(CallError::NoAnswer { .. } | CallError::Failed(_)) => Ok(false),
+            Err(CallError::NoResponse { .. } | CallError::Failed(_)) => Ok(false),
         }
     }
 }

@@ -411,7 +411,7 @@ pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
     if answers.iter().flatten().any(refuses) {
         return Conclusion::GivenUp;
     }
-    let times = answers.iter().map(|answer| match answer {
+    let times = answers.iter().map(|response| match response {
         Some(TxState::Prepared { time, .. }) => Some(*time),
         _ => None,
     });

@@ -12,7 +12,7 @@ const TALK_BYTES_MAX: usize = 48 << 10;
 
 /// A response under construction. Anything that does not fit is omitted, and `more` is set.
 #[derive(Debug)]
-pub struct FactsAnswer<'a, E> {
+pub struct FactsResponse<'a, E> {
     forest: &'a Forest<E>,
     set: Set,
     salt: u16,
@@ -27,7 +27,7 @@ pub struct FactsAnswer<'a, E> {
     room: usize,
 }
 
-impl<'a, E: Element> FactsAnswer<'a, E> {
+impl<'a, E: Element> FactsResponse<'a, E> {
     /// An empty response with room for `room` bytes of items.
     pub fn new(forest: &'a Forest<E>, set: Set, salt: u16, list_max: usize, room: usize) -> Self {
         let (ranges, lists, have, items) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -108,9 +108,9 @@ impl<'a, E: Element> FactsAnswer<'a, E> {
     /// tombstone of a departed peer.
     pub fn check(&mut self, list: &List, salt: u16, gone: impl Fn(u64) -> Option<Item>) {
         let mut theirs = list.elements.iter().copied().peekable();
-        let lacking = |answer: &mut Self, place| match gone(place) {
-            Some(item) => drop(answer.give(item)),
-            None => answer.have(place, Version::NONE),
+        let lacking = |response: &mut Self, place| match gone(place) {
+            Some(item) => drop(response.give(item)),
+            None => response.have(place, Version::NONE),
         };
         for (place, element) in self.forest.range(list.prefix) {
             while let Some((before, _)) = theirs.next_if(|(their, _)| *their < place) {
@@ -147,7 +147,7 @@ impl<'a, E: Element> FactsAnswer<'a, E> {
 
     /// Converts the response into at most four messages.
     pub fn messages(self) -> impl Iterator<Item = FactsMessage> {
-        let FactsAnswer { set, salt, ranges, lists, have, items, more, .. } = self;
+        let FactsResponse { set, salt, ranges, lists, have, items, more, .. } = self;
         let ranges = (!ranges.is_empty()).then_some(FactsMessage::Ranges { set, salt, ranges });
         let lists = (!lists.is_empty()).then_some(FactsMessage::Listing { set, salt, lists });
         let have = (!have.is_empty()).then_some(FactsMessage::Have { set, differ: true, elements: have });

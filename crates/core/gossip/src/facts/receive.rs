@@ -2,7 +2,7 @@
 
 use super::Facts;
 use super::departed::Departed;
-use super::exchange::FactsAnswer;
+use super::exchange::FactsResponse;
 use super::forest::Prefix;
 use super::item::Item;
 use super::message::{FactsMessage, Set};
@@ -67,7 +67,7 @@ impl Facts {
                 {
                     self.take_news(items, None, cx)
                 }
-                _ => Err(Refused::Stranger(from)),
+                _ => Err(Refused::UnknownSender(from)),
             };
         };
         if !self.pace.affords(link, cx.now, &self.config) {
@@ -169,11 +169,11 @@ impl Facts {
         &mut self,
         link: Link,
         cx: &mut Cx<'_>,
-        answer: impl FnOnce(&mut FactsAnswer<'_, Record>, &Departed),
+        answer: impl FnOnce(&mut FactsResponse<'_, Record>, &Departed),
     ) {
         let salt = cx.rng.random();
         let (list_max, room) = (self.config.list_max, self.config.chunk_bytes);
-        let mut whole = FactsAnswer::new(&self.records, Set::Records, salt, list_max, room);
+        let mut whole = FactsResponse::new(&self.records, Set::Records, salt, list_max, room);
         answer(&mut whole, &self.departed);
         let messages: Vec<FactsMessage> = whole.messages().collect();
         messages.iter().for_each(|message| self.send_on(link, message, cx));
@@ -183,11 +183,11 @@ impl Facts {
         &mut self,
         link: Link,
         cx: &mut Cx<'_>,
-        answer: impl FnOnce(&mut FactsAnswer<'_, Setting>),
+        answer: impl FnOnce(&mut FactsResponse<'_, Setting>),
     ) {
         let salt = cx.rng.random();
         let (list_max, room) = (self.config.list_max, self.config.chunk_bytes);
-        let mut whole = FactsAnswer::new(&self.settings.forest, Set::Settings, salt, list_max, room);
+        let mut whole = FactsResponse::new(&self.settings.forest, Set::Settings, salt, list_max, room);
         answer(&mut whole);
         let messages: Vec<FactsMessage> = whole.messages().collect();
         messages.iter().for_each(|message| self.send_on(link, message, cx));

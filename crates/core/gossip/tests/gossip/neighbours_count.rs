@@ -21,7 +21,7 @@ fn a_neighbour_that_had_the_question_from_elsewhere_is_waited_for_and_known() {
         let mut out = Outbox::default();
         node.handle(input, now, &mut rng, &mut out).unwrap();
         out.effects.drain(..).find_map(|effect| match effect {
-            Effect::Event(GossipEvent::Answered(answer)) => Some(*answer),
+            Effect::Event(GossipEvent::Answered(response)) => Some(*response),
             _ => None,
         })
     };
@@ -39,11 +39,11 @@ fn a_neighbour_that_had_the_question_from_elsewhere_is_waited_for_and_known() {
     let id = Gossip::new(id, Channel::Query, &asked.encode()).id;
     let had_it = broadcast::BroadcastMessage::Prune(id.short()).encode();
     assert_eq!(handle(&mut node, now, Input::Received { from: peer(2), bytes: had_it }), None);
-    let mut answer = None;
-    while answer.is_none() {
+    let mut response = None;
+    while response.is_none() {
         let due = node.next_deadline().unwrap();
-        answer = handle(&mut node, due, Input::Deadline);
+        response = handle(&mut node, due, Input::Deadline);
     }
-    let coverage = answer.unwrap().coverage;
+    let coverage = response.unwrap().coverage;
     assert_eq!((coverage.counted, coverage.known, coverage.missing), (1, 2, 1));
 }

@@ -2,7 +2,7 @@
 //! permissions to a different table.
 
 use super::parse::{CATALOG, parse};
-use super::right::{CellRight, Right, RowRight, RowScope};
+use super::right::{CellPermission, Permission, RowPermission, RowScope};
 use super::{AccessError, AccessList, IssuerRules};
 use crate::{KeyRange, TableId};
 use serde::{Deserialize, Serialize};
@@ -41,39 +41,39 @@ static EVERY_KEY: [KeyRange; 1] = [KeyRange::ALL];
 /// are shared between its users.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Grants {
-    cell: BTreeSet<CellRight>,
+    cell: BTreeSet<CellPermission>,
     /// The replication groups that the user may replicate.
     pub(super) copies: BTreeSet<String>,
     /// The apps that the user may call.
     pub(super) calls: BTreeSet<String>,
     /// The permissions that apply to all tables.
-    everywhere: BTreeSet<RowRight>,
+    everywhere: BTreeSet<RowPermission>,
     /// Ranges sorted by start key. Ranges for the same table and permission never overlap.
-    ranges: BTreeMap<(TableRef, RowRight), Vec<KeyRange>>,
+    ranges: BTreeMap<(TableRef, RowPermission), Vec<KeyRange>>,
 }
 
 impl Grants {
     pub(super) fn everything() -> Grants {
-        Grants { cell: BTreeSet::from([CellRight::All]), ..Grants::default() }
+        Grants { cell: BTreeSet::from([CellPermission::All]), ..Grants::default() }
     }
 
-    fn bind(rights: &BTreeSet<Right>, tables: &BTreeMap<String, TableId>) -> Grants {
+    fn bind(rights: &BTreeSet<Permission>, tables: &BTreeMap<String, TableId>) -> Grants {
         let mut grants = Grants::default();
         for right in rights {
             match right {
-                Right::Cell(right) => {
+                Permission::Cell(right) => {
                     grants.cell.insert(*right);
                 }
-                Right::Copy(group) => {
+                Permission::Copy(group) => {
                     grants.copies.insert(group.clone());
                 }
-                Right::Call(app) => {
+                Permission::Call(app) => {
                     grants.calls.insert(app.clone());
                 }
-                Right::Rows(right, scope) => {
+                Permission::Rows(right, scope) => {
                     grants.add(*right, scope, tables);
-                    if *right == RowRight::Read {
-                        grants.add(RowRight::Get, scope, tables);
+                    if *right == RowPermission::Read {
+                        grants.add(RowPermission::Get, scope, tables);
                     }
                 }
             }
@@ -86,7 +86,7 @@ impl Grants {
         grants
     }
 
-    fn add(&mut self, right: RowRight, scope: &RowScope, tables: &BTreeMap<String, TableId>) {
+    fn add(&mut self, right: RowPermission, scope: &RowScope, tables: &BTreeMap<String, TableId>) {
         let (table, prefix) = match scope {
             RowScope::All => {
                 self.everywhere.insert(right);
@@ -102,25 +102,25 @@ impl Grants {
         self.ranges.entry((table, right)).or_default().push(KeyRange::of_prefix(prefix));
     }
 
-    pub(super) fn has(&self, right: CellRight) -> bool {
+    pub(super) fn has(&self, right: CellPermission) -> bool {
         self.cell.contains(&right)
     }
 
     /// Whether any write permission is granted.
     pub(super) fn writes(&self) -> bool {
-        let writes_some = self.ranges.keys().any(|(_, right)| *right == RowRight::Write);
-        writes_some || self.everywhere.contains(&RowRight::Write)
+        let writes_some = self.ranges.keys().any(|(_, right)| *right == RowPermission::Write);
+        writes_some || self.everywhere.contains(&RowPermission::Write)
     }
 
     /// The granted range that contains the key.
-    pub(super) fn around(&self, right: RowRight, table: TableRef, key: &[u8]) -> Option<&KeyRange> {
+    pub(super) fn around(&self, right: RowPermission, table: TableRef, key: &[u8]) -> Option<&KeyRange> {
         let ranges = self.ranges(right, table);
         let after = ranges.partition_point(|range| range.start <= key);
         ranges.get(after.checked_sub(1)?).filter(|range| range.contains(key))
     }
 
     /// The ranges granted on a table.
-    pub(super) fn ranges(&self, right: RowRight, table: TableRef) -> &[KeyRange] {
+    pub(super) fn ranges(&self, right: RowPermission, table: TableRef) -> &[KeyRange] {
         if self.everywhere.contains(&right) {
             return &EVERY_KEY;
         }

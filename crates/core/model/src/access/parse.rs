@@ -3,7 +3,8 @@
 
 use super::right::unquote;
 use super::{
-    AccessError, AccessFault, AccessList, CellRight, IssuerRules, Right, RowRight, RowScope, UserRules,
+    AccessError, AccessFault, AccessList, CellPermission, IssuerRules, Permission, RowPermission, RowScope,
+    UserRules,
 };
 use crate::language::{Cursor, Token};
 use crate::limits::{ACCESS_NAME_BYTES_MAX, USERS_MAX};
@@ -156,8 +157,8 @@ impl<'a> AccessParser<'a, '_> {
         let is_new = names.insert(name);
         let is_reserved = || {
             RESERVED.contains(&name)
-                || RowRight::by_name(name).is_some()
-                || CellRight::by_name(name).is_some()
+                || RowPermission::by_name(name).is_some()
+                || CellPermission::by_name(name).is_some()
         };
         if ACCESS_NAME_BYTES_MAX < name.len() {
             Some(AccessFault::NameTooLong)
@@ -179,15 +180,15 @@ impl<'a> AccessParser<'a, '_> {
         }
         let word = self.cursor.word();
         self.cursor.advance();
-        if let Some(right) = RowRight::by_name(word) {
-            rules.rights.insert(Right::Rows(right, self.row_scope()?));
-        } else if let Some(right) = CellRight::by_name(word) {
-            rules.rights.insert(Right::Cell(right));
+        if let Some(right) = RowPermission::by_name(word) {
+            rules.rights.insert(Permission::Rows(right, self.row_scope()?));
+        } else if let Some(right) = CellPermission::by_name(word) {
+            rules.rights.insert(Permission::Cell(right));
         } else if word == "copy" && self.cursor.token == Token::Word {
-            rules.rights.insert(Right::Copy(self.cursor.word().to_owned()));
+            rules.rights.insert(Permission::Copy(self.cursor.word().to_owned()));
             self.cursor.advance();
         } else if word == "call" && self.cursor.token == Token::Word {
-            rules.rights.insert(Right::Call(self.cursor.word().to_owned()));
+            rules.rights.insert(Permission::Call(self.cursor.word().to_owned()));
             self.cursor.advance();
         } else if word == "limit" {
             let before = rules.limit.replace(self.limit()?);

@@ -2,7 +2,7 @@
 
 use super::IssuerRules;
 use super::bound::{BoundUser, Grants, TableRef, UserNumber};
-use super::right::{CellRight, RowRight};
+use super::right::{CellPermission, RowPermission};
 use super::token::TokenId;
 use crate::{KeyRange, TxClock};
 use std::fmt;
@@ -212,25 +212,29 @@ impl Principal {
 
     /// Whether the user has permission to perform the action.
     pub fn allows(&self, action: &Action<'_>) -> bool {
-        let row = |right, table, key| self.has(CellRight::Access) || self.row(right, table, key).is_some();
+        let row =
+            |right, table, key| self.has(CellPermission::Access) || self.row(right, table, key).is_some();
         match *action {
-            Action::Get(table, key) => row(RowRight::Get, table, key),
-            Action::Write(table, key) => row(RowRight::Write, table, key),
-            Action::Hold(table, key) => row(RowRight::Get, table, key) || row(RowRight::Write, table, key),
-            Action::Read { table, start, end } => {
-                self.has(CellRight::Access) || self.covers(RowRight::Read, table, start, end)
+            Action::Get(table, key) => row(RowPermission::Get, table, key),
+            Action::Write(table, key) => row(RowPermission::Write, table, key),
+            Action::Hold(table, key) => {
+                row(RowPermission::Get, table, key) || row(RowPermission::Write, table, key)
             }
-            Action::Observe => self.has(CellRight::Observe),
-            Action::Operate => self.has(CellRight::Operate),
-            Action::Schema => self.has(CellRight::Schema),
-            Action::Backup => self.has(CellRight::Backup),
+            Action::Read { table, start, end } => {
+                self.has(CellPermission::Access) || self.covers(RowPermission::Read, table, start, end)
+            }
+            Action::Observe => self.has(CellPermission::Observe),
+            Action::Operate => self.has(CellPermission::Operate),
+            Action::Schema => self.has(CellPermission::Schema),
+            Action::Backup => self.has(CellPermission::Backup),
             Action::Copy(group) => {
-                self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.copies.contains(group))
+                self.has(CellPermission::Access)
+                    || self.user.grants.iter().any(|it| it.copies.contains(group))
             }
             Action::Call(app) => {
-                self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.calls.contains(app))
+                self.has(CellPermission::Access) || self.user.grants.iter().any(|it| it.calls.contains(app))
             }
-            Action::Access => self.has(CellRight::Access),
+            Action::Access => self.has(CellPermission::Access),
         }
     }
 
@@ -240,17 +244,17 @@ impl Principal {
             return Ok(());
         }
         let (needs, allowed) = match *action {
-            Action::Get(table, key) => ("get", self.nearest(RowRight::Get, table, key)),
-            Action::Read { table, start, .. } => ("read", self.nearest(RowRight::Read, table, start)),
-            Action::Write(table, key) => ("write", self.nearest(RowRight::Write, table, key)),
-            Action::Hold(table, key) => ("get", self.nearest(RowRight::Get, table, key)),
-            Action::Observe => (CellRight::Observe.name(), None),
-            Action::Operate => (CellRight::Operate.name(), None),
-            Action::Schema => (CellRight::Schema.name(), None),
-            Action::Backup => (CellRight::Backup.name(), None),
+            Action::Get(table, key) => ("get", self.nearest(RowPermission::Get, table, key)),
+            Action::Read { table, start, .. } => ("read", self.nearest(RowPermission::Read, table, start)),
+            Action::Write(table, key) => ("write", self.nearest(RowPermission::Write, table, key)),
+            Action::Hold(table, key) => ("get", self.nearest(RowPermission::Get, table, key)),
+            Action::Observe => (CellPermission::Observe.name(), None),
+            Action::Operate => (CellPermission::Operate.name(), None),
+            Action::Schema => (CellPermission::Schema.name(), None),
+            Action::Backup => (CellPermission::Backup.name(), None),
             Action::Copy(_) => ("copy", None),
             Action::Call(_) => ("call", None),
-            Action::Access => (CellRight::Access.name(), None),
+            Action::Access => (CellPermission::Access.name(), None),
         };
         Err(Forbidden { user: self.user.name.clone(), needs, allowed })
     }
@@ -259,38 +263,40 @@ impl Principal {
     /// some of its rows, or permission to list all tables.
     pub fn knows(&self, table: TableRef) -> bool {
         let has_rows =
-            |right: &RowRight| self.user.grants.iter().any(|it| !it.ranges(*right, table).is_empty());
-        self.has(CellRight::Observe) || self.has(CellRight::Schema) || RowRight::ALL.iter().any(has_rows)
+            |right: &RowPermission| self.user.grants.iter().any(|it| !it.ranges(*right, table).is_empty());
+        self.has(CellPermission::Observe)
+            || self.has(CellPermission::Schema)
+            || RowPermission::ALL.iter().any(has_rows)
     }
 
     /// Whether the user may write any rows.
     pub fn may_write(&self) -> bool {
-        self.has(CellRight::Access) || self.user.grants.iter().any(|it| it.writes())
+        self.has(CellPermission::Access) || self.user.grants.iter().any(|it| it.writes())
     }
 
     /// The parts of a range that the user may write. They may overlap.
     pub fn writable_parts(&self, table: TableRef, range: &KeyRange) -> Vec<KeyRange> {
-        if self.has(CellRight::Access) {
+        if self.has(CellPermission::Access) {
             return vec![range.clone()];
         }
-        let granted = self.user.grants.iter().flat_map(|it| it.ranges(RowRight::Write, table));
+        let granted = self.user.grants.iter().flat_map(|it| it.ranges(RowPermission::Write, table));
         granted.filter_map(|it| it.intersection(range)).collect()
     }
 
-    fn has(&self, right: CellRight) -> bool {
+    fn has(&self, right: CellPermission) -> bool {
         let grants = &self.user.grants;
-        grants.iter().any(|it| it.has(right) || it.has(CellRight::Access) || it.has(CellRight::All))
+        grants.iter().any(|it| it.has(right) || it.has(CellPermission::Access) || it.has(CellPermission::All))
     }
 
     /// The granted range that contains the key and reaches furthest.
-    fn row(&self, right: RowRight, table: TableRef, key: &[u8]) -> Option<&KeyRange> {
+    fn row(&self, right: RowPermission, table: TableRef, key: &[u8]) -> Option<&KeyRange> {
         let ranges = self.user.grants.iter().filter_map(|it| it.around(right, table, key));
         ranges.max_by_key(|range| (range.end.is_none(), &range.end))
     }
 
     /// Whether every key of the range is granted. The start key is checked even if the range is
     /// empty, so that an empty range does not reveal whether a table exists.
-    fn covers(&self, right: RowRight, table: TableRef, start: &[u8], end: Option<&[u8]>) -> bool {
+    fn covers(&self, right: RowPermission, table: TableRef, start: &[u8], end: Option<&[u8]>) -> bool {
         let mut at = start;
         // Adjacent prefixes can jointly cover a range.
         while let Some(range) = self.row(right, table, at) {
@@ -305,7 +311,7 @@ impl Principal {
 
     /// The first granted range that does not end before the key, falling back to the first granted
     /// range.
-    fn nearest(&self, right: RowRight, table: TableRef, key: &[u8]) -> Option<KeyRange> {
+    fn nearest(&self, right: RowPermission, table: TableRef, key: &[u8]) -> Option<KeyRange> {
         let ranges = || self.user.grants.iter().flat_map(|it| it.ranges(right, table));
         let ahead = ranges().filter(|range| range.end.as_ref().is_none_or(|end| key < end)).min();
         ahead.or_else(|| ranges().min()).cloned()

@@ -5,7 +5,7 @@ use std::fmt::{self, Write};
 named! {
     /// A permission on rows.
     #[derive(PartialOrd, Ord)]
-    RowRight {
+    RowPermission {
         /// Allows reading a row by its key.
         Get = "get",
         /// Allows reading a row by its key, and reading ranges of rows, their history and their
@@ -19,7 +19,7 @@ named! {
 named! {
     /// A cell-wide permission.
     #[derive(PartialOrd, Ord)]
-    CellRight {
+    CellPermission {
         /// Allows viewing status, metrics and the names of all tables.
         Observe = "observe",
         /// Allows changing the atlas, and draining, rejoining and forgetting peers.
@@ -38,11 +38,11 @@ named! {
 
 /// A permission granted to a role or user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Right {
+pub enum Permission {
     /// A permission on rows.
-    Rows(RowRight, RowScope),
+    Rows(RowPermission, RowScope),
     /// A cell-wide permission.
-    Cell(CellRight),
+    Cell(CellPermission),
     /// Allows reading the rows in the named replication group, as other member cells do.
     Copy(String),
     /// Allows calling the handlers of the named app and sending it events.
@@ -63,11 +63,11 @@ pub enum RowScope {
     },
 }
 
-impl fmt::Display for Right {
+impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Right::Rows(right, RowScope::All) => write!(f, "{} *", right.name()),
-            Right::Rows(right, RowScope::Table { name, prefix }) => {
+            Permission::Rows(right, RowScope::All) => write!(f, "{} *", right.name()),
+            Permission::Rows(right, RowScope::Table { name, prefix }) => {
                 write!(f, "{} {name}", right.name())?;
                 if prefix.is_empty() {
                     return Ok(());
@@ -75,9 +75,9 @@ impl fmt::Display for Right {
                 f.write_char('/')?;
                 write_quoted(f, prefix)
             }
-            Right::Cell(right) => f.write_str(right.name()),
-            Right::Copy(group) => write!(f, "copy {group}"),
-            Right::Call(app) => write!(f, "call {app}"),
+            Permission::Cell(right) => f.write_str(right.name()),
+            Permission::Copy(group) => write!(f, "copy {group}"),
+            Permission::Call(app) => write!(f, "call {app}"),
         }
     }
 }

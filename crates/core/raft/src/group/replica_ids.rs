@@ -21,7 +21,7 @@ use super::{Group, GroupError, RaftGroupStatus};
 use crate::lineage::Lineage;
 use crate::machine::Machine;
 use crate::peers::{PeerError, Peers, ReplicaAddr};
-use crate::shell::rpc::{Endpoints, Presence, RebuildAnswer, Request, decode_may_end};
+use crate::shell::rpc::{Endpoints, Presence, RebuildResponse, Request, decode_may_end};
 use bytes::Bytes;
 use skein_model::{HostId, RaftGroupId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,15 +140,15 @@ impl<M: Machine> Group<M> {
     }
 
     /// The response to a replica that has lost entries it had acknowledged.
-    pub(super) async fn may_rebuild(&self, replica_id: ReplicaId) -> RebuildAnswer {
+    pub(super) async fn may_rebuild(&self, replica_id: ReplicaId) -> RebuildResponse {
         let engine = &self.inner.engine;
         if self.failure().is_some() {
-            return RebuildAnswer::Stopped;
+            return RebuildResponse::Stopped;
         }
         let leads = self.inner.role.borrow().leading && self.read_barrier().await.is_ok();
         match leads && engine.look(|core| core.needs_not(replica_id.0)) {
-            true => RebuildAnswer::Yes(engine.look(|core| core.lineage())),
-            false => RebuildAnswer::NotNow,
+            true => RebuildResponse::Yes(engine.look(|core| core.lineage())),
+            false => RebuildResponse::NotNow,
         }
     }
 
@@ -191,7 +191,7 @@ async fn ask(
 ) -> Result<Bytes, PeerError> {
     let request = request.encode(Endpoints { from: from.0, to: 0 });
     let response = timeout_at(deadline, peers.call(to, group, request, deadline)).await;
-    response.unwrap_or_else(|_| Err(PeerError::NoAnswer("no response arrived in time".into())))
+    response.unwrap_or_else(|_| Err(PeerError::NoResponse("no response arrived in time".into())))
 }
 
 /// Asks these replicas of a group whether a retired replica may be deleted. Only the leader can
@@ -233,10 +233,10 @@ pub async fn ask_to_rebuild(
     });
     let mut advice = RebuildAdvice::default();
     for (host, response) in futures_util::future::join_all(asks).await {
-        match response.ok().and_then(|response| RebuildAnswer::decode(response).ok()) {
-            Some(RebuildAnswer::Yes(lineage)) => advice.confirmed = Some(lineage),
-            Some(RebuildAnswer::Stopped) => _ = advice.stopped.insert(host),
-            Some(RebuildAnswer::NotNow) => {}
+        match response.ok().and_then(|response| RebuildResponse::decode(response).ok()) {
+            Some(RebuildResponse::Yes(lineage)) => advice.confirmed = Some(lineage),
+            Some(RebuildResponse::Stopped) => _ = advice.stopped.insert(host),
+            Some(RebuildResponse::NotNow) => {}
             None => _ = advice.absent.insert(host),
         }
     }

@@ -24,7 +24,7 @@ pub(crate) const CHUNK_BYTES: usize = 512 << 10;
 /// The interval between progress requests to a follower that does not respond.
 const RETRY: Duration = Duration::from_millis(500);
 /// The timeout of a progress request. The follower delays its response on purpose.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_PATIENCE: Duration = Duration::from_secs(5);
 /// The delay before retrying a failed snapshot transfer.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The leader abandons the snapshot if the follower does not respond within this time. A new
@@ -171,12 +171,12 @@ impl<M: Machine> Outbound<M> {
         let _kept = Kept(self, id);
         // A follower that has not responded yet gets less time, because the view costs memory and
         // disk space.
-        let (mut heard, mut silence_max) = (Instant::now(), ANSWER_PATIENCE);
+        let (mut heard, mut silence_max) = (Instant::now(), RESPONSE_PATIENCE);
         loop {
-            let deadline = Instant::now() + ANSWER_PATIENCE;
+            let deadline = Instant::now() + RESPONSE_PATIENCE;
             let call = engine.peers.call(to.replica, engine.group, request.clone(), deadline);
-            let answer = tokio::time::timeout_at(deadline, call);
-            let error = match answer.await {
+            let response = tokio::time::timeout_at(deadline, call);
+            let error = match response.await {
                 Ok(Ok(bytes)) => {
                     (heard, silence_max) = (Instant::now(), SILENCE_MAX);
                     match Installing::decode(bytes).map_err(|e| e.to_string())? {
@@ -228,7 +228,7 @@ impl<M: Machine> Outbound<M> {
             _ => return Err(PeerError::Refused("this snapshot is no longer being sent".into())),
         };
         let chunk = skein_storage::blocking(move || view.chunk(&position, CHUNK_BYTES)).await;
-        match chunk.map_err(|e| PeerError::NoAnswer(e.to_string()))? {
+        match chunk.map_err(|e| PeerError::NoResponse(e.to_string()))? {
             Ok(None) => Ok(Piece::End),
             Ok(Some(chunk)) => {
                 if let Some(throttle) = &self.throttle {
@@ -240,7 +240,7 @@ impl<M: Machine> Outbound<M> {
                 Ok(Piece::Chunk { bytes: chunk.bytes, next: chunk.next })
             }
             Err(error @ MachineError::Refused(_)) => Err(PeerError::Refused(error.to_string())),
-            Err(error) => Err(PeerError::NoAnswer(error.to_string())),
+            Err(error) => Err(PeerError::NoResponse(error.to_string())),
         }
     }
 }

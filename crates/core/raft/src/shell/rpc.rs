@@ -64,7 +64,7 @@ pub(crate) enum Request {
 
 /// The response to [`Request::MayRebuild`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum RebuildAnswer {
+pub(crate) enum RebuildResponse {
     /// The sender's data may still be needed for committed entries.
     NotNow,
     /// A majority that includes the leader and excludes the sender has all committed entries.
@@ -393,26 +393,26 @@ pub(crate) fn decode_may_end(mut bytes: Bytes) -> io::Result<Option<Lineage>> {
     }
 }
 
-impl RebuildAnswer {
+impl RebuildResponse {
     pub(crate) fn encode(&self) -> Bytes {
         match self {
-            RebuildAnswer::NotNow => begin(0, 0),
-            RebuildAnswer::Yes(lineage) => {
+            RebuildResponse::NotNow => begin(0, 0),
+            RebuildResponse::Yes(lineage) => {
                 let mut out = begin(1, 512);
                 out.put_slice(&encode_lineage(lineage));
                 out
             }
-            RebuildAnswer::Stopped => begin(2, 0),
+            RebuildResponse::Stopped => begin(2, 0),
         }
         .freeze()
     }
 
-    pub(crate) fn decode(mut bytes: Bytes) -> io::Result<RebuildAnswer> {
+    pub(crate) fn decode(mut bytes: Bytes) -> io::Result<RebuildResponse> {
         version(&mut bytes)?;
         match get_u8(&mut bytes, "response")? {
-            0 => at_end(&bytes).map(|()| RebuildAnswer::NotNow),
-            1 => decode_lineage(bytes).map(RebuildAnswer::Yes),
-            2 => at_end(&bytes).map(|()| RebuildAnswer::Stopped),
+            0 => at_end(&bytes).map(|()| RebuildResponse::NotNow),
+            1 => decode_lineage(bytes).map(RebuildResponse::Yes),
+            2 => at_end(&bytes).map(|()| RebuildResponse::Stopped),
             _ => Err(malformed("response")),
         }
     }

@@ -141,18 +141,18 @@ impl Peers for End {
         Box::pin(async move {
             let lost = || async {
                 tokio::time::sleep_until(deadline).await;
-                Err(PeerError::NoAnswer("lost".into()))
+                Err(PeerError::NoResponse("lost".into()))
             };
             let Some(delay) = net.passage(me.host, to.host) else { return lost().await };
             tokio::time::sleep(delay).await;
             let group = net.group(to)?;
             // The request is carried out even if its sender is gone.
-            let answer = tokio::spawn(async move { group.handle_request(me, body).await });
-            let answer = answer.await.map_err(|e| PeerError::NoAnswer(e.to_string()))?;
+            let response = tokio::spawn(async move { group.handle_request(me, body).await });
+            let response = response.await.map_err(|e| PeerError::NoResponse(e.to_string()))?;
             let Some(delay) = net.passage(to.host, me.host) else { return lost().await };
             tokio::time::sleep(delay).await;
-            net.group(to).map_err(|_| PeerError::NoAnswer("it went away".into()))?;
-            answer.map_err(|e| PeerError::Refused(e.to_string()))
+            net.group(to).map_err(|_| PeerError::NoResponse("it went away".into()))?;
+            response.map_err(|e| PeerError::Refused(e.to_string()))
         })
     }
 
@@ -174,7 +174,7 @@ impl Peers for End {
                 net.with(|state| state.pieces_sent += 1);
                 match net.passage(from.host, me.host) {
                     Some(delay) if net.group(from).is_ok() => tokio::time::sleep(delay).await,
-                    _ => return Err(PeerError::NoAnswer("the connection broke".into())),
+                    _ => return Err(PeerError::NoResponse("the connection broke".into())),
                 }
                 piece
             }

@@ -16,7 +16,7 @@ const BODY_BYTES: usize = 60;
 const MAGIC: [u8; 8] = *b"SKEINfd\n";
 const VERSION: u8 = 1;
 
-const ANSWERS_PER_SECOND: usize = 10;
+const RESPONSES_PER_SECOND: usize = 10;
 /// The number of requests retained for replay detection.
 const REMEMBERED: usize = 4096;
 
@@ -31,7 +31,7 @@ pub struct Request {
 
 /// A response with the address on which a peer accepts connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LanAnswer {
+pub struct LanResponse {
     /// The peer.
     pub host: HostId,
     /// The peer's address.
@@ -80,7 +80,7 @@ impl Request {
     }
 }
 
-impl LanAnswer {
+impl LanResponse {
     /// Encodes the response to a request as a packet.
     pub fn encode(&self, to: &Request, secret: &Secret) -> Vec<u8> {
         let ip = match self.addr.ip() {
@@ -94,14 +94,14 @@ impl LanAnswer {
 
     /// Decodes a response. Returns `None` unless it matches this exact request and is authenticated
     /// with this secret.
-    pub fn decode(packet: &[u8], to: &Request, secret: &Secret) -> Option<LanAnswer> {
+    pub fn decode(packet: &[u8], to: &Request, secret: &Secret) -> Option<LanResponse> {
         let fields = open(secret, Purpose::Answer, to.cell, packet, &to.nonce)?;
         let (nonce, fields) = fields.split_first_chunk()?;
         let (host, fields) = fields.split_first_chunk()?;
         let (ip, port) = fields.split_first_chunk::<16>()?;
         let port = u16::from_le_bytes(*port.first_chunk()?);
         let addr = SocketAddr::new(IpAddr::from(*ip).to_canonical(), port);
-        Some(LanAnswer { host: HostId(u64::from_le_bytes(*host)), addr, nonce: *nonce })
+        Some(LanResponse { host: HostId(u64::from_le_bytes(*host)), addr, nonce: *nonce })
     }
 }
 
@@ -128,7 +128,7 @@ impl AnswerLimit {
     /// Whether to respond. A replayed request does not count towards the rate limit.
     pub(super) fn admit(&mut self, nonce: Nonce, now: Instant) -> bool {
         self.answered.retain(|at| now < *at + Duration::from_secs(1));
-        let admitted = self.note(nonce) && self.answered.len() < ANSWERS_PER_SECOND;
+        let admitted = self.note(nonce) && self.answered.len() < RESPONSES_PER_SECOND;
         if admitted {
             self.answered.push_back(now);
         }
@@ -143,7 +143,7 @@ pub fn fuzz(data: &[u8]) {
     // The fuzzer cannot guess proofs, so the bytes are also sealed with the correct one.
     for packet in [data, &seal(&secret, Purpose::Answer, request.cell, &[data], &request.nonce)] {
         let _ = Request::decode(packet, request.cell, &secret);
-        if let Some(answer) = LanAnswer::decode(packet, &request, &secret) {
+        if let Some(answer) = LanResponse::decode(packet, &request, &secret) {
             assert_eq!(answer.encode(&request, &secret), packet);
         }
     }
@@ -160,8 +160,8 @@ mod tests {
         Secret::new(&[byte; 16]).unwrap()
     }
 
-    fn answer(addr: &str) -> LanAnswer {
-        LanAnswer { host: HostId(9), addr: addr.parse().unwrap(), nonce: [2; 16] }
+    fn answer(addr: &str) -> LanResponse {
+        LanResponse { host: HostId(9), addr: addr.parse().unwrap(), nonce: [2; 16] }
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
         for answer in [answer("10.0.0.1:6278"), answer("[fd00::1]:1")] {
             let packet = answer.encode(&REQUEST, &secret(1));
             assert_eq!((asked.len(), packet.len()), (PACKET_BYTES, PACKET_BYTES));
-            assert_eq!(LanAnswer::decode(&packet, &REQUEST, &secret(1)), Some(answer));
+            assert_eq!(LanResponse::decode(&packet, &REQUEST, &secret(1)), Some(answer));
         }
     }
 
@@ -182,10 +182,10 @@ mod tests {
         assert_eq!(Request::decode(&asked, REQUEST.cell, &secret(2)), None);
         assert_eq!(Request::decode(&asked, CellId(8), &secret(1)), None);
         assert_eq!(Request::decode(&answered, REQUEST.cell, &secret(1)), None);
-        assert_eq!(LanAnswer::decode(&answered, &REQUEST, &secret(2)), None);
-        assert_eq!(LanAnswer::decode(&answered, &Request { cell: CellId(8), ..REQUEST }, &secret(1)), None);
-        assert_eq!(LanAnswer::decode(&answered, &Request { nonce: [3; 16], ..REQUEST }, &secret(1)), None);
-        assert_eq!(LanAnswer::decode(&asked, &REQUEST, &secret(1)), None);
+        assert_eq!(LanResponse::decode(&answered, &REQUEST, &secret(2)), None);
+        assert_eq!(LanResponse::decode(&answered, &Request { cell: CellId(8), ..REQUEST }, &secret(1)), None);
+        assert_eq!(LanResponse::decode(&answered, &Request { nonce: [3; 16], ..REQUEST }, &secret(1)), None);
+        assert_eq!(LanResponse::decode(&asked, &REQUEST, &secret(1)), None);
     }
 
     #[test]
@@ -193,7 +193,7 @@ mod tests {
         let secret = secret(1);
         let reads = |packet: &[u8]| {
             Request::decode(packet, REQUEST.cell, &secret).is_some()
-                || LanAnswer::decode(packet, &REQUEST, &secret).is_some()
+                || LanResponse::decode(packet, &REQUEST, &secret).is_some()
         };
         for packet in [REQUEST.encode(&secret), answer("10.0.0.1:6278").encode(&REQUEST, &secret)] {
             assert!(reads(&packet) && !reads(&[&packet[..], &[0]].concat()));

@@ -78,7 +78,7 @@ async fn a_deadline_that_passes_cancels_the_handler_and_the_outcome_is_unknown()
     let (a, b) = two(&MemoryNetwork::new()).await;
     let asked = Instant::now();
     let result = a.transport.request(b.host, NEVER, Bytes::new(), soon()).await;
-    assert!(matches!(result, Err(CallError::NoAnswer { .. })), "{result:?}");
+    assert!(matches!(result, Err(CallError::NoResponse { .. })), "{result:?}");
     assert_eq!(asked.elapsed(), Duration::from_millis(500));
     until("the handler's end", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
 }
@@ -117,7 +117,7 @@ async fn what_cannot_be_sent_is_told_apart_from_what_may_have_arrived() {
         network.cut(b.addr());
     };
     let (lost, ()) = tokio::join!(a.ask(&b, NEVER, ""), cut);
-    assert!(matches!(&lost, Err(CallError::NoAnswer { .. })), "{lost:?}");
+    assert!(matches!(&lost, Err(CallError::NoResponse { .. })), "{lost:?}");
     until("the handler's end", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
     let itself = a.ask(&a, ECHO, "").await;
     assert!(matches!(&itself, Err(CallError::NotSent { .. })), "{itself:?}");
@@ -134,7 +134,7 @@ async fn a_body_that_was_not_all_sent_was_not_sent() {
     let small = a.transport.request(b.host, ECHO, Bytes::from("small"), soon());
     let (large, small) = tokio::join!(large, small);
     assert!(matches!(&large, Err(CallError::NotSent { .. })), "{large:?}");
-    assert!(matches!(&small, Err(CallError::NoAnswer { .. })), "{small:?}");
+    assert!(matches!(&small, Err(CallError::NoResponse { .. })), "{small:?}");
     network.silence(b.addr(), false);
     assert!(a.ask(&b, ECHO, "after it").await.is_ok());
     assert_eq!(b.notes.requests.load(Ordering::SeqCst), 3, "the large one was never handed over");
@@ -200,7 +200,7 @@ async fn requests_beyond_what_the_callee_holds_are_not_taken_and_that_is_known()
         sleep(Duration::from_millis(100)).await;
         a.ask(&b, ECHO, vec![0; 60 << 10]).await
     });
-    assert!(matches!(held, Err(CallError::NoAnswer { .. })));
+    assert!(matches!(held, Err(CallError::NoResponse { .. })));
     assert!(
         matches!(&too_much, Err(CallError::NotSent { why, .. }) if why.contains("already use")),
         "{too_much:?}"
@@ -271,7 +271,7 @@ async fn closing_cuts_short_what_outlasts_its_grace() {
         b.transport.close(Duration::from_millis(300)).await;
     };
     let (lost, ()) = tokio::join!(a.ask(&b, NEVER, ""), closed);
-    assert!(matches!(lost, Err(CallError::NoAnswer { .. })), "{lost:?}");
+    assert!(matches!(lost, Err(CallError::NoResponse { .. })), "{lost:?}");
     until("the handler's end", || b.notes.cancelled.load(Ordering::SeqCst) == 1).await;
 }
 

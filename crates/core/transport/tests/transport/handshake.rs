@@ -408,8 +408,8 @@ async fn answers_that_were_given_up_in_their_midst_take_no_room_from_later_ones(
         }
         io.write_all(&bytes).await.unwrap();
     };
-    let (answer, ()) = tokio::join!(ask(), callee);
-    assert_eq!(answer.map(|body| body.len()), Ok(total as usize));
+    let (response, ()) = tokio::join!(ask(), callee);
+    assert_eq!(response.map(|body| body.len()), Ok(total as usize));
 }
 
 async fn with_secret(network: &MemoryNetwork, host: u64, secret: Option<u8>) -> Peer {

@@ -128,7 +128,7 @@ async fn calls_on_a_connection_that_is_given_up_for_another_are_answered() {
     let (a, b) = (Peer::start(hidden).await, Peer::on(&network, 2).await);
     a.knows(&b);
     let wait = late(Duration::from_secs(3));
-    let (answer, posted) = tokio::join!(a.ask(&b, LATE, wait.clone()), async {
+    let (response, posted) = tokio::join!(a.ask(&b, LATE, wait.clone()), async {
         sleep(Duration::from_millis(100)).await;
         a.transport.send_ordered(b.addr(), Bytes::from("before"));
         b.transport.send_ordered(addr(1), Bytes::from("there"));
@@ -137,7 +137,7 @@ async fn calls_on_a_connection_that_is_given_up_for_another_are_answered() {
         until("both posts", || b.notes.ordered().len() == 2).await;
         b.notes.ordered()
     });
-    assert_eq!(answer, Ok(wait));
+    assert_eq!(response, Ok(wait));
     assert_eq!(posted, ["before", "after"]);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(a.ask(&b, ECHO, "on").await, Ok(Bytes::from("on")));

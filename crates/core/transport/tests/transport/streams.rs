@@ -70,7 +70,7 @@ async fn a_stream_whose_connection_breaks_ends_with_an_error() {
     assert!(matches!(chunks.next().await, Some(Ok(_))));
     network.cut(b.addr());
     let mut rest: Vec<_> = chunks.collect().await;
-    assert!(matches!(rest.pop(), Some(Err(CallError::NoAnswer { .. }))));
+    assert!(matches!(rest.pop(), Some(Err(CallError::NoResponse { .. }))));
     assert!(rest.iter().all(Result::is_ok));
     until("the stream's end", || b.notes.streams_dropped.load(Ordering::SeqCst) == 1).await;
 }
@@ -85,10 +85,10 @@ async fn many_streams_and_requests_share_a_connection() {
             chunks.iter().map(Bytes::len).sum::<usize>()
         }
     });
-    let (sums, answer) =
+    let (sums, response) =
         tokio::join!(futures_util::future::join_all(streams), a.ask(&b, ECHO, vec![3; 1 << 20]));
     assert_eq!(sums, (0..20).map(|at| 30 * 1000 * at).collect::<Vec<_>>());
-    assert_eq!(answer.map(|body| body.len()), Ok(1 << 20));
+    assert_eq!(response.map(|body| body.len()), Ok(1 << 20));
 }
 
 #[tokio::test(start_paused = true)]

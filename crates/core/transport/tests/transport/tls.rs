@@ -97,9 +97,9 @@ async fn a_certificate_has_to_name_the_host_that_shows_it() {
         known: None,
     };
     io.write_all(&Greeting::Hello(hello).encode()).await.unwrap();
-    let mut answer = Vec::new();
-    io.read_to_end(&mut answer).await.unwrap();
-    let (head, body) = answer.split_first_chunk().unwrap();
+    let mut response = Vec::new();
+    io.read_to_end(&mut response).await.unwrap();
+    let (head, body) = response.split_first_chunk().unwrap();
     let Ok(Greeting::Refusal { reason, .. }) = Greeting::decode(Head::decode(head).unwrap(), body) else {
         panic!("a refusal")
     };

@@ -5,7 +5,7 @@ use super::facts::plain_ttl;
 use http::StatusCode;
 use serde_json::{Map, Value};
 use skein_model::locked;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::empty;
 use skein_server::http::request_body::{BodyLimit, read_body};
 use skein_server::route::Request;
@@ -43,7 +43,7 @@ impl ExternalStats {
 }
 
 /// Adds or replaces a category.
-pub(crate) async fn put(Request { view, name, headers, body, .. }: Request<'_>) -> Answer {
+pub(crate) async fn put(Request { view, name, headers, body, .. }: Request<'_>) -> HttpResult {
     check_name(name)?;
     let ttl = plain_ttl(headers, "a category")?;
     let limit = BodyLimit { what: "A statistics category", bytes_max: BODY_BYTES_MAX };
@@ -66,7 +66,7 @@ pub(crate) async fn put(Request { view, name, headers, body, .. }: Request<'_>) 
     Ok(empty(StatusCode::NO_CONTENT))
 }
 
-pub(crate) async fn delete(request: Request<'_>) -> Answer {
+pub(crate) async fn delete(request: Request<'_>) -> HttpResult {
     check_name(request.name)?;
     request.view.shared::<ExternalStats>()?.live().remove(request.name);
     Ok(empty(StatusCode::NO_CONTENT))
@@ -80,7 +80,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-fn check_name(name: &str) -> Answer<()> {
+fn check_name(name: &str) -> HttpResult<()> {
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_valid) {
         return Err(Problem::bad_request(format!(

@@ -6,7 +6,7 @@ use skein_cell::FactError;
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{Place, decoded};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::empty;
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub(crate) async fn put(
     name: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let name = decoded("the path", name, Place::Path)?;
     let name = String::from_utf8_lossy(&name);
     let lasts = plain_ttl(headers, "a node attribute")?;
@@ -28,7 +28,7 @@ pub(crate) async fn put(
 }
 
 /// Parses the duration in the `Expires-In` header.
-pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> Answer<Option<Duration>> {
+pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> HttpResult<Option<Duration>> {
     let ttl = headers.ttl(None, false)?;
     if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
         return Err(Problem::bad_request(format!(
@@ -39,7 +39,7 @@ pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> Answer<Opti
     Ok(ttl.ttl.map(|ttl| Duration::from_secs(ttl.seconds.into())))
 }
 
-pub(crate) fn delete(view: &View<'_>, name: &str) -> Answer {
+pub(crate) fn delete(view: &View<'_>, name: &str) -> HttpResult {
     let name = decoded("the path", name, Place::Path)?;
     let name = String::from_utf8_lossy(&name);
     view.cell()?.monitor().retract_fact(&name).map_err(|error| refused(&name, error))?;

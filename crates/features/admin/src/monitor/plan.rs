@@ -10,7 +10,7 @@ use skein_api::status::CellStatus;
 use skein_model::{Atlas, Cohort};
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::FACT_BYTES_MAX;
 use skein_server::route::Verb;
@@ -47,7 +47,7 @@ pub(crate) async fn plan(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<Value> {
+) -> HttpResult<Value> {
     let limit = BodyLimit { what: "An atlas", bytes_max: FACT_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let body = serde_json::from_slice(&body)
@@ -65,7 +65,10 @@ pub(crate) async fn plan(
     planning.await.map_err(|why| Problem::new(Kind::Internal, format!("Planning failed: {why}")))?
 }
 
-fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: PlanBody) -> Answer<Value> {
+fn planned(
+    status: &CellStatus,
+    PlanBody { atlas, spread, replicas, cohorts }: PlanBody,
+) -> HttpResult<Value> {
     let Proposal { targets, advice } = match atlas {
         Some(atlas) if spread.is_empty() && replicas.or(cohorts).is_none() => {
             let cohorts = Atlas::parse_targets(atlas.get().as_bytes()).map_err(invalid)?;
@@ -98,7 +101,7 @@ fn planned(status: &CellStatus, PlanBody { atlas, spread, replicas, cohorts }: P
     }))
 }
 
-pub(crate) async fn cancel(view: &View<'_>) -> Answer<Value> {
+pub(crate) async fn cancel(view: &View<'_>) -> HttpResult<Value> {
     let status = view.cell()?.monitor().status(view.deadline()).await;
     let cancellation = operating::cancel(&status)
         .map_err(|why| Problem::new(Kind::TooLate, format!("The change cannot be cancelled: {why}.")))?;
@@ -116,7 +119,7 @@ pub(crate) async fn balance(
     verb: Verb,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<Value> {
+) -> HttpResult<Value> {
     let schedule = match verb {
         Verb::Put => {
             let wrong =

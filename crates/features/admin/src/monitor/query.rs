@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skein_cell::query::{self, Aggregate, Found, Number, Question};
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::problem::{HttpResult, Problem};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(crate) async fn post(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<Value> {
+) -> HttpResult<Value> {
     let limit = BodyLimit { what: "A query", bytes_max: 4 << 10 };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let text = std::str::from_utf8(&body).map_err(|_| Problem::bad_request("The query is not UTF-8."))?;

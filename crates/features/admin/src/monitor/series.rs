@@ -8,7 +8,7 @@ use skein_model::locked;
 use skein_server::View;
 use skein_server::http::headers::clip;
 use skein_server::http::params::parameters;
-use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::problem::{HttpResult, Problem};
 
 /// Collects the named series from this peer.
 pub(crate) fn collect(history: &SharedHistory, of_day: bool, names: &[String]) -> Chart {
@@ -18,7 +18,7 @@ pub(crate) fn collect(history: &SharedHistory, of_day: bool, names: &[String]) -
     locked(&history.0).chart(of_day, selects)
 }
 
-pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
+pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> HttpResult<Value> {
     let [span, of, host] = parameters(query, ["span", "of", "host"]);
     let of_day = match span {
         None | Some("1h") => false,

@@ -14,7 +14,7 @@ use skein_model::TableId;
 use skein_model::access::{Action, TableRef};
 use skein_server::View;
 use skein_server::http::params::parameters;
-use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::problem::{HttpResult, Problem};
 use skein_server::monitor::slow::{SLOW_REQUESTS_MAX, SlowRequest};
 
 /// The name, description and metric name prefixes of each category. A metric belongs to the first
@@ -86,7 +86,7 @@ fn category_of(metric: &str) -> Option<&'static str> {
     CATEGORIES.iter().find(|category| fits(category.2)).map(|category| category.0)
 }
 
-pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> Answer<Value> {
+pub(crate) async fn get(view: &View<'_>, query: Option<&str>) -> HttpResult<Value> {
     let [of, host] = parameters(query, ["of", "host"]);
     let mut external = Vec::new();
     if !of.is_some_and(|of| of.split(',').all(is_built_in)) {

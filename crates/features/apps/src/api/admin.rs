@@ -10,7 +10,7 @@ use skein_model::limits::VALUE_BYTES_MAX;
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{Place, encode, key_bytes, parameters, text, time};
-use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{put_version_tag, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::versions::version_wanted;
@@ -29,16 +29,16 @@ fn app_info(app: &App) -> AppInfo<AppDocument> {
     }
 }
 
-async fn deployed(apps: &Apps, app: &App) -> Answer {
+async fn deployed(apps: &Apps, app: &App) -> HttpResult {
     let mut warnings = apps.orphaned_events(app).await;
     warnings.extend(app.is_paused.then(|| AppError::Paused(app.name.clone()).to_string()));
-    let mut response = json_answer(&AppInfo { warnings, ..app_info(app) })?;
+    let mut response = json_response(&AppInfo { warnings, ..app_info(app) })?;
     put_version_tag(&mut response, app.version.number);
     Ok(response)
 }
 
-fn shown(app: &App) -> Answer {
-    let mut response = json_answer(&app_info(app))?;
+fn shown(app: &App) -> HttpResult {
+    let mut response = json_response(&app_info(app))?;
     put_version_tag(&mut response, app.version.number);
     Ok(response)
 }
@@ -57,11 +57,11 @@ pub(super) enum Operation {
     Pause(bool),
 }
 
-pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
+pub(super) async fn answer(route: Operation, request: Request<'_>) -> HttpResult {
     let Request { view, verb, name, query, headers, body, .. } = request;
     let apps = match (route, verb) {
         (Operation::List, _) => {
-            return json_answer(
+            return json_response(
                 &permissions::all_apps(view)?.iter().map(|it| app_info(it)).collect::<Vec<_>>(),
             );
         }
@@ -74,7 +74,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
     let app = apps.app(name, view.deadline()).await?;
     match (route, verb) {
         (Operation::Document, Verb::Delete) => permissions::remove_app(view, name).await.and(shown(&app)),
-        (Operation::Status, _) => json_answer(&apps.status(name).await?),
+        (Operation::Status, _) => json_response(&apps.status(name).await?),
         (Operation::Code, _) => match apps.code(&app).await? {
             Some(code) => Ok(whole("application/octet-stream", code)),
             None => Err(Problem::new(
@@ -84,7 +84,7 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
         },
         (Operation::Log, _) => {
             let [after] = parameters(query, ["after"]);
-            json_answer(
+            json_response(
                 &apps.log(name, after.map(|it| time("after", it)).transpose()?.unwrap_or_default().0).await?,
             )
         }
@@ -98,9 +98,9 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
         }
         (Operation::Dead, Verb::Post | Verb::Delete) => {
             let [id] = parameters(query, ["id"]);
-            json_answer(&Cleared { events: apps.clear_dead(&app, id, verb == Verb::Post).await? })
+            json_response(&Cleared { events: apps.clear_dead(&app, id, verb == Verb::Post).await? })
         }
-        (Operation::Dead, _) => json_answer(&apps.dead(&app).await?),
+        (Operation::Dead, _) => json_response(&apps.dead(&app).await?),
         (Operation::Replay, _) => {
             let [handler, table, since, from] = parameters(query, ["handler", "table", "since", "from"]);
             let (handler, table) = (
@@ -113,14 +113,22 @@ pub(super) async fn answer(route: Operation, request: Request<'_>) -> Answer {
                 .transpose()?
                 .unwrap_or_default();
             let page = apps.replay(&app, (&handler, table.as_deref()), since, from).await?;
-            json_answer(&ReplayPage { rows: page.rows, next: page.next.map(|key| encode(&key).to_string()) })
+            json_response(&ReplayPage {
+                rows: page.rows,
+                next: page.next.map(|key| encode(&key).to_string()),
+            })
         }
         (Operation::Pause(is_paused), _) => shown(&*apps.pause(&view.cell()?, name, is_paused).await?),
         _ => shown(&app),
     }
 }
 
-async fn put(view: &View<'_>, name: &str, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer {
+async fn put(
+    view: &View<'_>,
+    name: &str,
+    headers: &RequestHeaders<'_>,
+    body: &mut RequestBody,
+) -> HttpResult {
     let known = permissions::apps_for_worker(view, name)?.app(name, view.deadline()).await;
     let if_version = version_wanted(headers, "the app", known.map_or(0, |app| app.version.number))?;
     let limit = BodyLimit { what: "The code of an app", bytes_max: VALUE_BYTES_MAX };

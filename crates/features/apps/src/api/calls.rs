@@ -12,7 +12,7 @@ use skein_model::{ContentType, Value};
 use skein_server::View;
 use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{Place, key_bytes, pairs, parameters, text, time};
-use skein_server::http::problem::{Answer, Kind, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Kind, Problem, json_response};
 use skein_server::http::reply::{empty, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::{checked_value, content_type, counted, put_value};
@@ -32,7 +32,7 @@ pub(super) async fn call(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     view.check(&Action::Call(app))?;
     let key = Some(key)
         .filter(|key| !key.is_empty())
@@ -94,7 +94,7 @@ pub(super) async fn call(
     Err(problem.header(LOCATION, location(app, run)))
 }
 
-fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode> {
+fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> HttpResult<CallMode> {
     let [delay, at] = parameters(query, ["in", "at"]);
     let delay = delay.map(|it| parse_delay(&text("in", it)?).map_err(Problem::bad_request)).transpose()?;
     let due = Due::requested(delay, at.map(|it| time("at", it)).transpose()?)
@@ -106,12 +106,12 @@ fn mode_of(query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer<CallMode
 }
 
 /// Parses the duration in `Prefer: wait=5`.
-fn preferred_wait(headers: &RequestHeaders<'_>) -> Answer<Option<Duration>> {
+fn preferred_wait(headers: &RequestHeaders<'_>) -> HttpResult<Option<Duration>> {
     let mut all = headers.prefer.iter().filter_map(|it| it.to_str().ok()).flat_map(|it| it.split(','));
     all.find_map(|it| it.trim().strip_prefix("wait=")).map(wait_of).transpose()
 }
 
-fn wait_of(seconds: &str) -> Answer<Duration> {
+fn wait_of(seconds: &str) -> HttpResult<Duration> {
     let wait = seconds.parse().ok().filter(|seconds| *seconds <= WAIT_SECONDS_MAX).map(Duration::from_secs);
     wait.ok_or_else(|| {
         Problem::bad_request(format!(
@@ -121,7 +121,7 @@ fn wait_of(seconds: &str) -> Answer<Duration> {
     })
 }
 
-async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> Answer<Value> {
+async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult<Value> {
     // An event's row also needs room for metadata.
     let limit = BodyLimit { what: "The data of a call", bytes_max: VALUE_BYTES_MAX - (64 << 10) };
     let content_type = content_type(headers.content_type)?;
@@ -131,7 +131,7 @@ async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut Reque
 }
 
 /// Converts query parameters to an object with string values.
-fn parameters_as_data(query: Option<&str>) -> Answer<Value> {
+fn parameters_as_data(query: Option<&str>) -> HttpResult<Value> {
     let mut decoded = BTreeMap::new();
     for (name, value) in pairs(query) {
         if decoded.insert(text("a name", name)?, text(name, value)?).is_some() {
@@ -156,7 +156,7 @@ fn accepted(app: &str, run: RunId) -> http::Response<skein_server::http::body::B
 /// Returns 204 if there are no replies, and a single reply unchanged. Multiple replies are
 /// concatenated if they are bytes of one content type, and otherwise form a JSON array. A client
 /// that accepts NDJSON always gets one line per reply.
-fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'_>) -> Answer {
+fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'_>) -> HttpResult {
     let as_json = |reply: &Value| match &reply.content_type {
         ContentType::Json => reply.bytes.to_vec(),
         ContentType::Other(name) | ContentType::Large(name) => {
@@ -207,10 +207,10 @@ pub(super) async fn run(
     app: &str,
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let [run, wait] = parameters(query, ["run", "wait"]);
     if run.is_none() && verb != Verb::Delete {
-        return json_answer(&permissions::apps(view, &Action::Observe)?.status(app).await?);
+        return json_response(&permissions::apps(view, &Action::Observe)?.status(app).await?);
     }
     let run = run.and_then(RunId::parse);
     let run = run.ok_or_else(|| {

@@ -5,27 +5,27 @@ use skein_model::Value;
 use skein_model::access::Action;
 use skein_model::apps::App;
 use skein_server::View;
-use skein_server::http::problem::Answer;
+use skein_server::http::problem::HttpResult;
 use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Returns the runtime if the user has this permission.
-pub(super) fn apps<'a>(view: &View<'a>, right: &Action<'_>) -> Answer<&'a Apps> {
+pub(super) fn apps<'a>(view: &View<'a>, right: &Action<'_>) -> HttpResult<&'a Apps> {
     view.check(right).and_then(|()| view.shared())
 }
 
 /// Returns the runtime if the user may act as a worker: the app's own user, or an administrator.
-pub(super) fn apps_for_worker<'a>(view: &View<'a>, app: &str) -> Answer<&'a Apps> {
+pub(super) fn apps_for_worker<'a>(view: &View<'a>, app: &str) -> HttpResult<&'a Apps> {
     let user = view.present_user()?;
     if user.number().is_some() && user.name() == app { view.shared() } else { apps(view, &Action::Access) }
 }
 
-pub(super) fn all_apps(view: &View<'_>) -> Answer<Vec<Arc<App>>> {
+pub(super) fn all_apps(view: &View<'_>) -> HttpResult<Vec<Arc<App>>> {
     view.check(&Action::Observe)?;
     Ok(view.catalog().apps.apps.values().cloned().collect())
 }
 
-pub(super) async fn call_app(view: &View<'_>, request: CallRequest, deadline: Instant) -> Answer<Called> {
+pub(super) async fn call_app(view: &View<'_>, request: CallRequest, deadline: Instant) -> HttpResult<Called> {
     let apps = apps(view, &Action::Call(&request.app))?;
     if let CallMode::Read(at) = request.mode {
         view.check_not_undone([at])?;
@@ -45,7 +45,7 @@ pub(super) async fn replies(
     app: &str,
     run: RunId,
     until: Instant,
-) -> Answer<Option<Vec<Value>>> {
+) -> HttpResult<Option<Vec<Value>>> {
     let replies = tokio::select! {
         biased;
         replies = apps(view, &Action::Call(app))?.replies(app, run, owner_of_runs(view), until) => replies,
@@ -62,7 +62,7 @@ pub(super) async fn put_app(
     name: &str,
     upload: Upload,
     if_version: Option<u64>,
-) -> Answer<Arc<App>> {
+) -> HttpResult<Arc<App>> {
     if let Err(forbidden) = view.check(&Action::Access) {
         let app = apps_for_worker(view, name)?.app(name, view.deadline()).await.ok();
         let is_same = |app: &Arc<App>| match &upload {
@@ -77,10 +77,10 @@ pub(super) async fn put_app(
     Ok(view.shared::<Apps>()?.put(&view.cell()?, name, upload, if_version).await?)
 }
 
-pub(super) async fn roll_app_back(view: &View<'_>, name: &str, to: Option<u64>) -> Answer<Arc<App>> {
+pub(super) async fn roll_app_back(view: &View<'_>, name: &str, to: Option<u64>) -> HttpResult<Arc<App>> {
     Ok(apps(view, &Action::Access)?.roll_back(&view.cell()?, name, to).await?)
 }
 
-pub(super) async fn remove_app(view: &View<'_>, name: &str) -> Answer<()> {
+pub(super) async fn remove_app(view: &View<'_>, name: &str) -> HttpResult<()> {
     Ok(apps(view, &Action::Access)?.remove(&view.cell()?, name).await?)
 }

@@ -7,7 +7,7 @@ use http::{HeaderValue, StatusCode};
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::params::encode;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{JSON, empty, whole};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 use skein_server::http::value::put_value;
@@ -21,7 +21,7 @@ pub(super) async fn work(
     app: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let apps = permissions::apps_for_worker(view, app)?;
     let limit = BodyLimit { what: "A worker's report", bytes_max: REPORT_BYTES_MAX };
     let report = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -31,7 +31,7 @@ pub(super) async fn work(
         None => drop(report),
         Some(id) => match apps.report(app, id.unwrap_or_default(), report).await {
             Reported::Ended => {}
-            Reported::Answer(json) => return Ok(whole(JSON, json)),
+            Reported::Response(json) => return Ok(whole(JSON, json)),
             Reported::Malformed(why) => {
                 return Err(Problem::bad_request(format!("{why}. The attempt has failed.")));
             }

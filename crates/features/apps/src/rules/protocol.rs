@@ -47,14 +47,14 @@ pub enum ToWorker {
     /// Begins an attempt.
     Call(Call),
     /// The JSON response to a worker's request.
-    Answer(Bytes),
+    Response(Bytes),
 }
 
 impl ToWorker {
     /// Encodes the message as JSON for a built-in worker.
     pub fn into_json(self) -> Bytes {
         match self {
-            ToWorker::Answer(json) => json,
+            ToWorker::Response(json) => json,
             ToWorker::Call(Call { handler, key, time, seed, data, ahead }) => {
                 let call = Object::new().with("handler", &handler).with("time", &time.0);
                 let call = ahead.iter().fold(call, |call, ahead| call.raw("ahead", ahead));

@@ -280,7 +280,7 @@ impl<'a> Attempt<'a> {
 
     /// Responds to a workflow's request, and continues as [`Attempt::begin`] does.
     pub(super) async fn answer(&mut self, json: Bytes) -> Result<Option<FlowQuestion>, Stop> {
-        self.converse(ToWorker::Answer(json)).await
+        self.converse(ToWorker::Response(json)).await
     }
 
     /// Releases a worker that is waiting for a response.
@@ -325,7 +325,7 @@ impl<'a> Attempt<'a> {
                 Request::Scan(question) => self.scan(question).await,
                 Request::Id(table) => self.draw_key(&table),
             };
-            message = ToWorker::Answer(match answer {
+            message = ToWorker::Response(match answer {
                 Ok(json) => json,
                 Err(Stop::Error(AppError::Failed(why))) => Object::new().with("error", &why).end(),
                 Err(stop) => {

@@ -52,7 +52,7 @@ struct Position {
 
 /// The action to take after a workflow's request.
 enum Next {
-    Answer(Bytes),
+    Response(Bytes),
     /// The workflow has released its worker.
     Wait(Handled),
 }
@@ -71,7 +71,7 @@ impl Apps {
         let (mut position, mut question) = (Position::default(), attempt.begin(lease, call).await?);
         while let Some(asked) = question {
             match self.execute(owner, attempt, asked, &mut position, stored, fetches).await {
-                Ok(Next::Answer(json)) => question = attempt.answer(json).await?,
+                Ok(Next::Response(json)) => question = attempt.answer(json).await?,
                 Ok(Next::Wait(handled)) => return Ok(Some(handled)),
                 Err(stop) => {
                     attempt.dismiss().await;
@@ -119,7 +119,7 @@ impl Apps {
             }
             position.passed += 1;
             attempt.replies.clear();
-            return Ok(Next::Answer(reply.clone()));
+            return Ok(Next::Response(reply.clone()));
         }
         if STEPS_MAX <= position.passed {
             return Err(AppError::TooLarge(format!(
@@ -141,7 +141,7 @@ impl Apps {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
                 // Keys generated in different steps are distinct, even after a replay.
                 (position.open, attempt.drawn) = (Some((name, 0)), (position.passed as u64) << 32);
-                return Ok(Next::Answer(NOTHING));
+                return Ok(Next::Response(NOTHING));
             }
             FlowQuestion::Fetch(item) => {
                 attempt.replies = event.flow.replies.split_off(stored.event.flow.replies.len());
@@ -210,7 +210,7 @@ impl Apps {
         Ok(match (sleeps, awaits) {
             (true, _) => Next::Wait(Handled::Gone),
             (_, true) => Next::Wait(Handled::Later(self.now())),
-            _ => Next::Answer(NOTHING),
+            _ => Next::Response(NOTHING),
         })
     }
 
@@ -238,7 +238,7 @@ impl Apps {
                      generate random numbers and timestamps in an earlier step";
                 return Err(AppError::Invalid(why.to_owned()).into());
             }
-            return Ok(Next::Answer(reply.clone()));
+            return Ok(Next::Response(reply.clone()));
         }
         if FETCHES_MAX < *number || VALUE_BYTES_MAX < fetches.answers.iter().map(|it| it.1.len()).sum() {
             let why = format!(

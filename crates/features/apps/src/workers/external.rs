@@ -19,7 +19,7 @@ pub type CallId = u128;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reported {
     /// The report was a request, and this JSON is the response.
-    Answer(Bytes),
+    Response(Bytes),
     /// The report ended the attempt.
     Ended,
     /// The report is malformed, and the attempt has failed.
@@ -63,7 +63,7 @@ impl PendingAttempts {
         };
         match message? {
             ToWorker::Call(call) => Some(call),
-            ToWorker::Answer(_) => None,
+            ToWorker::Response(_) => None,
         }
     }
 
@@ -71,14 +71,14 @@ impl PendingAttempts {
     pub(crate) async fn report(&self, app: &str, id: CallId, json: Bytes) -> Reported {
         let Some(inbox) = locked(&self.0).remove(&(app.into(), id)) else { return Reported::Unknown };
         let is_question = Report::parse(&json).map(|report| report.is_question());
-        let (request, answer) = oneshot::channel();
+        let (request, response) = oneshot::channel();
         match (inbox.send((json, request)), is_question) {
             (Err(_), _) => Reported::Unknown,
             (Ok(()), Err(why)) => Reported::Malformed(why),
             (Ok(()), Ok(false)) => Reported::Ended,
-            (Ok(()), Ok(true)) => match answer.await {
-                Ok(ToWorker::Answer(json)) => Reported::Answer(json),
-                _ => Reported::Answer(STOP),
+            (Ok(()), Ok(true)) => match response.await {
+                Ok(ToWorker::Response(json)) => Reported::Response(json),
+                _ => Reported::Response(STOP),
             },
         }
     }

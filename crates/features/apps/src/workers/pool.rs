@@ -231,7 +231,7 @@ impl Lease {
     pub(crate) async fn dismiss(mut self) {
         // An external worker is notified when it is dropped.
         if self.member.as_ref().is_some_and(|it| it.kind == WorkerKind::BuiltIn)
-            && let Ok(Ok(report)) = timeout(STOPS_WITHIN, self.exchange(ToWorker::Answer(STOP))).await
+            && let Ok(Ok(report)) = timeout(STOPS_WITHIN, self.exchange(ToWorker::Response(STOP))).await
             && *report == *b"{}"
         {
             self.release();

@@ -19,7 +19,7 @@ use skein_server::handlers::row::{aborted, unchanged};
 use skein_server::handlers::table_names;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::params::{Place, encode, flag, key_bytes, parameter, parameters, time};
-use skein_server::http::problem::{Answer, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Problem, json_response};
 use skein_server::http::request_body::RequestBody;
 use skein_server::http::rows::RowName;
 use skein_server::http::value::{checked_value, content_type_of};
@@ -41,7 +41,7 @@ const LEAD_MICROS_MAX: u64 = 2_000_000;
 /// Restores rows that have changed since the timestamp `to` to their values at that timestamp. With
 /// `expired`, only repairs TTLs that were shortened by a jump in the cell's clock. `name` is a path
 /// segment.
-pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+pub(crate) async fn rewind(view: &View<'_>, name: &str, query: Option<&str>) -> HttpResult {
     let table = table_names::newest_id(view, name).await?;
     let [to, key, expired] = parameters(query, ["to", "key", "expired"]);
     let (only_expired, wall) = (flag("expired", expired)?, view.cell()?.wall());
@@ -107,7 +107,7 @@ pub(crate) async fn replace(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let Replacement { start, end, blocks, chunk } = message(view, headers, body).await?;
     if let Some(chunk) = chunk
         && !flag("dry-run", parameter(query, "dry-run"))?
@@ -174,7 +174,12 @@ struct Differences<'a> {
 }
 
 impl<'a> Differences<'a> {
-    fn new(view: &'a View<'a>, table: TableId, now: TxClock, query: Option<&str>) -> Answer<Differences<'a>> {
+    fn new(
+        view: &'a View<'a>,
+        table: TableId,
+        now: TxClock,
+        query: Option<&str>,
+    ) -> HttpResult<Differences<'a>> {
         let [dry_run, skip_triggers] = parameters(query, ["dry-run", "skip-triggers"]);
         let (is_dry_run, skips_triggers) = (flag("dry-run", dry_run)?, flag("skip-triggers", skip_triggers)?);
         let apps = view.catalog().apps.clone();
@@ -199,14 +204,14 @@ impl<'a> Differences<'a> {
         })
     }
 
-    async fn record_deletion(&self, range: &KeyRange, kept_until: TxClock) -> Answer<()> {
+    async fn record_deletion(&self, range: &KeyRange, kept_until: TxClock) -> HttpResult<()> {
         match self.is_dry_run {
             true => self.view.check_writable(self.table),
             false => self.view.record_deletion(self.table, range, kept_until).await,
         }
     }
 
-    async fn load_bulk_deletions(&mut self) -> Answer<()> {
+    async fn load_bulk_deletions(&mut self) -> HttpResult<()> {
         let KeyRange { start, end } = KeyRange::of_prefix(&BulkDeletion::key(self.table));
         let window = ScanWindow { pick: Pick::Between, since: self.wall, until: Some(self.now) };
         let request =
@@ -221,7 +226,7 @@ impl<'a> Differences<'a> {
 
     /// Restores a row's true remaining TTL, if its expiry was set before the clock jumped. `old` is
     /// the row's version at the wall clock's time.
-    async fn repair_ttl(&mut self, old: ScanRow, present: ScanRow) -> Answer<()> {
+    async fn repair_ttl(&mut self, old: ScanRow, present: ScanRow) -> HttpResult<()> {
         let (Some(stored), Some(Some(ttl))) =
             (old.info.absolute_ttl(old.time), self.restored_ttl(&old, false))
         else {
@@ -270,7 +275,7 @@ impl<'a> Differences<'a> {
     }
 
     /// Restores a row to an earlier version.
-    async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> Answer<()> {
+    async fn put(&mut self, old: ScanRow, present: Option<ScanRow>) -> HttpResult<()> {
         let present = present.filter(|row| row.is_live_at(self.now));
         let restored = old.value.clone().zip(self.restored_ttl(&old, present.is_some()));
         // Reads advance the deadline of a sliding TTL, so compare only its duration.
@@ -290,7 +295,7 @@ impl<'a> Differences<'a> {
         self.push(RowOp { ttl, ..RowOp::new(self.table, old.key, op) }).await
     }
 
-    async fn push(&mut self, mut op: RowOp) -> Answer<()> {
+    async fn push(&mut self, mut op: RowOp) -> HttpResult<()> {
         self.result.rows += 1;
         if self.is_dry_run {
             return Ok(());
@@ -307,7 +312,7 @@ impl<'a> Differences<'a> {
 
     /// Commits the operations. A conditional operation is skipped if a client has written its row
     /// or has taken its unique value.
-    async fn flush(&mut self) -> Answer<()> {
+    async fn flush(&mut self) -> HttpResult<()> {
         let mut ops = std::mem::take(&mut self.ops);
         self.bytes = 0;
         let mut problem = loop {
@@ -344,8 +349,8 @@ impl<'a> Differences<'a> {
         Err(problem)
     }
 
-    async fn finish(mut self, next: Option<String>) -> Answer {
+    async fn finish(mut self, next: Option<String>) -> HttpResult {
         self.flush().await?;
-        json_answer(&RewindBody { next, ..self.result })
+        json_response(&RewindBody { next, ..self.result })
     }
 }

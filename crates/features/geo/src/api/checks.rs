@@ -7,7 +7,7 @@ use skein_model::TxClock;
 use skein_server::View;
 use skein_server::http::headers::RequestHeaders;
 use skein_server::http::params::{parameters, text};
-use skein_server::http::problem::{Answer, Problem, json_answer};
+use skein_server::http::problem::{HttpResult, Problem, json_response};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 
 /// Large enough for a few thousand row identifiers.
@@ -17,7 +17,7 @@ async fn request<T: DeserializeOwned>(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<T> {
+) -> HttpResult<T> {
     let limit = BodyLimit { what: "A group request", bytes_max: BODY_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;
     serde_json::from_slice(&body).map_err(|why| {
@@ -26,7 +26,7 @@ async fn request<T: DeserializeOwned>(
 }
 
 /// Logs the user's access to keys or values in a group's audited tables.
-fn audit(view: &View<'_>, name: &str) -> Answer<()> {
+fn audit(view: &View<'_>, name: &str) -> HttpResult<()> {
     for range in &geo(view)?.group(name)?.ranges {
         view.audit_read(range.share.table, &range.share.keys.start, Some(range.share.keys.end.as_deref()));
     }
@@ -40,32 +40,32 @@ pub(super) async fn step(
     name: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let request = request(view, headers, body).await?;
     audit(view, name)?;
-    json_answer(&match repairs {
+    json_response(&match repairs {
         true => geo(view)?.repair_group(name, request).await?,
         false => geo(view)?.check_group(name, request).await?,
     })
 }
 
 /// Returns the checksums of this peer's replicas.
-pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> Answer {
+pub(super) async fn sums(view: &View<'_>, name: &str, query: Option<&str>) -> HttpResult {
     let [at] = parameters(query, ["at"]);
     let at = at.map(str::parse).transpose().map_err(|_| {
         Problem::bad_request("The `at` parameter must be a timestamp in microseconds since 1970.")
     })?;
-    json_answer(&geo(view)?.sum_replicas(name, at.map(TxClock)).await?)
+    json_response(&geo(view)?.sum_replicas(name, at.map(TxClock)).await?)
 }
 
 /// Returns a page of conflicts or of divergent writes.
-pub(super) async fn list(view: &View<'_>, of_conflicts: bool, name: &str, query: Option<&str>) -> Answer {
+pub(super) async fn list(view: &View<'_>, of_conflicts: bool, name: &str, query: Option<&str>) -> HttpResult {
     let [from] = parameters(query, ["from"]);
     let from = from.map(|raw| text("from", raw)).transpose()?;
     audit(view, name)?;
     match of_conflicts {
-        true => json_answer(&geo(view)?.group_conflicts(name, from.as_deref()).await?),
-        false => json_answer(&geo(view)?.group_divergent_writes(name, from.as_deref()).await?),
+        true => json_response(&geo(view)?.group_conflicts(name, from.as_deref()).await?),
+        false => json_response(&geo(view)?.group_divergent_writes(name, from.as_deref()).await?),
     }
 }
 
@@ -74,8 +74,8 @@ pub(super) async fn decide(
     name: &str,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let decision = request(view, headers, body).await?;
     audit(view, name)?;
-    json_answer(&geo(view)?.decide_divergent_writes(name, decision).await?)
+    json_response(&geo(view)?.decide_divergent_writes(name, decision).await?)
 }

@@ -5,7 +5,7 @@ use crate::{CopiesReport, CopiesWanted, CopyState};
 use http::header::{HeaderName, HeaderValue};
 use skein_model::{Origin, duration};
 use skein_server::http::headers::clip;
-use skein_server::http::problem::{Answer, Problem};
+use skein_server::http::problem::{HttpResult, Problem};
 use std::time::Duration;
 
 /// How far the cell lags behind the writers of a row.
@@ -17,7 +17,7 @@ const WITHIN_DEFAULT: Duration = Duration::from_secs(2);
 const WITHIN_MAX: Duration = Duration::from_secs(60);
 
 /// Parses `Copies: quorum; within=2s`.
-pub(crate) fn parse_copies(value: &HeaderValue) -> Answer<(CopiesWanted, Duration)> {
+pub(crate) fn parse_copies(value: &HeaderValue) -> HttpResult<(CopiesWanted, Duration)> {
     let parse = |text: &str| match text {
         "quorum" => Some(CopiesWanted::Quorum),
         "all" => Some(CopiesWanted::All),
@@ -32,7 +32,7 @@ pub(crate) fn parse_copies(value: &HeaderValue) -> Answer<(CopiesWanted, Duratio
 }
 
 /// Parses `After: TIME@SITE; within=2s`.
-pub(crate) fn parse_after(value: &HeaderValue) -> Answer<(Origin, Duration)> {
+pub(crate) fn parse_after(value: &HeaderValue) -> HttpResult<(Origin, Duration)> {
     with_limit("After", "the Origin-TxClock of a write", value, |text| text.parse().ok())
 }
 
@@ -41,7 +41,7 @@ fn with_limit<T>(
     form: &str,
     value: &HeaderValue,
     parse: impl FnOnce(&str) -> Option<T>,
-) -> Answer<(T, Duration)> {
+) -> HttpResult<(T, Duration)> {
     let text = String::from_utf8_lossy(value.as_bytes());
     let (first, within) = match text.split_once(';') {
         None => (&*text, Some(WITHIN_DEFAULT)),

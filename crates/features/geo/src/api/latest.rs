@@ -8,7 +8,7 @@ use http::header::CACHE_CONTROL;
 use skein_model::access::{Action, TableRef};
 use skein_server::handlers::{row, table_names};
 use skein_server::http::params::{Place, key_bytes, parameter};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::whole;
 use skein_server::http::rows::{ORIGIN_TX_CLOCK, RowName, header};
 use skein_server::http::value::{counted, put_value};
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 /// How long the request waits for the other cells, and then for a large value to arrive.
 const WITHIN: Duration = Duration::from_secs(3);
 
-pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Request<'_>) -> Answer {
+pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Request<'_>) -> HttpResult {
     let key =
         parameter(query, "key").ok_or_else(|| Problem::bad_request("The `key` parameter is missing."))?;
     let (table, key) =

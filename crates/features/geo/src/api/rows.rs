@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderValue, StatusCode};
 use skein_cell::{ReadReply, RequestError};
 use skein_model::{KeyRange, Origin, RowOp, TableId};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::rows::{GeoHeaders, ORIGIN_TX_CLOCK, RowName, header};
 use skein_server::{AwaitCopies, Replication, View};
 use std::time::Duration;
@@ -23,7 +23,7 @@ impl Replication for Geo {
         view: &'a View<'a>,
         ranges: &'a [(TableId, KeyRange)],
         after: Option<&'a HeaderValue>,
-    ) -> BoxFuture<'a, Answer<()>> {
+    ) -> BoxFuture<'a, HttpResult<()>> {
         Box::pin(async move {
             let after = after.map(parse_after).transpose()?;
             for (table, keys) in ranges {
@@ -39,7 +39,7 @@ impl Replication for Geo {
         RowName { table, key }: &'a RowName,
         reply: &'a ReadReply,
         with_lag: bool,
-    ) -> BoxFuture<'a, Answer<GeoHeaders>> {
+    ) -> BoxFuture<'a, HttpResult<GeoHeaders>> {
         Box::pin(async move {
             let origin = self.origin_of(*table, key, reply).await?.and_then(|it| header(ORIGIN_TX_CLOCK, it));
             let lag = if with_lag { self.lag_of(*table, key).await? } else { None };
@@ -48,7 +48,7 @@ impl Replication for Geo {
         })
     }
 
-    fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> Answer<AwaitCopies> {
+    fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> HttpResult<AwaitCopies> {
         let (wanted, within) = parse_copies(copies)?;
         let (geo, plan) = (self.clone(), Geo::plan_copies(self, ops, wanted)?);
         Ok(Box::new(move |view, time, response| {
@@ -67,7 +67,7 @@ impl Replication for Geo {
 }
 
 impl Geo {
-    async fn check_filled(&self, table: TableId, keys: &KeyRange) -> Answer<()> {
+    async fn check_filled(&self, table: TableId, keys: &KeyRange) -> HttpResult<()> {
         let filling = || {
             let catalog = self.state();
             let (group, range) = catalog.geo.filling(table, keys)?;
@@ -96,7 +96,7 @@ impl Geo {
         keys: &[(TableId, KeyRange)],
         write: Origin,
         within: Duration,
-    ) -> Answer<()> {
+    ) -> HttpResult<()> {
         let cell = self;
         if keys.is_empty() && write.site != cell.home().site {
             let detail = format!(

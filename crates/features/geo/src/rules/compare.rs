@@ -44,7 +44,7 @@ pub(crate) enum CheckQuestion {
 
 /// The response to the [`CheckQuestion`] of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum CheckAnswer {
+pub(crate) enum CheckResponse {
     Obstacle(Option<String>),
     Sums { extent: SpanExtent, sums: Vec<[u8; 4]> },
     Buckets { extent: SpanExtent, difference: BucketDifference },

@@ -5,7 +5,7 @@
 //! | version u8 | 0: plain, 1: zstd | message, in postcard's encoding |
 //! ```
 
-use super::compare::{CheckAnswer, CheckQuestion};
+use super::compare::{CheckQuestion, CheckResponse};
 use super::copies::Receipt;
 use super::coverage::{Coverage, SeenHistory, SiteGaps};
 use crate::rules::bounded::at_most;
@@ -31,7 +31,7 @@ const VERSION: u8 = 4;
 /// Messages smaller than this are not compressed.
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The maximum uncompressed response size.
-pub const ANSWER_BYTES_MAX: usize = 96 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 96 << 20;
 /// The maximum uncompressed request size.
 pub const QUESTION_BYTES_MAX: usize = 8 << 20;
 /// No more rows are added to a response once it holds this many bytes of rows.
@@ -136,7 +136,7 @@ pub(crate) struct LinkReply {
     pub(crate) state: SourceState,
     /// Omitted if the request shows that the sender already knows this lineage.
     pub(crate) lineage: Option<Lineage>,
-    pub(crate) answer: LinkAnswer,
+    pub(crate) answer: LinkResponse,
     /// The combined size of the request and this reply, as measured by the receiver.
     #[serde(skip)]
     pub(crate) bytes: u64,
@@ -185,7 +185,7 @@ impl SourceState {
 
 /// The response to a [`Question`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum LinkAnswer {
+pub(crate) enum LinkResponse {
     /// The response to [`Question::State`].
     State,
     /// The two cells have different group documents.
@@ -193,7 +193,7 @@ pub(crate) enum LinkAnswer {
     /// History is no longer available at the requested timestamp.
     Gone,
     /// The response to [`Question::Check`].
-    Check(CheckAnswer),
+    Check(CheckResponse),
     /// The response to [`Question::Changes`].
     Changes(SiteChanges),
     /// The response to [`Question::Rows`]: rows in ascending order, and the key at which the next

@@ -2,7 +2,7 @@ use super::copies::{Arrival, Receipt};
 use super::coverage::{Coverage, Gaps};
 use super::full_sync::{RangeSync, RowHead, SyncAction, TombstonesAfter};
 use super::intervals::{IntervalBuilder, ROWS_MAX};
-use super::messages::{Copied, LinkAnswer, LinkRequest, pack, unpack};
+use super::messages::{Copied, LinkRequest, LinkResponse, pack, unpack};
 use proptest::prelude::*;
 use skein_api::geo::document::{GeoDocument, GeoMember, SharedTable};
 use skein_catalog::geo::group::{GeoGroup, WriterChange};
@@ -310,7 +310,7 @@ fn a_message_that_expands_beyond_its_limit_is_refused() {
     let packed = pack(&vec![0u8; 1 << 20]);
     assert!(packed.len() < 1 << 10 && unpack::<Vec<u8>>(&packed, 2 << 20).is_ok());
     assert!(unpack::<Vec<u8>>(&packed, 1 << 19).is_err());
-    assert!(unpack::<LinkAnswer>(&pack(&LinkAnswer::Keys(vec![None; 300_000])), 1 << 20).is_err());
+    assert!(unpack::<LinkResponse>(&pack(&LinkResponse::Keys(vec![None; 300_000])), 1 << 20).is_err());
 }
 
 #[test]

@@ -6,12 +6,12 @@ use super::progress::ProgressKey;
 use super::source::{CHUNK_BYTES, GeoCut, malformed};
 use super::{Geo, GeoError, copied_scan};
 use crate::rules::compare::{
-    BUCKETS_MAX, BothMarks, CheckAnswer, CheckQuestion, KeySpan, RowHashing, RowVerdict, SPAN_ROWS,
+    BUCKETS_MAX, BothMarks, CheckQuestion, CheckResponse, KeySpan, RowHashing, RowVerdict, SPAN_ROWS,
     SeenVersion, SpanExtent, SpanWanted, SuspectRow, unsent_after,
 };
 use crate::rules::findings::{named_row, row_name};
 use crate::rules::intervals::BYTES_MAX;
-use crate::rules::messages::{Copied, LinkAnswer, Question};
+use crate::rules::messages::{Copied, LinkResponse, Question};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, OptionFuture, join, try_join_all};
 use skein_api::geo::checks::{
@@ -44,7 +44,7 @@ const KEYS_AT_ONCE: usize = 8;
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for a request to the other cell.
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(20);
 /// An interrupted repair that is older than this restarts from the beginning.
 const RESUMED_WITHIN: Duration = Duration::from_secs(86_400);
 
@@ -250,10 +250,10 @@ impl Geo {
             )));
         }
         let question = Question::Check(CheckQuestion::Obstacle(position));
-        let reply = self.ask_cell(&now.group, with, question, 0, Instant::now() + ANSWER_WITHIN).await?;
+        let reply = self.ask_cell(&now.group, with, question, 0, Instant::now() + RESPONSE_WITHIN).await?;
         step.progress.bytes += reply.bytes;
-        let LinkAnswer::Check(CheckAnswer::Obstacle(theirs)) = reply.answer else {
-            return Err(GeoError::wrong_answer(with));
+        let LinkResponse::Check(CheckResponse::Obstacle(theirs)) = reply.answer else {
+            return Err(GeoError::wrong_response(with));
         };
         if let Some(why) = self.obstacle(&now, position).await?.or(theirs) {
             return Err(GeoError::Unfinished(why));
@@ -317,35 +317,39 @@ impl Geo {
         &self,
         now: &GeoCut,
         question: &CheckQuestion,
-    ) -> Result<CheckAnswer, GeoError> {
+    ) -> Result<CheckResponse, GeoError> {
         let group = &now.group;
         Ok(match question {
-            CheckQuestion::Obstacle(position) => CheckAnswer::Obstacle(self.obstacle(now, *position).await?),
+            CheckQuestion::Obstacle(position) => {
+                CheckResponse::Obstacle(self.obstacle(now, *position).await?)
+            }
             CheckQuestion::Sums { span: wanted, sum } => {
                 let span = self.wanted_span(now, wanted).await?;
                 let extent = span.extent();
                 let is_equal = extent == SpanExtent { stop: None, sum: *sum };
-                CheckAnswer::Sums {
+                CheckResponse::Sums {
                     extent,
                     sums: if is_equal { Vec::new() } else { span.sums(wanted.buckets) },
                 }
             }
             CheckQuestion::Buckets { span: wanted, known } => {
                 let span = self.wanted_span(now, wanted).await?;
-                CheckAnswer::Buckets {
+                CheckResponse::Buckets {
                     extent: span.extent(),
                     difference: span.difference(wanted.buckets, known),
                 }
             }
             CheckQuestion::Remembers { range, since } => {
-                CheckAnswer::Remembers(self.remembers(group, *range, now.state.cut.min(*since)).await?)
+                CheckResponse::Remembers(self.remembers(group, *range, now.state.cut.min(*since)).await?)
             }
-            CheckQuestion::Conflicts(from) => CheckAnswer::Conflicts(self.own_conflicts(group, from).await?),
+            CheckQuestion::Conflicts(from) => {
+                CheckResponse::Conflicts(self.own_conflicts(group, from).await?)
+            }
             CheckQuestion::ConflictsSince(time) => {
-                CheckAnswer::ConflictsSince(self.count_conflicts(group, *time).await?)
+                CheckResponse::ConflictsSince(self.count_conflicts(group, *time).await?)
             }
             CheckQuestion::DivergentWrites { keys, with_values } => {
-                CheckAnswer::DivergentWrites(self.own_divergent_writes(group, keys, *with_values).await?)
+                CheckResponse::DivergentWrites(self.own_divergent_writes(group, keys, *with_values).await?)
             }
         })
     }
@@ -415,20 +419,20 @@ impl Comparison<'_> {
         &self.group.ranges[self.position].share
     }
 
-    fn wrong_answer(&self) -> GeoError {
-        GeoError::wrong_answer(self.with)
+    fn wrong_response(&self) -> GeoError {
+        GeoError::wrong_response(self.with)
     }
 
     fn is_over(&self) -> bool {
         self.ends <= Instant::now() || DIFFERENCES_MAX <= self.step.differences.len()
     }
 
-    async fn ask(&mut self, question: Question) -> Result<LinkAnswer, GeoError> {
+    async fn ask(&mut self, question: Question) -> Result<LinkResponse, GeoError> {
         let reply =
-            self.cell.ask_cell(&self.group, self.with, question, 0, Instant::now() + ANSWER_WITHIN).await?;
+            self.cell.ask_cell(&self.group, self.with, question, 0, Instant::now() + RESPONSE_WITHIN).await?;
         self.step.progress.bytes += reply.bytes;
         match reply.answer {
-            LinkAnswer::Gone => Err(GeoError::Changed),
+            LinkResponse::Gone => Err(GeoError::Changed),
             answer => Ok(answer),
         }
     }
@@ -505,33 +509,33 @@ impl Comparison<'_> {
         };
         let question = CheckQuestion::Sums { span: wanted.clone(), sum: span.extent().sum };
         let (extent, sums) = match self.ask(Question::Check(question)).await? {
-            LinkAnswer::Check(CheckAnswer::Sums { extent, sums }) if is_within(&wanted.keys, &extent) => {
+            LinkResponse::Check(CheckResponse::Sums { extent, sums }) if is_within(&wanted.keys, &extent) => {
                 (extent, sums)
             }
-            _ => return Err(self.wrong_answer()),
+            _ => return Err(self.wrong_response()),
         };
         span.shorten(extent.stop);
         if span.extent().sum == extent.sum {
             return Ok(Vec::new());
         } else if sums.len() != wanted.buckets {
-            return Err(self.wrong_answer());
+            return Err(self.wrong_response());
         }
         wanted.keys.end = span.stop.clone().or(wanted.keys.end);
         let question = CheckQuestion::Buckets { span: wanted.clone(), known: span.fingerprints(&sums) };
         let (extent, difference) = match self.ask(Question::Check(question)).await? {
-            LinkAnswer::Check(CheckAnswer::Buckets { extent, difference })
+            LinkResponse::Check(CheckResponse::Buckets { extent, difference })
                 if is_within(&wanted.keys, &extent) =>
             {
                 (extent, difference)
             }
-            _ => return Err(self.wrong_answer()),
+            _ => return Err(self.wrong_response()),
         };
         span.shorten(extent.stop);
         wanted.keys.end = span.stop.clone().or(wanted.keys.end);
         // The next attempt uses a different secret.
         let suspects = span.suspects(wanted.buckets, difference, extent.sum).ok_or(GeoError::Changed)?;
         let is_sound = suspects.iter().all(|row| wanted.keys.contains(&row.key));
-        is_sound.then_some(suspects).ok_or_else(|| self.wrong_answer())
+        is_sound.then_some(suspects).ok_or_else(|| self.wrong_response())
     }
 
     fn see(&self, row: &Copied) -> SeenVersion {
@@ -577,7 +581,7 @@ impl Comparison<'_> {
             return Ok(BTreeMap::new());
         }
         match self.ask(Question::Keys { at: Some(self.their_cut), rows: rows.clone() }).await? {
-            LinkAnswer::Keys(found)
+            LinkResponse::Keys(found)
                 if (1..=rows.len()).contains(&found.len())
                     && found
                         .iter()
@@ -586,7 +590,7 @@ impl Comparison<'_> {
             {
                 Ok(rows.into_iter().map(|(_, key)| key).zip(found).collect())
             }
-            _ => Err(self.wrong_answer()),
+            _ => Err(self.wrong_response()),
         }
     }
 
@@ -671,9 +675,9 @@ impl Comparison<'_> {
             return Ok(());
         };
         match self.ask(Question::Check(CheckQuestion::Remembers { range: self.position, since })).await? {
-            LinkAnswer::Check(CheckAnswer::Remembers(true)) => Ok(()),
-            LinkAnswer::Check(CheckAnswer::Remembers(false)) => Err(behind(&self.group.me)),
-            _ => Err(self.wrong_answer()),
+            LinkResponse::Check(CheckResponse::Remembers(true)) => Ok(()),
+            LinkResponse::Check(CheckResponse::Remembers(false)) => Err(behind(&self.group.me)),
+            _ => Err(self.wrong_response()),
         }
     }
 

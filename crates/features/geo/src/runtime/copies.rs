@@ -5,7 +5,7 @@ use super::progress::{ProgressKey, ProgressRow, SiteProgress};
 use super::source::GeoCut;
 use super::{Geo, GeoError};
 use crate::rules::copies::{Arrival, CopiesReport, CopiesWanted, CopyState, Receipt, has_left_out};
-use crate::rules::messages::{LinkAnswer, Question};
+use crate::rules::messages::{LinkResponse, Question};
 use crate::runtime::receipts::{ReceiptBook, ReceiptKey, ReceiptStep};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, select_all};
@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 /// The maximum time that a receipt request waits for a write.
 const HOLD: Duration = Duration::from_millis(500);
 /// The timeout for a receipt request.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(5);
 /// The minimum and maximum interval between polls of a watermark.
 const LOOK: std::ops::Range<Duration> = Duration::from_millis(3)..Duration::from_millis(100);
 
@@ -179,14 +179,16 @@ impl Geo {
         let (group, name, book) = (group.clone(), name.to_owned(), book.clone());
         tokio::spawn(async move {
             let asked =
-                cell.ask_cell(&group, &name, Question::Receipts(write), 0, Instant::now() + ANSWER_WITHIN);
+                cell.ask_cell(&group, &name, Question::Receipts(write), 0, Instant::now() + RESPONSE_WITHIN);
             let reply = tokio::select! {
                 biased;
                 () = cell.stopped() => Err(GeoError::link(&name, "this peer is shutting down")),
                 reply = asked => reply,
             };
             let answer = match reply.map(|reply| reply.answer) {
-                Ok(LinkAnswer::Receipts(receipts)) if receipts.len() == group.ranges.len() => Some(receipts),
+                Ok(LinkResponse::Receipts(receipts)) if receipts.len() == group.ranges.len() => {
+                    Some(receipts)
+                }
                 Ok(_) | Err(GeoError::Link { .. }) => None,
                 // The cell responded with new information that this cell must record first.
                 Err(_) => Some(Vec::new()),

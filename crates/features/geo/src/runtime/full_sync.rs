@@ -7,7 +7,7 @@ use super::{GeoError, copied_scan};
 use crate::rules::coverage::Coverage;
 use crate::rules::full_sync::{DivergentWriteRecord, RangeSync, RowHead, SyncAction, TombstonesAfter};
 use crate::rules::intervals::{BYTES_MAX, ROWS_MAX};
-use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
+use crate::rules::messages::{Copied, LinkResponse, Question, SourceState};
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join};
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
@@ -27,7 +27,7 @@ pub(super) const DIVERGENT_WRITES_KEPT: Ttl = Ttl::fixed(90 * 86_400);
 /// How many withheld values are requested at once.
 const FETCHED_MAX: usize = 256;
 
-/// See [`LinkAnswer::Rows`].
+/// See [`LinkResponse::Rows`].
 struct TheirPage {
     rows: Vec<Copied>,
     next: Option<Bytes>,
@@ -236,8 +236,8 @@ impl GeoLink<'_> {
         let (state, response) = self.ask(group, question).await?;
         match response {
             _ if !full_sync.can_continue(&state, range) => Ok(None),
-            LinkAnswer::Gone => Ok(None),
-            LinkAnswer::Rows { rows, next, tombstones_after } => {
+            LinkResponse::Gone => Ok(None),
+            LinkResponse::Rows { rows, next, tombstones_after } => {
                 // A row that is out of order would look deleted.
                 let keys = || rows.iter().map(|row| &row.key).chain(&next);
                 let is_sound = keys().is_sorted_by(|a, b| a < b)
@@ -246,9 +246,9 @@ impl GeoLink<'_> {
                     && rows.iter().all(|row| row.table == share.table);
                 is_sound
                     .then_some(Some(TheirPage { rows, next, tombstones_after }))
-                    .ok_or_else(|| GeoError::wrong_answer(self.source))
+                    .ok_or_else(|| GeoError::wrong_response(self.source))
             }
-            _ => Err(GeoError::wrong_answer(self.source)),
+            _ => Err(GeoError::wrong_response(self.source)),
         }
     }
 
@@ -481,9 +481,9 @@ impl FullSync<'_> {
                 self.link.ask(self.group, Question::Keys { at: Some(full_sync.at), rows }).await?;
             let found = match response {
                 _ if !full_sync.can_continue(&state, self.position) => return Err(GeoError::Changed),
-                LinkAnswer::Keys(found) if (1..=lacking.len()).contains(&found.len()) => found,
-                LinkAnswer::Gone => return Err(GeoError::Changed),
-                _ => return Err(GeoError::wrong_answer(self.link.source)),
+                LinkResponse::Keys(found) if (1..=lacking.len()).contains(&found.len()) => found,
+                LinkResponse::Gone => return Err(GeoError::Changed),
+                _ => return Err(GeoError::wrong_response(self.link.source)),
             };
             for (row, (key, divergent_write)) in
                 found.into_iter().zip(std::iter::from_fn(|| lacking.pop_front()))
@@ -492,7 +492,7 @@ impl FullSync<'_> {
                     .as_ref()
                     .is_some_and(|it| it.withheld || it.key != key || it.table != self.range.share.table)
                 {
-                    return Err(GeoError::wrong_answer(self.link.source));
+                    return Err(GeoError::wrong_response(self.link.source));
                 }
                 self.take(full_sync, key, row, divergent_write).await?;
                 self.flush(false).await?;

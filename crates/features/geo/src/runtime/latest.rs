@@ -2,11 +2,11 @@
 //! the greatest origin.
 
 use super::{Geo, GeoError};
-use crate::rules::compare::{CheckAnswer, CheckQuestion};
+use crate::rules::compare::{CheckQuestion, CheckResponse};
 use crate::rules::copies::CopyState;
 use crate::rules::coverage::Coverage;
 use crate::rules::full_sync::has_first_copy;
-use crate::rules::messages::{Copied, LinkAnswer, Question, SourceState};
+use crate::rules::messages::{Copied, LinkResponse, Question, SourceState};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use skein_catalog::geo::group::GeoGroup;
@@ -85,8 +85,8 @@ impl Geo {
         }
         let question = Question::Check(CheckQuestion::Remembers { range, since });
         match self.ask_cell(group, cell, question, 0, deadline).await?.answer {
-            LinkAnswer::Check(CheckAnswer::Remembers(remembers)) => Ok(remembers),
-            _ => Err(GeoError::wrong_answer(cell)),
+            LinkResponse::Check(CheckResponse::Remembers(remembers)) => Ok(remembers),
+            _ => Err(GeoError::wrong_response(cell)),
         }
     }
 
@@ -107,10 +107,10 @@ impl Geo {
             }
             let question = Question::Keys { at: None, rows: vec![row.clone()] };
             match self.ask_cell(&group, cell, question, 0, deadline).await.map(|it| (it.state, it.answer)) {
-                Ok((state, LinkAnswer::Keys(mut found))) if found.len() == 1 => {
+                Ok((state, LinkResponse::Keys(mut found))) if found.len() == 1 => {
                     break (group, state, found.remove(0));
                 }
-                Ok(_) => return Err(GeoError::wrong_answer(cell)),
+                Ok(_) => return Err(GeoError::wrong_response(cell)),
                 Err(GeoError::Changed) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
             }

@@ -4,7 +4,7 @@ use super::progress::{Arrived, ProgressKey, SiteProgress};
 use super::runner::GeoRun;
 use super::{Geo, GeoError};
 use crate::rules::coverage::{Gaps, SeenHistory};
-use crate::rules::messages::{ChangesWanted, Copied, LinkAnswer, Question, SiteChanges, SourceState};
+use crate::rules::messages::{ChangesWanted, Copied, LinkResponse, Question, SiteChanges, SourceState};
 use futures_util::future::{OptionFuture, join};
 use metrics::counter;
 use skein_catalog::geo::group::{GeoGroup, GeoRange};
@@ -164,7 +164,7 @@ impl GeoLink<'_> {
         &self,
         group: &GeoGroup,
         question: Question,
-    ) -> Result<(SourceState, LinkAnswer), GeoError> {
+    ) -> Result<(SourceState, LinkResponse), GeoError> {
         let (seen, timeout) =
             self.run.with(self.source, |it| (it.state.as_ref().map_or(0, |it| it.lineage), it.timeout));
         // Extend the timeout for large requests only if the cell responds to small ones.
@@ -227,9 +227,9 @@ impl GeoLink<'_> {
                 && it.too_old.iter().all(|it| *it < ranges)
         };
         match self.ask(group, Question::Changes(wanted)).await? {
-            (state, LinkAnswer::Changes(changes)) if is_sound(&changes) => Ok((state, changes)),
-            (_, LinkAnswer::Gone) => Err(GeoError::Changed),
-            _ => Err(GeoError::wrong_answer(self.source)),
+            (state, LinkResponse::Changes(changes)) if is_sound(&changes) => Ok((state, changes)),
+            (_, LinkResponse::Gone) => Err(GeoError::Changed),
+            _ => Err(GeoError::wrong_response(self.source)),
         }
     }
 
@@ -321,7 +321,7 @@ impl GeoLink<'_> {
             let mut ops = vec![reached.op()];
             for row in interval.rows {
                 let position = group.position(row.table, &row.key).filter(|_| row.origin.site == site);
-                let range = &group.ranges[position.ok_or_else(|| GeoError::wrong_answer(self.source))?];
+                let range = &group.ranges[position.ok_or_else(|| GeoError::wrong_response(self.source))?];
                 ops.push(self.copy_op(group, range, row, reached.of(range.id).watermark, true)?);
             }
             reached.time = Some(self.commit_interval(group, ops).await?);

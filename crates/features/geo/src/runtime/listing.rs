@@ -4,14 +4,14 @@
 use super::full_sync::DIVERGENT_WRITES_KEPT;
 use super::source::CHUNK_BYTES;
 use super::{Geo, GeoError};
-use crate::rules::compare::{CheckAnswer, CheckQuestion};
+use crate::rules::compare::{CheckQuestion, CheckResponse};
 use crate::rules::findings::{escape, named_row, row_name, unescape};
 use crate::rules::full_sync::DivergentWriteRecord;
 use crate::rules::intervals::BYTES_MAX;
 use crate::rules::listings::{
     DivergentWriteEntry, ListPage, listed_conflict, listed_divergent_write, open_divergent_writes,
 };
-use crate::rules::messages::{LinkAnswer, Question};
+use crate::rules::messages::{LinkResponse, Question};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use skein_api::geo::listings::{
@@ -45,7 +45,7 @@ impl Geo {
             self.refresh(step_deadline()).await?;
             let (group, from) = (self.group(name)?, unescape(from.unwrap_or_default()));
             let own = self.own_conflicts(&group, &from).await?;
-            let page = |answer| if let CheckAnswer::Conflicts(page) = answer { Some(page) } else { None };
+            let page = |answer| if let CheckResponse::Conflicts(page) = answer { Some(page) } else { None };
             let (mut pages, missing) = self.ask_others(&group, CheckQuestion::Conflicts(from), page).await;
             pages.push(own);
             let ListPage { entries, next } = ListPage::join(pages);
@@ -205,7 +205,7 @@ impl Geo {
         let (mut conflicts, mut divergent_writes) = (0, 0);
         if group.ranges.iter().any(|range| range.epochs.is_none()) {
             let count =
-                |answer| if let CheckAnswer::ConflictsSince(count) = answer { Some(count) } else { None };
+                |answer| if let CheckResponse::ConflictsSince(count) = answer { Some(count) } else { None };
             let (counts, _) = self.ask_others(group, CheckQuestion::ConflictsSince(since), count).await;
             conflicts =
                 counts.into_iter().fold(self.count_conflicts(group, since).await?, u64::saturating_add);
@@ -225,13 +225,13 @@ impl Geo {
         &self,
         group: &GeoGroup,
         question: CheckQuestion,
-        content: fn(CheckAnswer) -> Option<T>,
+        content: fn(CheckResponse) -> Option<T>,
     ) -> (Vec<T>, SilentCells) {
         let others: Vec<&String> = group.others().collect();
         let replies = join_all(others.iter().map(|cell| self.ask_other(group, cell, &question))).await;
         let (mut answers, mut missing) = (Vec::new(), SilentCells::new());
         for (cell, reply) in others.into_iter().zip(replies) {
-            match reply.and_then(|answer| content(answer).ok_or_else(|| GeoError::wrong_answer(cell))) {
+            match reply.and_then(|answer| content(answer).ok_or_else(|| GeoError::wrong_response(cell))) {
                 Ok(answer) => answers.push(answer),
                 Err(GeoError::Link { why, .. }) => drop(missing.insert(cell.clone(), why)),
                 Err(error) => drop(missing.insert(cell.clone(), error.to_string())),
@@ -245,7 +245,7 @@ impl Geo {
         group: &GeoGroup,
         cell: &str,
         question: &CheckQuestion,
-    ) -> Result<CheckAnswer, GeoError> {
+    ) -> Result<CheckResponse, GeoError> {
         let question = || Question::Check(question.clone());
         let reply = match self.ask_cell(group, cell, question(), 0, step_deadline()).await {
             Err(GeoError::Changed) => {
@@ -254,8 +254,8 @@ impl Geo {
             reply => reply,
         };
         match reply?.answer {
-            LinkAnswer::Check(answer) => Ok(answer),
-            _ => Err(GeoError::wrong_answer(cell)),
+            LinkResponse::Check(answer) => Ok(answer),
+            _ => Err(GeoError::wrong_response(cell)),
         }
     }
 
@@ -313,7 +313,7 @@ impl Geo {
         with_values: bool,
     ) -> Result<(ListPage<DivergentWriteEntry>, SilentCells), GeoError> {
         let own = self.own_divergent_writes(group, &keys, with_values).await?;
-        let page = |answer| if let CheckAnswer::DivergentWrites(page) = answer { Some(page) } else { None };
+        let page = |answer| if let CheckResponse::DivergentWrites(page) = answer { Some(page) } else { None };
         let (mut pages, missing) =
             self.ask_others(group, CheckQuestion::DivergentWrites { keys, with_values }, page).await;
         pages.push(own);

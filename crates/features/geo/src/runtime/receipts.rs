@@ -19,7 +19,7 @@ const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// A cell that does not respond for this long is considered unreachable.
 const SILENT_AFTER: Duration = Duration::from_millis(1500);
 /// A response older than this is stale.
-const ANSWER_LASTS: Duration = Duration::from_secs(5);
+const RESPONSE_LASTS: Duration = Duration::from_secs(5);
 
 /// Identifies one cell's receipts for one site, under one version of the group document.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +38,7 @@ impl ReceiptBooks {
     /// Returns the receipt book for this key. A book that has been unused for a while starts empty.
     pub(crate) fn open(&self, key: ReceiptKey) -> watch::Sender<ReceiptBook> {
         let (mut books, now) = (locked(&self.0), Instant::now());
-        books.retain(|_, it| 1 < it.sender_count() || now < it.borrow().ask_at + ANSWER_LASTS);
+        books.retain(|_, it| 1 < it.sender_count() || now < it.borrow().ask_at + RESPONSE_LASTS);
         books.entry(key).or_insert_with(|| watch::Sender::new(ReceiptBook::new(now))).clone()
     }
 }

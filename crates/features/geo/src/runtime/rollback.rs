@@ -262,7 +262,7 @@ fn needs_check(group: &GeoGroup, time: TxClock) -> bool {
 mod tests {
     use super::*;
     use crate::rules::messages::{
-        ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, Links, SourceState, is_refusal, pack,
+        ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, Links, SourceState, is_refusal, pack,
     };
     use bytes::Bytes;
     use skein_api::geo::document::GeoMember;
@@ -277,8 +277,8 @@ mod tests {
     struct Forger(Mutex<BTreeMap<String, Bytes>>);
 
     impl Forger {
-        fn set(&self, cell: &str, state: SourceState, answer: LinkAnswer) {
-            let reply = LinkReply { state, lineage: None, answer, bytes: 0 };
+        fn set(&self, cell: &str, state: SourceState, response: LinkResponse) {
+            let reply = LinkReply { state, lineage: None, response, bytes: 0 };
             locked(&self.0).insert(cell.to_owned(), pack(&Ok::<_, String>(reply)));
         }
     }
@@ -324,9 +324,9 @@ mod tests {
         let version = Copied { table, key: key.clone(), origin, value, ttl: None, withheld: false };
         let mut state = cell.group_cut("g").await.unwrap().state;
         state.marks[0].0.insert(origin.site, origin.time);
-        forger.set("b", state.clone(), LinkAnswer::Keys(vec![Some(version.clone())]));
+        forger.set("b", state.clone(), LinkResponse::Keys(vec![Some(version.clone())]));
         // Cell `c` has applied the write and lacks the row, but never reports on its tombstones.
-        forger.set("c", state, LinkAnswer::Keys(vec![None]));
+        forger.set("c", state, LinkResponse::Keys(vec![None]));
         let latest = cell.latest("g", (table, key), soon).await.unwrap();
         assert_eq!(latest.version, Some(version));
         assert_eq!(latest.cells["c"], crate::rules::copies::CopyState::Unreachable);
@@ -350,7 +350,7 @@ mod tests {
 
         let mut state = cell.group_cut("g").await.unwrap().state;
         state.gaps.clear();
-        forger.set("b", state, LinkAnswer::State);
+        forger.set("b", state, LinkResponse::State);
         let error = cell.ask_cell(&group, "b", Question::State, 0, soon).await.unwrap_err();
         assert!(error.to_string().contains("does not match"), "{error}");
         assert!(!cell.group_cut("g").await.unwrap().state.is_rolled_back);

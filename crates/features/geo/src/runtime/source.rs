@@ -3,11 +3,11 @@
 
 use super::progress::GeoProgress;
 use super::{Geo, GeoError, copied_scan};
-use crate::rules::compare::{CheckAnswer, CheckQuestion};
+use crate::rules::compare::{CheckQuestion, CheckResponse};
 use crate::rules::coverage::SeenHistory;
 use crate::rules::intervals::IntervalBuilder;
 use crate::rules::messages::{
-    ChangesWanted, Copied, LinkAnswer, LinkReply, LinkRequest, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
+    ChangesWanted, Copied, LinkReply, LinkRequest, LinkResponse, PAGE_BYTES, QUESTION_BYTES_MAX, Question,
     SiteChanges, SourceState, pack, unpack,
 };
 use bytes::Bytes;
@@ -122,14 +122,14 @@ impl Geo {
                 .map_err(|why| GeoError::Refused(format!("in the remote cell, {why}")))?;
             let lineage = (!request.known.contains(&now.state.lineage)).then(|| now.group.lineage());
             let answer = match now.group.layout() {
-                layout if digest(&layout) != request.layout => LinkAnswer::OtherLayout(layout),
+                layout if digest(&layout) != request.layout => LinkResponse::OtherLayout(layout),
                 _ => match self.answer(&now, &request.question).await {
-                    Err(GeoError::Rows(RequestError::Gone { .. })) => LinkAnswer::Gone,
+                    Err(GeoError::Rows(RequestError::Gone { .. })) => LinkResponse::Gone,
                     answer => answer?,
                 },
             };
             let waits = matches!(&request.question, Question::Changes(wanted) if wanted.waits);
-            let is_empty = matches!(&answer, LinkAnswer::Changes(it)
+            let is_empty = matches!(&answer, LinkResponse::Changes(it)
                 if !it.more && it.too_old.is_empty() && it.intervals.iter().all(|it| it.rows.is_empty()));
             if !waits || !is_empty || lineage.is_some() || ends <= Instant::now() {
                 self.audit(&now.group, &request.question, &answer);
@@ -148,12 +148,12 @@ impl Geo {
     }
 
     /// Logs the audited tables whose rows appear in a response.
-    fn audit(&self, group: &GeoGroup, question: &Question, response: &LinkAnswer) {
+    fn audit(&self, group: &GeoGroup, question: &Question, response: &LinkResponse) {
         let shows = |table: TableId| match (question, response) {
-            (_, LinkAnswer::Changes(it)) => {
+            (_, LinkResponse::Changes(it)) => {
                 it.intervals.iter().flat_map(|it| &it.rows).any(|row| row.table == table)
             }
-            (_, LinkAnswer::Rows { rows, .. }) => rows.iter().any(|row| row.table == table),
+            (_, LinkResponse::Rows { rows, .. }) => rows.iter().any(|row| row.table == table),
             (Question::Keys { rows, .. }, _) => rows.iter().any(|row| row.0 == table),
             (Question::Chunk { table: owner, .. }, _) => *owner == table,
             (
@@ -162,7 +162,7 @@ impl Geo {
                 ),
                 _,
             ) => true,
-            (_, LinkAnswer::Check(CheckAnswer::DivergentWrites(page))) => !page.entries.is_empty(),
+            (_, LinkResponse::Check(CheckResponse::DivergentWrites(page))) => !page.entries.is_empty(),
             _ => false,
         };
         let schema = self.schema();
@@ -171,17 +171,17 @@ impl Geo {
         }
     }
 
-    async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkAnswer, GeoError> {
+    async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkResponse, GeoError> {
         // A later timestamp would advance this cell's clocks.
         let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
         match question {
-            Question::State => Ok(LinkAnswer::State),
-            Question::Receipts(write) => Ok(LinkAnswer::Receipts(now.receipts(write.site))),
+            Question::State => Ok(LinkResponse::State),
+            Question::Receipts(write) => Ok(LinkResponse::Receipts(now.receipts(write.site))),
             Question::Routes => {
-                self.own_routes(&now.group.name, step_deadline()).await.map(LinkAnswer::Routes)
+                self.own_routes(&now.group.name, step_deadline()).await.map(LinkResponse::Routes)
             }
-            Question::Check(question) => self.answer_check(now, question).await.map(LinkAnswer::Check),
-            Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkAnswer::Changes),
+            Question::Check(question) => self.answer_check(now, question).await.map(LinkResponse::Check),
+            Question::Changes(wanted) => self.changes(now, wanted).await.map(LinkResponse::Changes),
             Question::Rows { range, at, from, have, recovers } => {
                 let range = now.group.ranges.get(*range).filter(|it| it.share.keys.contains(from));
                 let range = range.ok_or_else(malformed)?;
@@ -196,7 +196,7 @@ impl Geo {
                     )));
                 }
                 let (rows, next) = self.page_of(range, time(at), from, have).await?;
-                Ok(LinkAnswer::Rows {
+                Ok(LinkResponse::Rows {
                     rows,
                     next,
                     tombstones_after: self.tombstones_after(&now.group, range).await?,
@@ -205,10 +205,10 @@ impl Geo {
             Question::Chunk { table, key, upload, number } => {
                 now.group.position(*table, key).ok_or_else(malformed)?;
                 let row = LargeRow::new(*table, key.clone())?;
-                Ok(LinkAnswer::Chunk(self.values.stored_chunk(&row, *upload, *number).await?))
+                Ok(LinkResponse::Chunk(self.values.stored_chunk(&row, *upload, *number).await?))
             }
             Question::Keys { at, rows } => {
-                self.copied_rows(&now.group, rows, time(at)).await.map(LinkAnswer::Keys)
+                self.copied_rows(&now.group, rows, time(at)).await.map(LinkResponse::Keys)
             }
         }
     }

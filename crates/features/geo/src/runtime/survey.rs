@@ -3,7 +3,9 @@
 
 use super::source::{CHUNK_BYTES, LEADS_ELSEWHERE};
 use super::{Geo, GeoError};
-use crate::rules::messages::{ANSWER_BYTES_MAX, LinkAnswer, LinkReply, LinkRequest, Question, pack, unpack};
+use crate::rules::messages::{
+    LinkReply, LinkRequest, LinkResponse, Question, RESPONSE_BYTES_MAX, pack, unpack,
+};
 use futures_util::future::{BoxFuture, join, join_all};
 use skein_api::geo::document::{GeoDocument, GeoMember, Share};
 use skein_api::geo::survey::{CellRoutes, CohortRoute, GeoPlan, MemberPlan, RangePlan};
@@ -16,7 +18,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// The timeout for another cell's response.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout for reports from this cell's leaders.
 const REPORTS_WITHIN: Duration = Duration::from_secs(1);
 /// The number of rows sampled to estimate the size of a range.
@@ -108,10 +110,10 @@ impl Geo {
             question,
         };
         let response =
-            timeout(ANSWER_WITHIN, self.links.ask(&group.name, cell, member, pack(&request))).await;
-        let response = response.map_err(|_| format!("no response within {ANSWER_WITHIN:?}"))??;
-        match unpack::<Result<LinkReply, String>>(&response, ANSWER_BYTES_MAX)? {
-            Ok(LinkReply { answer: LinkAnswer::OtherLayout(theirs), .. }) => {
+            timeout(RESPONSE_WITHIN, self.links.ask(&group.name, cell, member, pack(&request))).await;
+        let response = response.map_err(|_| format!("no response within {RESPONSE_WITHIN:?}"))??;
+        match unpack::<Result<LinkReply, String>>(&response, RESPONSE_BYTES_MAX)? {
+            Ok(LinkReply { answer: LinkResponse::OtherLayout(theirs), .. }) => {
                 layout.other_id(&theirs, cell).map_or(Ok(false), Err)
             }
             Ok(_) => Ok(true),
@@ -131,7 +133,7 @@ impl Geo {
             self.refresh(deadline).await?;
             let group = self.group(name)?;
             let cells = group.document.cells.iter().map(|(cell, member)| async move {
-                let routes = self.routes_of(name, cell, deadline.min(Instant::now() + ANSWER_WITHIN)).await;
+                let routes = self.routes_of(name, cell, deadline.min(Instant::now() + RESPONSE_WITHIN)).await;
                 routes.unwrap_or_else(|error| CellRoutes {
                     name: cell.clone(),
                     cell: member.cell,
@@ -156,8 +158,8 @@ impl Geo {
             match self.ask_cell(&group, cell, Question::Routes, 0, deadline).await {
                 Err(GeoError::Changed) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
-                Ok(LinkReply { answer: LinkAnswer::Routes(routes), .. }) => return Ok(routes),
-                Ok(_) => return Err(GeoError::wrong_answer(cell)),
+                Ok(LinkReply { answer: LinkResponse::Routes(routes), .. }) => return Ok(routes),
+                Ok(_) => return Err(GeoError::wrong_response(cell)),
             }
         }
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The timeout for a cell whose response is required.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
 /// The maximum replication lag allowed for a switchover target.
 const LAG_MAX: Duration = Duration::from_secs(15);
 /// The interval at which a failover checks whether all writes from the lost cells have arrived.
@@ -134,7 +134,7 @@ impl Geo {
                 if !lacks && !is_syncing {
                     break;
                 }
-                if deadline <= Instant::now() + ANSWER_WITHIN {
+                if deadline <= Instant::now() + RESPONSE_WITHIN {
                     let why = format!(
                         "this cell is still catching up; see skein group status {name}, and try again or \
                          fail over to another cell"
@@ -163,7 +163,7 @@ impl Geo {
                 )));
             }
             match self
-                .ask_cell(&group, cell, Question::State, 0, deadline.min(Instant::now() + ANSWER_WITHIN))
+                .ask_cell(&group, cell, Question::State, 0, deadline.min(Instant::now() + RESPONSE_WITHIN))
                 .await
             {
                 Err(GeoError::Changed) if Instant::now() < deadline => {}

@@ -43,8 +43,8 @@ impl Links for TestLinks {
             cell.cloned().ok_or("the link is cut")
         };
         Box::pin(async move {
-            let answer = reach()?.answer_link(group, request).await;
-            Ok(reach().map(|_| answer)?)
+            let response = reach()?.answer_link(group, request).await;
+            Ok(reach().map(|_| response)?)
         })
     }
 }

@@ -13,7 +13,7 @@ use skein_model::Value;
 use skein_model::large::LargeManifest;
 use skein_server::http::body::{Body, BrokenOff};
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::number_value;
 use skein_server::http::rows::RowName;
 use skein_server::http::value::{counted, put_value};
@@ -29,7 +29,7 @@ pub(crate) async fn send(
     headers: &RequestHeaders<'_>,
     has_body: bool,
     mut response: Response<Body>,
-) -> Answer {
+) -> HttpResult {
     let size = value.large_size().unwrap_or(value.bytes.len() as u64);
     let range = if has_body {
         ranges::requested(headers, response.headers().get(http::header::ETAG), size)?
@@ -74,7 +74,7 @@ pub(crate) async fn send(
     Ok(response)
 }
 
-pub(super) fn manifest_of(value: &Value) -> Answer<LargeManifest> {
+pub(super) fn manifest_of(value: &Value) -> HttpResult<LargeManifest> {
     LargeManifest::of(value)
         .ok_or_else(|| Problem::new(Kind::Damaged, "The manifest of a large value is malformed."))
 }

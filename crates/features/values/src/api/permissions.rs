@@ -8,15 +8,15 @@ use skein_model::large::{LargeManifest, SavedChunk, UploadId};
 use skein_model::{KeyRange, RowOp, TableId, TxClock, Value};
 use skein_server::View;
 use skein_server::handlers::row::upload_overtaken;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use std::time::Duration;
 
-fn values(view: &View<'_>) -> Answer<Values> {
+fn values(view: &View<'_>) -> HttpResult<Values> {
     view.cell().map(Values::new)
 }
 
 /// Starts a query on the named index. Requires permission to read the whole table.
-pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) -> Answer<IndexScan> {
+pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) -> HttpResult<IndexScan> {
     view.check_range(query.table, b"", None).await?;
     view.check_not_undone([query.at])?;
     values(view)?.query_index(query, view.deadline()).await?.map_err(|state| {
@@ -27,7 +27,7 @@ pub(crate) async fn query_index(view: &View<'_>, name: &str, query: IndexQuery) 
 }
 
 /// Rejects an upload early if the final write of the row would be rejected.
-pub(crate) async fn check_upload(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<()> {
+pub(crate) async fn check_upload(view: &View<'_>, table: TableId, key: &Bytes) -> HttpResult<()> {
     view.check(&Action::Write(TableRef::Table(table), key))?;
     view.check_writable(table)?;
     if view.schema().memory(table).is_some() {
@@ -48,7 +48,7 @@ pub(crate) async fn begin_upload(
     table: TableId,
     key: &Bytes,
     is_resumable: bool,
-) -> Answer<Upload> {
+) -> HttpResult<Upload> {
     check_upload(view, table, key).await?;
     Ok(values(view)?.begin_upload(table, key.clone(), is_resumable)?)
 }
@@ -59,7 +59,7 @@ pub(crate) async fn resume_upload(
     (table, key): (TableId, &Bytes),
     name: &[u8],
     upload_of: fn(&Value) -> Option<UploadId>,
-) -> Answer<Option<(Value, Option<Upload>)>> {
+) -> HttpResult<Option<(Value, Option<Upload>)>> {
     check_upload(view, table, key).await?;
     Ok(Box::pin(values(view)?.resume_upload((table, key.clone()), name, upload_of, view.deadline())).await?)
 }
@@ -71,26 +71,26 @@ pub(crate) fn download(
     key: &Bytes,
     manifest: LargeManifest,
     at: TxClock,
-) -> Answer<Download> {
+) -> HttpResult<Download> {
     Ok(values(view)?.download(table, key.clone(), manifest, at)?)
 }
 
 /// Reads the current version of a row on behalf of a user with write permission. Does not extend a
 /// sliding TTL.
-pub(crate) async fn read_for_write(view: &View<'_>, table: TableId, key: &Bytes) -> Answer<ReadReply> {
+pub(crate) async fn read_for_write(view: &View<'_>, table: TableId, key: &Bytes) -> HttpResult<ReadReply> {
     view.check(&Action::Write(TableRef::Table(table), key))?;
     Ok(Box::pin(view.cell()?.read_boxed(table, key.clone(), None, view.deadline())).await?)
 }
 
 /// Stores a chunk from a backup.
-pub async fn restore_chunk(view: &View<'_>, table: TableId, chunk: SavedChunk) -> Answer<()> {
+pub async fn restore_chunk(view: &View<'_>, table: TableId, chunk: SavedChunk) -> HttpResult<()> {
     check_upload(view, table, &chunk.key).await?;
     Ok(Box::pin(values(view)?.restore_chunk(table, chunk)).await?)
 }
 
 /// Returns operations that retain the chunks of old large values, so that `ops` can write those
 /// values again.
-pub(crate) async fn recover_chunks(view: &View<'_>, mut ops: Vec<RowOp>) -> Answer<Vec<RowOp>> {
+pub(crate) async fn recover_chunks(view: &View<'_>, mut ops: Vec<RowOp>) -> HttpResult<Vec<RowOp>> {
     let count = ops.len();
     for op in &ops {
         check_upload(view, op.table, &op.key).await?;

@@ -13,7 +13,7 @@ use skein_server::http::headers::{RequestHeaders, clip};
 use skein_server::http::params::{
     Place, clip_bytes, decode, encode, flag, integer, key_bytes, pairs, parameters, same_path, text, time,
 };
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 
 /// Handles a query. `path` is the request path, which is used to build the link in the response.
 pub(crate) async fn query(
@@ -22,13 +22,13 @@ pub(crate) async fn query(
     path: &str,
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let [by, from, to, keys, count, reverse, limit, until, clipped, next] =
         parameters(query, ["by", "from", "to", "keys", "count", "reverse", "limit", "until", "clip", "next"]);
     let name = text("by", by.unwrap_or_default())?;
     let index = index_named(view, table, &name).await?;
     let equal = pairs(query).filter(|(name, _)| *name == "is").map(|(_, raw)| index_key("is", raw));
-    let mut also = equal.collect::<Answer<Vec<_>>>()?;
+    let mut also = equal.collect::<HttpResult<Vec<_>>>()?;
     let (from, to) = (
         from.map(|raw| index_key("from", raw)).transpose()?,
         to.map(|raw| index_key("to", raw)).transpose()?,
@@ -80,7 +80,7 @@ pub(crate) async fn query(
     respond(view, Rows::Index(Box::new(scan)), (table, KeyRange::ALL), shape, &link, headers, more).await
 }
 
-async fn index_named(view: &View<'_>, table: TableId, name: &str) -> Answer<Index> {
+async fn index_named(view: &View<'_>, table: TableId, name: &str) -> HttpResult<Index> {
     view.check_may_read_all(table)?;
     let find = || view.schema().indexes(table).find(|it| it.0 == name).map(|(_, index)| index.clone());
     if find().is_none() {
@@ -100,7 +100,7 @@ async fn index_named(view: &View<'_>, table: TableId, name: &str) -> Answer<Inde
 }
 
 /// Parses a parameter as an index key. Text that is not valid JSON is treated as a string.
-fn index_key(name: &str, raw: &str) -> Answer<IndexKey> {
+fn index_key(name: &str, raw: &str) -> HttpResult<IndexKey> {
     let text = text(name, raw)?;
     let json = serde_json::from_str::<&RawValue>(&text).ok().map(RawValue::get);
     let size = json

@@ -2,7 +2,7 @@
 
 use http::header::{CONTENT_RANGE, HeaderValue};
 use skein_server::http::headers::{RequestHeaders, clip};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use std::ops::Range;
 
 /// The requested byte range of a version with this ETag and size. `None` means the whole value, and
@@ -11,7 +11,7 @@ pub(super) fn requested(
     headers: &RequestHeaders<'_>,
     etag: Option<&HeaderValue>,
     size: u64,
-) -> Answer<Option<Range<u64>>> {
+) -> HttpResult<Option<Range<u64>>> {
     let Some(range) = headers.range.and_then(|range| parse(range.to_str().ok()?, size)) else {
         return Ok(None);
     };
@@ -67,7 +67,7 @@ pub(super) struct WrittenRange {
 }
 
 /// Parses the `Content-Range` of a PUT.
-pub(super) fn written(header: &HeaderValue) -> Answer<WrittenRange> {
+pub(super) fn written(header: &HeaderValue) -> HttpResult<WrittenRange> {
     let text = String::from_utf8_lossy(header.as_bytes());
     let range = text.strip_prefix("bytes ").and_then(|rest| {
         let (range, total) = rest.split_once('/')?;

@@ -16,7 +16,7 @@ use skein_server::View;
 use skein_server::http::body::Body;
 use skein_server::http::headers::{RequestHeaders, TRANSACTION_ID, clip};
 use skein_server::http::params::{encode, same_path};
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::reply::{empty, number_value};
 use skein_server::http::request_body::{Pieces, RequestBody};
 use skein_server::http::rows::{RowName, WriteOptions};
@@ -55,7 +55,7 @@ impl Session {
     }
 
     /// The recorded response of a completed upload.
-    async fn repeated(self, view: &View<'_>, headers: &RequestHeaders<'_>, row: &RowName) -> Answer {
+    async fn repeated(self, view: &View<'_>, headers: &RequestHeaders<'_>, row: &RowName) -> HttpResult {
         let mut response =
             repeated(&self.final_options(row), view, headers, row).await?.ok_or_else(is_complete)?;
         Session { upload: None, ..self }.describe(&mut response);
@@ -74,7 +74,7 @@ impl Session {
     }
 
     /// Records the total size, if the request specifies it.
-    fn learn_length(&mut self, headers: &RequestHeaders<'_>, pieces: &Pieces<'_>) -> Answer<()> {
+    fn learn_length(&mut self, headers: &RequestHeaders<'_>, pieces: &Pieces<'_>) -> HttpResult<()> {
         let of_body = pieces
             .declared()
             .filter(|_| is_last(headers).unwrap_or(false))
@@ -105,7 +105,7 @@ fn too_much_json() -> Box<Problem> {
 }
 
 /// Reads a body without storing it.
-async fn measure(pieces: &mut Pieces<'_>) -> Answer<StoredBytes> {
+async fn measure(pieces: &mut Pieces<'_>) -> HttpResult<StoredBytes> {
     let mut read = StoredBytes::default();
     while read.size <= LARGE_BYTES_MAX
         && let chunk @ [_, ..] = &pieces.next(Bytes::new(), CHUNK_BYTES).await?[..]
@@ -119,7 +119,7 @@ fn is_complete() -> Box<Problem> {
     Problem::new(Kind::TooLate, "The upload is already complete, and its value has been written to the row.")
 }
 
-fn is_last(headers: &RequestHeaders<'_>) -> Answer<bool> {
+fn is_last(headers: &RequestHeaders<'_>) -> HttpResult<bool> {
     match headers.upload_complete.map(HeaderValue::as_bytes) {
         Some(b"?1") => Ok(true),
         Some(b"?0") => Ok(false),
@@ -130,7 +130,7 @@ fn is_last(headers: &RequestHeaders<'_>) -> Answer<bool> {
     }
 }
 
-fn number(name: &str, header: Option<&HeaderValue>) -> Answer<Option<u64>> {
+fn number(name: &str, header: Option<&HeaderValue>) -> HttpResult<Option<u64>> {
     let parse = |header: &HeaderValue| header.to_str().ok()?.parse().ok();
     let bad = || Problem::bad_request(format!("{name} must be a number of bytes. Nothing changed."));
     header.map(|header| parse(header).ok_or_else(bad)).transpose()
@@ -144,7 +144,7 @@ struct Resumed<'a> {
 }
 
 impl<'a> Resumed<'a> {
-    async fn new(view: &'a View<'a>, row: RowName, id: &TxId) -> Answer<Resumed<'a>> {
+    async fn new(view: &'a View<'a>, row: RowName, id: &TxId) -> HttpResult<Resumed<'a>> {
         // Deriving the session name may assign the user a number, which modifies the catalog.
         permissions::check_upload(view, row.table, &row.key).await?;
         Ok(Resumed { name: view.session_name(id).await?, view, row })
@@ -152,7 +152,7 @@ impl<'a> Resumed<'a> {
 
     /// Returns the session, along with its upload if still incomplete. Returns `None` if the
     /// session has expired or never existed.
-    async fn find(&self) -> Answer<Option<(Session, Option<Upload>)>> {
+    async fn find(&self) -> HttpResult<Option<(Session, Option<Upload>)>> {
         let row = (self.row.table, &self.row.key);
         let found =
             permissions::resume_upload(self.view, row, &self.name, |value| Session::of(value)?.upload)
@@ -168,7 +168,7 @@ impl<'a> Resumed<'a> {
         mut upload: Upload,
         headers: &RequestHeaders<'_>,
         pieces: &mut Pieces<'_>,
-    ) -> Answer {
+    ) -> HttpResult {
         // Only the last chunk may be partial, so it is rewritten.
         let (whole, first) = match session.stored.size as usize % CHUNK_BYTES {
             0 => (session.stored, Bytes::new()),
@@ -205,7 +205,7 @@ impl<'a> Resumed<'a> {
 
     /// Returns the value of a completed upload. A small value is read back so that it can be stored
     /// inline.
-    async fn value_of(&self, session: &Session, upload: &Upload) -> Answer<Value> {
+    async fn value_of(&self, session: &Session, upload: &Upload) -> HttpResult<Value> {
         let extent = session.stored.extent(upload);
         if (VALUE_BYTES_MAX as u64) < session.stored.size {
             let ContentType::Other(media_type) = &session.content_type else { return Err(too_much_json()) };
@@ -236,7 +236,7 @@ pub(crate) async fn begin(
     mut options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     is_last(headers)?;
     let mut pieces = Pieces::new(view.config(), body);
     check_early(&options, view, &row).await?;
@@ -293,7 +293,7 @@ pub(crate) async fn answer(
     (row, id): (RowName, &str),
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     row.check()?;
     if matches!(verb, Verb::Put | Verb::Post) {
         return Err(Problem::bad_request("Use PATCH to continue an upload. Nothing changed."));

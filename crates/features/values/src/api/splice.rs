@@ -20,7 +20,7 @@ use skein_model::{ContentType, Expect, Patch, PatchFault, Value};
 use skein_server::View;
 use skein_server::handlers::row;
 use skein_server::http::headers::RequestHeaders;
-use skein_server::http::problem::{Answer, Kind, Problem};
+use skein_server::http::problem::{HttpResult, Kind, Problem};
 use skein_server::http::request_body::{Pieces, RequestBody};
 use skein_server::http::rows::{RowName, WriteOptions};
 use std::ops::Range;
@@ -44,7 +44,7 @@ pub(crate) async fn splice(
     options: WriteOptions,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let range = headers.content_range.map(ranges::written).transpose()?;
     // The response reveals information about the value.
     view.check(&Action::Get(TableRef::Table(row.table), &row.key))?;
@@ -94,8 +94,8 @@ pub(crate) async fn splice(
                 outcome => return outcome,
             }
         }
-        if let Some(answer) = repeated(&options, view, headers, &row).await? {
-            return Ok(answer);
+        if let Some(response) = repeated(&options, view, headers, &row).await? {
+            return Ok(response);
         }
         if is_json(&old) {
             return Err(row::unchanged(view, &row, PatchFault::IsJson));
@@ -150,7 +150,7 @@ async fn pieces_of(
     old: &ReadReply,
     range: Range<u64>,
     new: &Received,
-) -> Answer<Vec<Piece>> {
+) -> HttpResult<Vec<Piece>> {
     let new = match new {
         Received::Whole(bytes) => Piece::Bytes(bytes.clone()),
         Received::Stored(upload, stored) => Piece::Stored(stored.extent(upload)),
@@ -193,7 +193,7 @@ async fn assemble(
     row: &RowName,
     pieces: Vec<Piece>,
     media_type: Arc<str>,
-) -> Answer<(Value, Vec<Upload>)> {
+) -> HttpResult<(Value, Vec<Upload>)> {
     let in_memory = |piece: &Piece| if let Piece::Bytes(bytes) = piece { Some(bytes.clone()) } else { None };
     let (mut extents, mut uploads) = (Vec::new(), Vec::new());
     for run in pieces.chunk_by(|a, b| matches!((a, b), (Piece::Bytes(_), Piece::Bytes(_)))) {

@@ -133,7 +133,7 @@ impl<'js> Script<'_, 'js> {
         natives.set("add", Function::new(ctx(), add)?)?;
         let host = self.host.clone();
         let ask = move |ctx: Ctx<'js>, members: String| match host.ask(&members) {
-            Ok(Some(answer)) => ctx.json_parse(answer),
+            Ok(Some(response)) => ctx.json_parse(response),
             Ok(None) => Ok(Value::new_undefined(ctx)),
             Err(error) => Err(Exception::throw_range(&ctx, error)),
         };

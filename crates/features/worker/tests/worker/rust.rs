@@ -47,13 +47,13 @@ fn handlers_in_rust_run_in_a_worker() {
     let create = json!({"op": "create", "table": "orders", "key": "x", "value": want});
     assert_eq!(worker.round_trip(json!({"key": "x"})), json!({"write": [create], "reply": {"left": 3}}));
 
-    for (answer, report) in [
+    for (response, report) in [
         (json!({}), json!({"refuse": 409, "detail": "too few left"})),
         (json!({"stop": true}), json!({})),
         (json!({"error": "no table"}), json!({"error": "no table"})),
     ] {
         worker.call("order", want.clone());
-        assert_eq!(worker.round_trip(answer), report);
+        assert_eq!(worker.round_trip(response), report);
     }
     assert_eq!(worker.call("order", json!("apples"))["refuse"], 400);
 

@@ -72,12 +72,12 @@ impl ImportLock {
 
     /// Reads the key. The error describes why it is currently unreadable.
     async fn look(&mut self) -> Result<(), String> {
-        let answer = self.catalog.call(Call::new(Method::GET, self.path.clone())).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        self.found = match (answer.status, answer.etag.clone()) {
+        let response = self.catalog.call(Call::new(Method::GET, self.path.clone())).await;
+        let response = response.map_err(|error| error.to_string())?;
+        self.found = match (response.status, response.etag.clone()) {
             (StatusCode::NOT_FOUND, _) => None,
             (StatusCode::OK, Some(version)) => {
-                let note = serde_json::from_slice(&answer.body).map_err(|error| {
+                let note = serde_json::from_slice(&response.body).map_err(|error| {
                     format!(
                         "the catalog key {} does not contain the progress of an import: {error}",
                         self.path
@@ -85,7 +85,7 @@ impl ImportLock {
                 })?;
                 Some((note, version))
             }
-            _ => return Err(answer.explanation()),
+            _ => return Err(response.explanation()),
         };
         Ok(())
     }
@@ -109,8 +109,8 @@ impl ImportLock {
                 Some((_, version)) => call.header("if-match", version.clone()),
                 None => call.header("if-none-match", "*"),
             };
-            let answer = self.catalog.call(call).await.map_err(|error| failed(error.to_string()))?;
-            match (answer.status, answer.etag.clone()) {
+            let response = self.catalog.call(call).await.map_err(|error| failed(error.to_string()))?;
+            match (response.status, response.etag.clone()) {
                 (StatusCode::OK, Some(version)) => {
                     self.found = Some((note, version));
                     return Ok(());
@@ -124,7 +124,7 @@ impl ImportLock {
                         return Err(ProgressError::TakenOver);
                     }
                 }
-                _ => return Err(failed(answer.explanation())),
+                _ => return Err(failed(response.explanation())),
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use super::Cells;
 use super::recent::PastWrite;
-use crate::answer::Answer;
+use crate::answer::HttpResponse;
 use crate::client::Client;
 use crate::error::{Error, Refused};
 use crate::pool::Call;
@@ -61,7 +61,7 @@ impl CellContext {
         client: &Client,
         (table, key): (&Table, &[u8]),
         mut request: RoutedRequest<'_>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<HttpResponse, Error> {
         let (cells, patience) = (&self.cells, self.cells.config.switch_reads_after);
         let failures = cells.failures.load(Ordering::Acquire);
         let awaited = locked(&cells.recent).awaited(table.name(), key, self.cell, failures);

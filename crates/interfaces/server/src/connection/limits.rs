@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The minimum average rate at which a client must read while the server waits for it: 16 KiB per
 /// second. An unread response holds memory.
-const ANSWER_BYTES_PER_TICK_MIN: usize = 4 << 10;
+const RESPONSE_BYTES_PER_TICK_MIN: usize = 4 << 10;
 /// At the limit, a connection that has been idle for this long is closed in favour of a new one.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
 
@@ -230,7 +230,7 @@ impl Connection {
             // The cumulative wait for this client has reached the write timeout.
             let taken = self.taken.swap(0, Ordering::Relaxed);
             self.lag.store(0, Ordering::Relaxed);
-            if taken < ANSWER_BYTES_PER_TICK_MIN * limits.write as usize {
+            if taken < RESPONSE_BYTES_PER_TICK_MIN * limits.write as usize {
                 return Some("the client is reading too slowly");
             }
         }
@@ -506,7 +506,7 @@ mod tests {
             })
         };
         assert_eq!(cut_after(100), Some(107));
-        assert_eq!(cut_after(ANSWER_BYTES_PER_TICK_MIN), None);
+        assert_eq!(cut_after(RESPONSE_BYTES_PER_TICK_MIN), None);
     }
 
     #[test]

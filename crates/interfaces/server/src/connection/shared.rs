@@ -42,7 +42,7 @@ const REQUESTS_MAX: usize = 1024;
 /// The memory charged for each request, in addition to its body.
 const REQUEST_BYTES: usize = 8 << 10;
 /// The connection queues no more responses while this many bytes are unsent.
-const ANSWERS_BYTES_MAX: usize = 256 << 10;
+const RESPONSES_BYTES_MAX: usize = 256 << 10;
 /// Bodies of at least this size are sent without copying.
 const BODY_BYTES_COPIED: usize = 16 << 10;
 /// Free space in the read buffer before each read.
@@ -320,7 +320,7 @@ impl Outbox {
     }
 
     fn is_full(&self) -> bool {
-        ANSWERS_BYTES_MAX <= self.whole_bytes + self.tail.len()
+        RESPONSES_BYTES_MAX <= self.whole_bytes + self.tail.len()
     }
 
     /// Adds a response, omitting the body if `bare` is set. A streaming body may never end, so it

@@ -7,7 +7,7 @@ use crate::http::conditions::{TagScope, expects_of, latest_in};
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::json::check_depth;
 use crate::http::params::time;
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::rows::RowName;
 use crate::http::strict;
@@ -31,7 +31,7 @@ pub(crate) async fn batch_write(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let client_id = headers.transaction_id()?;
     let condition = headers.condition_clock()?;
     headers.ttl(None, false)?;
@@ -61,7 +61,7 @@ pub(crate) async fn batch_write(
 
 /// Parses the operations with this peer's schema. Also returns a table that is missing from the
 /// schema, if any. `ttl` is the default TTL rule for the operations.
-fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (Answer<Vec<RowOp>>, Option<String>) {
+fn parse_with(view: &View<'_>, body: &Bytes, ttl: Option<&str>) -> (HttpResult<Vec<RowOp>>, Option<String>) {
     let schema = view.schema();
     let unknown = RefCell::new(None);
     let resolve = |table: &str| {
@@ -84,7 +84,7 @@ pub(crate) fn parse_batch<'t>(
     body: &Bytes,
     resolve: impl Fn(&str) -> Option<TableId>,
     settings: impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
-) -> Answer<Vec<RowOp>> {
+) -> HttpResult<Vec<RowOp>> {
     let text = std::str::from_utf8(body).map_err(|why| {
         Problem::bad_request(format!(
             "The batch is not UTF-8: invalid sequence at byte {}.",
@@ -221,7 +221,7 @@ impl<'a> Element<'a> {
         resolve: &impl Fn(&str) -> Option<TableId>,
         settings: &impl Fn(TableId) -> (Option<&'t str>, Option<Ttl>, Option<TagScope>),
         seen: &mut HashSet<(TableRef<'a>, Bytes)>,
-    ) -> Answer<RowOp> {
+    ) -> HttpResult<RowOp> {
         let bad = |what: String| {
             Problem::bad_request(format!("{what} (operation {number} of the batch; nothing was written)"))
         };
@@ -281,7 +281,7 @@ impl<'a> Element<'a> {
     }
 
     /// Parses the write that the operation performs on its row.
-    fn write(&self, op: &str, body: &Bytes, bad: &impl Fn(String) -> Box<Problem>) -> Answer<WriteOp> {
+    fn write(&self, op: &str, body: &Bytes, bad: &impl Fn(String) -> Box<Problem>) -> HttpResult<WriteOp> {
         let is = |name: &str| op.eq_ignore_ascii_case(name);
         let json = || {
             let raw = self.value.ok_or_else(|| bad("There is no attribute called 'value'".to_owned()))?;
@@ -331,7 +331,7 @@ impl<'a> Element<'a> {
         self.encoded.is_some_and(|it| it.get() == "true") || self.content_type.is_some_and(|it| !is_json(it))
     }
 
-    fn value(&self, body: &Bytes, bad: &impl Fn(String) -> Box<Problem>) -> Answer<Value> {
+    fn value(&self, body: &Bytes, bad: &impl Fn(String) -> Box<Problem>) -> HttpResult<Value> {
         match (self.value, self.base64) {
             (Some(_), Some(_)) => Err(bad("Specify either 'value' or 'base64', not both".to_owned())),
             (None, None) => Err(bad("There is no attribute called 'value'".to_owned())),
@@ -372,7 +372,7 @@ fn plain(raw: &RawValue) -> Cow<'_, str> {
     string(raw).unwrap_or(Cow::Borrowed(raw.get()))
 }
 
-fn within_limit(len: usize) -> Answer<()> {
+fn within_limit(len: usize) -> HttpResult<()> {
     if skein_model::limits::VALUE_BYTES_MAX < len {
         return Err(Problem::too_large("A value", skein_model::limits::VALUE_BYTES_MAX, "bytes"));
     }

@@ -3,7 +3,7 @@
 use crate::handlers::table_names;
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders, clip};
 use crate::http::json::{Format, push_row};
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::rows::{RowName, add_headers};
@@ -32,7 +32,7 @@ pub(crate) struct Wanted {
 }
 
 impl Wanted {
-    fn key(&self) -> Answer<Bytes> {
+    fn key(&self) -> HttpResult<Bytes> {
         match (&self.key, &self.key_base64) {
             (Some(key), None) => Ok(Bytes::copy_from_slice(key.as_bytes())),
             (None, Some(key)) => match STANDARD.decode(key) {
@@ -68,7 +68,7 @@ impl<'de> Visitor<'de> for WantedVisitor {
 }
 
 /// Parses the body of a request.
-pub(crate) fn parse_rows(body: &[u8]) -> Answer<Vec<Wanted>> {
+pub(crate) fn parse_rows(body: &[u8]) -> HttpResult<Vec<Wanted>> {
     let mut json = serde_json::Deserializer::from_slice(body);
     let wanted = json.deserialize_seq(WantedVisitor).and_then(|wanted| json.end().map(|()| wanted));
     let wanted = wanted.map_err(|why| {
@@ -88,7 +88,7 @@ pub(crate) async fn batch_read(
     view: &View<'_>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let at = headers.read_clock()?;
     let limit = BodyLimit { what: "The body of a batch", bytes_max: BATCH_BYTES_MAX };
     let body = read_body(view.config(), body, limit, headers.expects_continue).await?;

@@ -3,7 +3,7 @@
 use crate::handlers::row::aborted;
 use crate::http::headers::READ_TX_CLOCK;
 use crate::http::params::RawParams;
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::state::view::View;
 use skein_cell::{ScanRequest, ScanRow, TxOutcome};
@@ -18,7 +18,7 @@ const ROWS_AT_ONCE: usize = 1000;
 const GO_ON_FOR: Duration = Duration::from_secs(10);
 
 /// Deletes the rows in the range specified by the query parameters.
-pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams<'_>) -> Answer {
+pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams<'_>) -> HttpResult {
     let (key, end) = raw.range()?;
     view.check(&Action::Read { table: TableRef::Table(table), start: &key, end: end.as_deref() })?;
     if raw.prefix.is_none() && raw.end.is_none() {
@@ -34,7 +34,7 @@ pub(crate) async fn delete_range(view: &View<'_>, table: TableId, raw: RawParams
 
 /// Deletes the rows that are currently in a range. Rows written concurrently are kept. If time runs
 /// out, the response reports that more rows remain.
-async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer {
+async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> HttpResult {
     let until = Instant::now() + GO_ON_FOR;
     let mut scan = view.scan(ScanRequest::keys(table, range.start.clone(), range.end.clone())).await?;
     view.record_deletion(table, &range, TxClock::ZERO).await?;
@@ -63,7 +63,7 @@ async fn delete_rows(view: &View<'_>, table: TableId, range: KeyRange) -> Answer
 
 /// Deletes the rows that are unchanged since the scan, and returns the count. A commit does not
 /// report which operations it skipped, so the transaction is instead split around any changed row.
-async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> Answer<usize> {
+async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> HttpResult<usize> {
     let (mut pending, mut deleted) = (vec![ops], ops.len());
     while let Some(ops) = pending.pop() {
         match view.commit_apart(ops).await? {

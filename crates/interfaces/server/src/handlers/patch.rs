@@ -4,7 +4,7 @@
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::json::check_json;
 use crate::http::params::{flag, parameters, text};
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::value::content_type;
 use crate::state::view::View;
@@ -33,7 +33,7 @@ pub(crate) async fn requested(
     query: Option<&str>,
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer<Requested> {
+) -> HttpResult<Requested> {
     let [by, min, max, at, append, create] =
         parameters(query, ["add", "min", "max", "at", "append", "create"]);
     let (append, create) = (flag("append", append)?, flag("create", create)?);
@@ -98,7 +98,7 @@ pub(crate) async fn requested(
 
 /// The media type of the bytes in a partial write. `done` describes the operation for error
 /// messages, as in "appended to".
-pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<str>> {
+pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> HttpResult<Arc<str>> {
     let ContentType::Other(name) = content_type else {
         return Err(Problem::bad_request(format!(
             "Bytes can only be {done} values that are not JSON. Set Content-Type to the value's media \
@@ -108,7 +108,13 @@ pub(crate) fn bytes_type(content_type: ContentType, done: &str) -> Answer<Arc<st
     Ok(name)
 }
 
-pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String, create: bool) -> Answer<Patch> {
+pub(crate) fn add(
+    by: i64,
+    min: Option<i64>,
+    max: Option<i64>,
+    at: String,
+    create: bool,
+) -> HttpResult<Patch> {
     if !is_pointer(&at) {
         return Err(Problem::bad_request(format!(
             "The field path {} must be a JSON Pointer, such as /left.",
@@ -123,12 +129,12 @@ pub(crate) fn add(by: i64, min: Option<i64>, max: Option<i64>, at: String, creat
     Ok(Patch::Add { by, min, max, at, create })
 }
 
-pub(crate) fn merge(patch: Bytes, create: bool) -> Answer<Patch> {
+pub(crate) fn merge(patch: Bytes, create: bool) -> HttpResult<Patch> {
     check_json(&patch).map_err(|why| Problem::bad_request(format!("The merge patch is not JSON: {why}.")))?;
     Ok(if create { Patch::MergeOrCreate(patch) } else { Patch::Merge(patch) })
 }
 
-pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
+pub(crate) fn json_patch(patch: Bytes) -> HttpResult<Patch> {
     let checked = check_json(&patch).map_err(|why| why.to_string());
     let text = checked.map(|()| std::str::from_utf8(&patch).unwrap_or_default());
     let checked = text.and_then(|text| blocking_if_large(text.len(), || check_json_patch(text)));
@@ -137,7 +143,7 @@ pub(crate) fn json_patch(patch: Bytes) -> Answer<Patch> {
 }
 
 /// Parses an integer with an optional sign. URL decoding turns a leading `+` into a space.
-pub(crate) fn whole_number(name: &str, text: &str) -> Answer<i64> {
+pub(crate) fn whole_number(name: &str, text: &str) -> HttpResult<i64> {
     text.trim_start().parse().map_err(|_| {
         Problem::bad_request(format!("`{name}` must be a 64-bit integer, but got {}.", clip(text)))
     })

@@ -7,7 +7,7 @@ use crate::http::conditions::{Conditions, TagScope, Verdict};
 use crate::http::headers::{
     EXPIRES_IN, READ_TX_CLOCK, RequestHeaders, TRANSACTION_ID, VALUE_BY, VALUE_TX_CLOCK, clip,
 };
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::reply::{date_value, empty, number_value, put_version};
 use crate::http::request_body::{BodyLimit, RequestBody, read_body};
 use crate::http::route::Verb;
@@ -30,7 +30,7 @@ use std::slice;
 
 impl RowName {
     /// Rejects a key that is too long.
-    pub fn check(&self) -> Answer<()> {
+    pub fn check(&self) -> HttpResult<()> {
         if KEY_BYTES_MAX < self.key.len() {
             return Err(Problem::too_large("A key", KEY_BYTES_MAX, "bytes"));
         }
@@ -56,7 +56,7 @@ pub async fn get(
     row: RowName,
     at: Option<TxClock>,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let scope = view.tag_scope(row.table);
     let (condition, mut conditions) =
         (headers.condition_clock()?, Conditions::parse_in(headers, Some(scope))?);
@@ -106,7 +106,7 @@ async fn read_with_headers(
     row: &RowName,
     at: Option<TxClock>,
     headers: &RequestHeaders<'_>,
-) -> Answer<(ReadReply, GeoHeaders)> {
+) -> HttpResult<(ReadReply, GeoHeaders)> {
     let mut more = view.prepare_rows(&[(row.table, row.key.clone())], headers).await?;
     let reply = match headers.max_age().filter(|_| at.is_none()) {
         Some(age) => view.read_recent_row(row.table, row.key.clone(), age).await?,
@@ -126,7 +126,7 @@ fn show_read(
     at: Option<TxClock>,
     condition: Option<TxClock>,
     conditions: Conditions,
-) -> Answer<(Response<Body>, Option<Value>)> {
+) -> HttpResult<(Response<Body>, Option<Value>)> {
     let author = view.author_of(&reply.info).and_then(|name| HeaderValue::try_from(name).ok());
     let Some(value) = reply.value else {
         let problem = Problem::new(
@@ -211,7 +211,7 @@ impl WriteOptions {
         row: &'a RowName,
         value: Value,
         hidden: Vec<RowOp>,
-    ) -> BoxFuture<'a, Answer> {
+    ) -> BoxFuture<'a, HttpResult> {
         let op = if self.creates { WriteOp::Create(value) } else { WriteOp::Update(value) };
         let (id, condition, ops) = self.into_parts(row, op);
         Box::pin(commit(view, headers, id, condition, (ops, hidden), slice::from_ref(row)))
@@ -231,7 +231,7 @@ pub(crate) async fn write(
     (path, query): (&str, Option<&str>),
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     row.check()?;
     // Checked again before the write. This early check avoids reading the body.
     view.check(&Action::Write(TableRef::Table(row.table), &row.key))?;
@@ -279,7 +279,7 @@ async fn write_in_part(
     (path, query): (&str, Option<&str>),
     headers: &RequestHeaders<'_>,
     body: &mut RequestBody,
-) -> Answer {
+) -> HttpResult {
     let media_type = match (verb, headers.content_range, headers.upload_complete) {
         (Verb::Put | Verb::Post, None, Some(_)) => {
             let content_type = content_type(headers.content_type)?;
@@ -308,7 +308,7 @@ pub async fn change(
     patch: Patch,
     options: WriteOptions,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let shown = match &patch {
         Patch::Add { at, .. } => Some(at.clone()),
         _ => headers.prefers("return=representation").then(String::new),
@@ -323,7 +323,7 @@ pub async fn change(
 
 /// Adds the new value, or one of its fields, to the response. The value is read from the history,
 /// so a retry gets the same response.
-async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response<Body>) -> Answer {
+async fn show(view: &View<'_>, row: RowName, member: &str, mut written: Response<Body>) -> HttpResult {
     let time = written.headers().get(&VALUE_TX_CLOCK).and_then(|time| time.to_str().ok()?.parse().ok());
     let value = match written.extensions_mut().remove::<skein_model::Value>() {
         Some(value) => Some(value),
@@ -359,7 +359,7 @@ pub(crate) async fn commit(
     condition: Option<TxClock>,
     (ops, hidden): (Vec<RowOp>, Vec<RowOp>),
     rows: &[RowName],
-) -> Answer {
+) -> HttpResult {
     let in_group = view.plan_write(&ops, headers)?;
     let id_from_client = client_id.is_some();
     let id = client_id.unwrap_or_else(|| view.draw_tx_id(&ops));

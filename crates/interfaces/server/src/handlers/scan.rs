@@ -5,7 +5,7 @@ use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{READ_TX_CLOCK, RequestHeaders};
 use crate::http::json::{Format, push_row};
 use crate::http::params::{RawParams, encode, flag, integer, same_path, text, time};
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::{JSON, number_value, whole};
 use crate::http::rows::{GeoHeaders, add_headers};
 use crate::state::users::{Authors, LongRead};
@@ -57,7 +57,7 @@ pub(crate) struct ScanParams {
 impl ScanParams {
     /// Parses the parameters in the order documented in `docs/http/scans.md`. `at` is the default
     /// for `until`. If both are absent, the scan ends at the current timestamp.
-    pub fn parse(raw: &RawParams<'_>, at: Option<TxClock>) -> Answer<ScanParams> {
+    pub fn parse(raw: &RawParams<'_>, at: Option<TxClock>) -> HttpResult<ScanParams> {
         let (key, end) = raw.range()?;
         let mut from = raw.time.map_or(Ok(TxClock::MAX), |t| time("time", t))?;
         if raw.prefix.is_some() && raw.key()?.unwrap_or_default() != key {
@@ -154,7 +154,7 @@ pub(crate) async fn scan(
     path: &str,
     raw: RawParams<'_>,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let mut params = ScanParams::parse(&raw, headers.read_clock()?)?;
     let shape = Shape::new(flag("count", raw.count)?, params.limit, params.keys_only, params.clip)?;
     params.keys_only |= shape.counts;
@@ -229,7 +229,7 @@ pub struct Shape {
 
 impl Shape {
     /// Builds the shape from the request parameters.
-    pub fn new(counts: bool, limit: Option<i32>, keys_only: bool, clip: Option<usize>) -> Answer<Shape> {
+    pub fn new(counts: bool, limit: Option<i32>, keys_only: bool, clip: Option<usize>) -> HttpResult<Shape> {
         if counts && limit.is_some() {
             return Err(Problem::bad_request("The parameters `count` and `limit` cannot be combined."));
         }
@@ -255,7 +255,7 @@ pub async fn respond(
     link: NextLink<'_>,
     headers: &RequestHeaders<'_>,
     more: GeoHeaders,
-) -> Answer {
+) -> HttpResult {
     let format = if headers.wants_lines() { Format::Lines } else { Format::Array };
     let permit = view
         .config()
@@ -289,7 +289,7 @@ pub async fn respond(
 }
 
 /// Sends a fully buffered page, so that its headers can link to the next page.
-async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>) -> Answer {
+async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>) -> HttpResult {
     let limit = usize::try_from(limit).unwrap_or(0);
     let no_memory = || {
         Problem::overloaded(
@@ -337,7 +337,7 @@ async fn page(mut scan: Rows, mut writer: Writer, limit: i32, link: NextLink<'_>
 
 /// Streams all rows. The first chunk is read before the response begins, so that an early error can
 /// still set the status code.
-async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer) -> Answer {
+async fn stream(mut scan: Rows, right: LongRead, mut writer: Writer) -> HttpResult {
     let (_, rows) = scan.next(CHUNK_ROWS_MAX).await?;
     if rows.is_empty() {
         writer.finish();
@@ -498,7 +498,7 @@ mod tests {
 
     const NOW: TxClock = TxClock(1_000);
 
-    fn parse(query: &str) -> Answer<ScanParams> {
+    fn parse(query: &str) -> HttpResult<ScanParams> {
         ScanParams::parse(&RawParams::parse(Some(query)), Some(NOW))
     }
 

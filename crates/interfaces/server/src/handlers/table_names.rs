@@ -2,7 +2,7 @@
 
 use crate::http::headers::{RequestHeaders, clip};
 use crate::http::params::{Place, RawParams, decoded, time};
-use crate::http::problem::{Answer, Kind, NO_ATLAS_NEXT, Problem};
+use crate::http::problem::{HttpResult, Kind, NO_ATLAS_NEXT, Problem};
 use crate::state::view::View;
 use skein_cell::RequestError;
 use skein_model::access::{Action, TableRef};
@@ -19,7 +19,7 @@ pub(crate) fn known(view: &View<'_>, name: &str, or_id: bool) -> Option<TableId>
 }
 
 /// Resolves a path segment to a table. If `or_id` is set, also accepts a table ID.
-pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> Answer<TableId> {
+pub async fn in_path(view: &View<'_>, segment: &str, or_id: bool) -> HttpResult<TableId> {
     let decoded = decoded("the path", segment, Place::Path)?;
     let name = std::str::from_utf8(&decoded).map_or_else(|_| String::from_utf8_lossy(&decoded), Into::into);
     match find(view, &name, or_id).await? {
@@ -49,7 +49,7 @@ pub(crate) fn check_identity(
     (segment, table): (&str, TableId),
     params: &RawParams<'_>,
     headers: &RequestHeaders<'_>,
-) -> Answer<()> {
+) -> HttpResult<()> {
     if let Some(text) = params.table_id {
         let meant: TableId =
             text.parse().map_err(|_| Problem::bad_request(format!("Bad tableId: {}", clip(text))))?;
@@ -72,13 +72,13 @@ pub(crate) fn check_identity(
 
 /// Resolves a path segment against the latest schema, so that a stale name cannot cause another
 /// table's rows to be deleted.
-pub async fn newest_id(view: &View<'_>, segment: &str) -> Answer<TableId> {
+pub async fn newest_id(view: &View<'_>, segment: &str) -> HttpResult<TableId> {
     view.refresh_catalog(view.deadline()).await?;
     in_path(view, segment, true).await
 }
 
 /// Finds a table by name, even if another peer has only just created it.
-pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> Answer<Option<TableId>> {
+pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> HttpResult<Option<TableId>> {
     if let Some(id) = known(view, name, or_id) {
         return Ok(Some(id));
     }
@@ -98,13 +98,13 @@ pub(crate) fn sees_all(view: &View<'_>) -> bool {
 }
 
 /// Fails unless the user may see at least some rows in the table.
-fn may_know(view: &View<'_>, id: TableId) -> Answer<TableId> {
+fn may_know(view: &View<'_>, id: TableId) -> HttpResult<TableId> {
     if view.user().knows(TableRef::Table(id)) { Ok(id) } else { Err(view.forbidden_table()) }
 }
 
 /// Fetches the latest catalog, in case the table was just created on another peer. An error
 /// explains why this peer cannot determine whether the table exists.
-pub(crate) async fn learn(view: &View<'_>, name: &str) -> Answer<()> {
+pub(crate) async fn learn(view: &View<'_>, name: &str) -> HttpResult<()> {
     let Err(error) = view.refresh_catalog(view.deadline()).await else { return Ok(()) };
     let name = clip(name);
     Err(match error {

@@ -3,7 +3,7 @@
 use crate::handlers::row::aborted;
 use crate::http::headers::{RequestHeaders, TRANSACTION_ID, VALUE_TX_CLOCK};
 use crate::http::params::{flag, parameter};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::reply::{empty, number_value};
 use crate::http::rows::add_headers;
 use crate::state::view::View;
@@ -13,7 +13,11 @@ use skein_cell::{RequestError, TxStatus};
 
 /// Returns the outcome of a transaction. Without the `look` parameter, an undecided transaction is
 /// aborted first.
-pub(crate) async fn tx_status(view: &View<'_>, query: Option<&str>, headers: &RequestHeaders<'_>) -> Answer {
+pub(crate) async fn tx_status(
+    view: &View<'_>,
+    query: Option<&str>,
+    headers: &RequestHeaders<'_>,
+) -> HttpResult {
     let id = headers.transaction_id()?.ok_or_else(|| {
         Problem::bad_request("The header Transaction-ID is missing. Send the ID of the transaction.")
     })?;

@@ -5,7 +5,7 @@ use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::{RequestHeaders, TABLE_ID, X_ACCEL_BUFFERING};
 use crate::http::json::{Format, push_row, push_string};
 use crate::http::params::{RawParams, flag, time};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::rows::{add_headers, header};
 use crate::state::users::{Authors, LongRead};
 use crate::state::view::View;
@@ -59,7 +59,7 @@ pub(crate) async fn watch(
     name: Option<String>,
     raw: RawParams<'_>,
     headers: &RequestHeaders<'_>,
-) -> Answer {
+) -> HttpResult {
     let style = if headers.wants_events() { Style::Events } else { Style::Lines };
     let request = parse(table, &raw, headers)?;
     let clip = raw.clip_bytes()?;
@@ -112,7 +112,7 @@ fn way_out(mut problem: Box<Problem>) -> Box<Problem> {
 }
 
 /// Parses the parameters of a watch.
-fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> Answer<WatchRequest> {
+fn parse(table: TableId, raw: &RawParams<'_>, headers: &RequestHeaders<'_>) -> HttpResult<WatchRequest> {
     if !flag("watch", raw.watch)? {
         return Err(Problem::bad_request(
             "The parameter `watch` cannot be false. Omit it to scan the table.",

@@ -2,7 +2,7 @@
 //! pass them on as expectations, which the cell checks together with the write.
 
 use crate::http::headers::{RequestHeaders, clip};
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::etag_value;
 use http::header::HeaderValue;
 use skein_model::limits::BATCH_ETAGS_MAX;
@@ -75,12 +75,12 @@ pub(crate) enum Verdict {
 impl Conditions {
     /// Parses the headers. A malformed ETag list is an error. A malformed date is ignored, as RFC
     /// 9110 requires.
-    pub fn parse(headers: &RequestHeaders<'_>) -> Answer<Conditions> {
+    pub fn parse(headers: &RequestHeaders<'_>) -> HttpResult<Conditions> {
         Conditions::parse_in(headers, None)
     }
 
     /// Parses the headers of a row request. ETags from other tables never match.
-    pub(crate) fn parse_in(headers: &RequestHeaders<'_>, scope: Option<TagScope>) -> Answer<Conditions> {
+    pub(crate) fn parse_in(headers: &RequestHeaders<'_>, scope: Option<TagScope>) -> HttpResult<Conditions> {
         Ok(Conditions {
             if_match: tags("If-Match", &headers.if_match, scope)?,
             if_none_match: tags("If-None-Match", &headers.if_none_match, scope)?,
@@ -106,7 +106,7 @@ impl Conditions {
 
     /// Parses a write's preconditions from its headers. A malformed date is an error here, because
     /// the write would otherwise be unconditional.
-    pub(crate) fn of_write(headers: &RequestHeaders<'_>, scope: TagScope) -> Answer<Vec<Expect>> {
+    pub(crate) fn of_write(headers: &RequestHeaders<'_>, scope: TagScope) -> HttpResult<Vec<Expect>> {
         let conditions = Conditions::parse_in(headers, Some(scope))?;
         if headers.if_unmodified_since.is_some() && conditions.unmodified_since.is_none() {
             return Err(Problem::bad_request(
@@ -173,7 +173,7 @@ pub(crate) fn expects_of(
     if_none_match: Option<&str>,
     unchanged_since: Option<TxClock>,
     scope: Option<TagScope>,
-) -> Answer<Vec<Expect>> {
+) -> HttpResult<Vec<Expect>> {
     let parse = |name, text: Option<&str>| {
         if text.is_some_and(|text| text.split(',').nth(BATCH_ETAGS_MAX).is_some()) {
             return Err(Problem::too_large(name, BATCH_ETAGS_MAX, "ETags"));
@@ -205,7 +205,7 @@ fn date(value: &HeaderValue) -> Option<u64> {
 
 /// Parses an ETag list: either `*` alone, or versions in `TxClock` syntax, such as `"0x4FC"`,
 /// `0x4FC` or `W/"0x4FC"`. Returns `None` if the header is missing.
-fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) -> Answer<Option<Tags>> {
+fn tags(name: &'static str, values: &[&HeaderValue], scope: Option<TagScope>) -> HttpResult<Option<Tags>> {
     if values.is_empty() {
         return Ok(None);
     }
@@ -262,7 +262,7 @@ mod tests {
         String::from_utf8(write_etag(&mut [0; ETAG_BYTES_MAX], time).to_vec()).unwrap()
     }
 
-    fn conditions(pairs: &[(&'static str, &str)]) -> Answer<Conditions> {
+    fn conditions(pairs: &[(&'static str, &str)]) -> HttpResult<Conditions> {
         let mut map = HeaderMap::new();
         for (name, value) in pairs {
             map.append(*name, HeaderValue::from_str(value).unwrap());

@@ -3,7 +3,7 @@
 
 use crate::http::body::{Body, BrokenOff};
 use crate::http::headers::clip;
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use bytes::{Buf, Bytes};
 use http::header::{
     ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH, VARY,
@@ -212,7 +212,7 @@ enum DecoderState {
 
 impl Decoder {
     /// The decoder for a `Content-Encoding`; `None` for `identity`.
-    pub(crate) fn new(header: &HeaderValue, memory: &MemoryBudget) -> Answer<Option<Decoder>> {
+    pub(crate) fn new(header: &HeaderValue, memory: &MemoryBudget) -> HttpResult<Option<Decoder>> {
         let name = String::from_utf8_lossy(header.as_bytes());
         let (state, bytes) = match Coding::by_name(name.trim()) {
             Some(Coding::Gzip) => (

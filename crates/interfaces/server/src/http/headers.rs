@@ -1,6 +1,6 @@
 //! The request headers that the server understands, collected in one pass.
 
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use skein_model::{Ttl, TtlRule, TxClock, TxId};
 use std::time::Duration;
@@ -199,7 +199,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The TTL rule of a write; see [`TtlRule::choose`].
-    pub fn ttl(&self, default: Option<Ttl>, is_partial: bool) -> Answer<TtlRule> {
+    pub fn ttl(&self, default: Option<Ttl>, is_partial: bool) -> HttpResult<TtlRule> {
         TtlRule::choose(self.expires_in(), default, is_partial).ok_or_else(|| {
             let text = clip(self.expires_in().unwrap_or_default());
             Problem::bad_request(format!("Bad Expires-In: {text}. Expected {}.", TtlRule::FORMS))
@@ -216,7 +216,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// Rejects a request whose headers contradict each other.
-    pub fn check(&self) -> Answer<()> {
+    pub fn check(&self) -> HttpResult<()> {
         match self.torn {
             None => Ok(()),
             Some(name) => Err(Problem::bad_request(format!(
@@ -251,13 +251,13 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The timestamp in `Read-TxClock`, or in the parameter `at`.
-    pub fn read_clock(&self) -> Answer<Option<TxClock>> {
+    pub fn read_clock(&self) -> HttpResult<Option<TxClock>> {
         self.read.map_or(Ok(self.at), |value| clock("Read-TxClock", value).map(Some))
     }
 
     /// The read timestamp, which may also be given in a `parameter`. Conflicting timestamps cause a
     /// 400.
-    pub fn read_clock_and(&self, parameter: Option<TxClock>) -> Answer<Option<TxClock>> {
+    pub fn read_clock_and(&self, parameter: Option<TxClock>) -> HttpResult<Option<TxClock>> {
         const DIFFER: &str =
             "Read-TxClock, `at` and `until` specify different timestamps. Send only one of them.";
         match (self.read_clock()?, parameter) {
@@ -267,12 +267,12 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The value of `Condition-TxClock`.
-    pub(crate) fn condition_clock(&self) -> Answer<Option<TxClock>> {
+    pub(crate) fn condition_clock(&self) -> HttpResult<Option<TxClock>> {
         self.condition.map(|value| clock("Condition-TxClock", value)).transpose()
     }
 
     /// The value of `Transaction-ID`, or the SHA-256 digest of `Idempotency-Key`.
-    pub fn transaction_id(&self) -> Answer<Option<TxId>> {
+    pub fn transaction_id(&self) -> HttpResult<Option<TxId>> {
         if let Some(key) = self.idempotency_key.map(HeaderValue::as_bytes) {
             // The IETF draft quotes the key, but most clients do not.
             let key = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\"")).unwrap_or(key);
@@ -316,7 +316,7 @@ impl<'a> RequestHeaders<'a> {
     }
 
     /// The value of `Last-Event-ID`, which browsers send when they reconnect to an event stream.
-    pub(crate) fn last_event_id(&self) -> Answer<Option<TxClock>> {
+    pub(crate) fn last_event_id(&self) -> HttpResult<Option<TxClock>> {
         self.last_event_id.map(|value| clock("Last-Event-ID", value)).transpose()
     }
 
@@ -367,7 +367,7 @@ fn keep_first<'a>(slot: &mut Option<&'a HeaderValue>, value: &'a HeaderValue) ->
     }
 }
 
-fn clock(name: &str, value: &HeaderValue) -> Answer<TxClock> {
+fn clock(name: &str, value: &HeaderValue) -> HttpResult<TxClock> {
     let text = String::from_utf8_lossy(value.as_bytes());
     text.parse().map_err(|why| Problem::bad_request(format!("Bad time for {name}: {} ({why})", clip(&text))))
 }

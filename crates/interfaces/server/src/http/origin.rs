@@ -11,7 +11,7 @@
 
 use crate::config::{Access, ServerConfig};
 use crate::http::headers::{RequestHeaders, clip};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::route::Port;
 use http::header::HeaderValue;
 use std::net::{IpAddr, SocketAddr};
@@ -24,7 +24,7 @@ pub(crate) fn check(
     port: Port,
     config: &ServerConfig,
     checks_tokens: impl FnOnce() -> bool,
-) -> Answer<()> {
+) -> HttpResult<()> {
     let shared = match (port, &config.share_admin_addr) {
         (Port::Admin, Some(admin)) => admin,
         _ => &config.share_http_addr,
@@ -46,7 +46,7 @@ pub(crate) fn check(
 
 /// Prevents a browser from loading stored values as a page, script or style sheet. On the admin
 /// port they would share the console's origin, and could use its token.
-pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> Answer<()> {
+pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> HttpResult<()> {
     if headers.fetch_dest.is_none_or(|destination| destination == "empty") {
         return Ok(());
     }
@@ -58,7 +58,7 @@ pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> Answer<()> {
 }
 
 /// Rejects cross-site requests.
-fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> Answer<()> {
+fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> HttpResult<()> {
     let own = match (headers.fetch_site.map(HeaderValue::as_bytes), headers.origin) {
         // The browser knows the address that the user sees, even if a proxy has changed `Host`.
         (Some(site), _) => matches!(site, b"same-origin" | b"none"),
@@ -81,7 +81,7 @@ fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> Answer<()> {
     ))
 }
 
-fn check_host(host: Option<&HeaderValue>, shared: &str) -> Answer<()> {
+fn check_host(host: Option<&HeaderValue>, shared: &str) -> HttpResult<()> {
     let Some(host) = host.map(|host| String::from_utf8_lossy(host.as_bytes())) else { return Ok(()) };
     if is_own_name(&host, shared) {
         return Ok(());
@@ -96,7 +96,7 @@ fn check_host(host: Option<&HeaderValue>, shared: &str) -> Answer<()> {
     ))
 }
 
-fn check_proxy(headers: &RequestHeaders<'_>) -> Answer<()> {
+fn check_proxy(headers: &RequestHeaders<'_>) -> HttpResult<()> {
     let clients = headers.forwarded_for.iter().filter_map(|list| list.to_str().ok());
     let Some(other) =
         clients.flat_map(|list| list.split([',', ';'])).map(str::trim).find(|it| !is_loopback(it))

@@ -1,7 +1,7 @@
 //! Percent-encoding, and query parameters for row and scan requests.
 
 use crate::http::headers::clip;
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use skein_model::key_range::after_prefix;
@@ -66,7 +66,7 @@ pub fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape> {
 }
 
 /// Like [`decode`], but converts an invalid escape into an error response.
-pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> Answer<Cow<'a, [u8]>> {
+pub fn decoded<'a>(what: &str, raw: &'a str, place: Place) -> HttpResult<Cow<'a, [u8]>> {
     decode(raw, place).map_err(|why| {
         Problem::bad_request(format!("Bad percent-encoding in {what}: {why}. Encode a literal % as %25."))
     })
@@ -119,7 +119,7 @@ pub fn parameters<'a, const N: usize>(query: Option<&'a str>, names: [&str; N]) 
 }
 
 /// Parses a boolean parameter whose value is optional. `now=false` must not be treated as `now`.
-pub fn flag(name: &str, value: Option<&str>) -> Answer<bool> {
+pub fn flag(name: &str, value: Option<&str>) -> HttpResult<bool> {
     match value {
         None | Some("false" | "0") => Ok(false),
         Some("" | "true" | "1") => Ok(true),
@@ -216,7 +216,7 @@ impl<'a> RawParams<'a> {
 
     /// Returns the start and optional end of the key range: the intersection of `key`, `end` and
     /// `prefix`.
-    pub fn range(&self) -> Answer<(Bytes, Option<Bytes>)> {
+    pub fn range(&self) -> HttpResult<(Bytes, Option<Bytes>)> {
         let key = self.key()?.unwrap_or_default();
         let end = self.end.map(|end| key_bytes("the parameter end", end, Place::Query)).transpose()?;
         let Some(prefix) = self.prefix else { return Ok((key, end)) };
@@ -229,17 +229,17 @@ impl<'a> RawParams<'a> {
     }
 
     /// The decoded key.
-    pub fn key(&self) -> Answer<Option<Bytes>> {
+    pub fn key(&self) -> HttpResult<Option<Bytes>> {
         self.key.map(|raw| key_bytes("the parameter key", raw, Place::Query)).transpose()
     }
 
     /// The client's limit on the bytes returned for each value, if any.
-    pub fn clip_bytes(&self) -> Answer<Option<usize>> {
+    pub fn clip_bytes(&self) -> HttpResult<Option<usize>> {
         clip_bytes(self.clip)
     }
 
     /// Parses `slice` and `nslices`. Defaults to the whole table.
-    pub fn slice(&self) -> Answer<Slice> {
+    pub fn slice(&self) -> HttpResult<Slice> {
         match (self.slice, self.nslices) {
             (None, None) => Ok(Slice::ALL),
             (Some(slice), Some(nslices)) => {
@@ -258,7 +258,7 @@ impl<'a> RawParams<'a> {
 }
 
 /// Parses the `clip` parameter.
-pub fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
+pub fn clip_bytes(raw: Option<&str>) -> HttpResult<Option<usize>> {
     let Some(raw) = raw else { return Ok(None) };
     let bytes = usize::try_from(integer("clip", raw)?);
     bytes
@@ -267,7 +267,7 @@ pub fn clip_bytes(raw: Option<&str>) -> Answer<Option<usize>> {
 }
 
 /// Decodes a key once.
-pub fn key_bytes(what: &str, raw: &str, place: Place) -> Answer<Bytes> {
+pub fn key_bytes(what: &str, raw: &str, place: Place) -> HttpResult<Bytes> {
     Ok(match decoded(what, raw, place)? {
         Cow::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
         Cow::Owned(bytes) => Bytes::from(bytes),
@@ -275,7 +275,7 @@ pub fn key_bytes(what: &str, raw: &str, place: Place) -> Answer<Bytes> {
 }
 
 /// Decodes a parameter as text. Only keys may contain invalid UTF-8.
-pub fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
+pub fn text<'a>(name: &str, raw: &'a str) -> HttpResult<Cow<'a, str>> {
     match decoded(name, raw, Place::Query)? {
         Cow::Borrowed(_) => Ok(Cow::Borrowed(raw)),
         Cow::Owned(bytes) => String::from_utf8(bytes)
@@ -285,7 +285,7 @@ pub fn text<'a>(name: &str, raw: &'a str) -> Answer<Cow<'a, str>> {
 }
 
 /// Parses a timestamp in `TxClock` syntax. A leading `+` arrives as a space, which is accepted.
-pub fn time(name: &str, raw: &str) -> Answer<TxClock> {
+pub fn time(name: &str, raw: &str) -> HttpResult<TxClock> {
     let value = text(name, raw)?;
     plus_restored(&value)
         .parse()
@@ -294,7 +294,7 @@ pub fn time(name: &str, raw: &str) -> Answer<TxClock> {
 
 /// Parses a 32-bit integer with an optional sign. Accepts decimal, hexadecimal (prefixed with `0x`
 /// or `#`) and octal (prefixed with `0`).
-pub fn integer(name: &str, raw: &str) -> Answer<i32> {
+pub fn integer(name: &str, raw: &str) -> HttpResult<i32> {
     let value = text(name, raw)?;
     let bad = || Problem::bad_request(format!("Bad integer for {name}: {}", clip(&value)));
     let value = plus_restored(&value);

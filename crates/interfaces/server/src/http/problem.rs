@@ -153,7 +153,7 @@ pub struct Problem {
 }
 
 /// The result of a handler. The problem is boxed to keep the result of successful requests small.
-pub type Answer<T = Response<Body>> = Result<T, Box<Problem>>;
+pub type HttpResult<T = Response<Body>> = Result<T, Box<Problem>>;
 
 impl Problem {
     /// Creates a problem. `detail` should describe what happened, the resulting state, and what to
@@ -296,7 +296,7 @@ pub(crate) const NO_ATLAS_NEXT: &str = "To run this peer as a single node, start
      with --hail. This request wrote nothing.";
 
 /// A response with status 200 and a JSON body.
-pub fn json_answer(body: &impl Serialize) -> Answer {
+pub fn json_response(body: &impl Serialize) -> HttpResult {
     let text = serde_json::to_string(body).map_err(|e| Problem::new(Kind::Internal, e.to_string()))?;
     Ok(whole(JSON, text + "\n"))
 }

@@ -2,7 +2,7 @@
 
 use crate::config::RequestConfig;
 use crate::http::encoding::Decoder;
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use bytes::Bytes;
 use http::header::HeaderValue;
 use http_body::{Frame, SizeHint};
@@ -43,7 +43,7 @@ type BodyError = Box<dyn std::error::Error + Send + Sync>;
 impl RequestBody {
     /// Starts decoding the body according to its `Content-Encoding`. Limits then apply to the
     /// decompressed size.
-    pub(crate) fn decode(&mut self, coding: &HeaderValue, config: RequestConfig<'_>) -> Answer<()> {
+    pub(crate) fn decode(&mut self, coding: &HeaderValue, config: RequestConfig<'_>) -> HttpResult<()> {
         if let Some(decoder) = Decoder::new(coding, config.memory)? {
             let compressed = std::mem::replace(self, RequestBody::Whole(Bytes::new()));
             *self = RequestBody::Compressed(Box::new((compressed, Some(decoder))));
@@ -145,7 +145,7 @@ pub async fn read_body<B>(
     body: B,
     limit: BodyLimit,
     expects_continue: bool,
-) -> Answer<Bytes>
+) -> HttpResult<Bytes>
 where
     B: http_body::Body<Data = Bytes>,
     B::Error: std::fmt::Display,
@@ -209,7 +209,7 @@ async fn next_data<B>(
     config: RequestConfig<'_>,
     mut body: Pin<&mut B>,
     received: u64,
-) -> Answer<Option<Bytes>>
+) -> HttpResult<Option<Bytes>>
 where
     B: http_body::Body<Data = Bytes>,
     B::Error: std::fmt::Display,
@@ -252,7 +252,7 @@ impl<'a> Pieces<'a> {
 
     /// Returns `start` followed by the next bytes, up to `size` bytes in total. The result is
     /// shorter only at the end of the body. Its memory stays reserved as in [`read_body`].
-    pub async fn next(&mut self, start: Bytes, size: usize) -> Answer<Bytes> {
+    pub async fn next(&mut self, start: Bytes, size: usize) -> HttpResult<Bytes> {
         let mut permit =
             self.config.memory.try_reserve(start.len()).ok_or_else(Problem::no_memory_for_request)?;
         let expected =

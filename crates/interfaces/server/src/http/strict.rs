@@ -3,7 +3,7 @@
 
 use crate::http::headers::{BINDING, RequestHeaders, clip};
 use crate::http::params::{pairs, time};
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::route::{AT, Parameter};
 
 /// Rejects headers that are not in `accepted`, as well as likely misspellings. `changes` indicates
@@ -13,7 +13,7 @@ pub(crate) fn check_headers(
     accepted: &[Parameter],
     headers: &RequestHeaders<'_>,
     changes: bool,
-) -> Answer<()> {
+) -> HttpResult<()> {
     if headers.are_plain {
         return Ok(());
     }
@@ -38,7 +38,7 @@ pub(crate) fn check_query(
     accepted: &[Parameter],
     query: Option<&str>,
     headers: &mut RequestHeaders<'_>,
-) -> Answer<()> {
+) -> HttpResult<()> {
     // One bit for each position in `accepted`.
     let mut seen = 0u64;
     for (name, value) in pairs(query) {
@@ -65,7 +65,7 @@ pub(crate) fn check_query(
 
 /// Rejects a request body on a route that does not read one, because the client may expect the body
 /// to act as a filter.
-pub(crate) fn check_no_body(body: &impl http_body::Body) -> Answer<()> {
+pub(crate) fn check_no_body(body: &impl http_body::Body) -> HttpResult<()> {
     const DETAIL: &str =
         "This request does not accept a body. Send its options as query parameters. Nothing changed.";
     if body.is_end_stream() { Ok(()) } else { Err(Problem::bad_request(DETAIL)) }

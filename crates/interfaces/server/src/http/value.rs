@@ -3,7 +3,7 @@
 use crate::http::body::Body;
 use crate::http::headers::clip;
 use crate::http::json::{JsonError, check_json};
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use bytes::Bytes;
 use http::Response;
 use http::header::{
@@ -24,7 +24,7 @@ const SMALL_VALUE_BYTES: usize = 4 << 10;
 
 /// Determines a value's type from its `Content-Type`. A missing header means JSON, as does
 /// `application/x-www-form-urlencoded`, which curl sends by default.
-pub fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
+pub fn content_type(header: Option<&HeaderValue>) -> HttpResult<ContentType> {
     let Some(header) = header else { return Ok(ContentType::Json) };
     let text = header.to_str().map_err(|_| {
         Problem::bad_request("The Content-Type contains non-ASCII characters; nothing was written.")
@@ -33,7 +33,7 @@ pub fn content_type(header: Option<&HeaderValue>) -> Answer<ContentType> {
 }
 
 /// Like [`content_type`], but takes a string.
-pub fn content_type_of(text: &str) -> Answer<ContentType> {
+pub fn content_type_of(text: &str) -> HttpResult<ContentType> {
     let text = text.trim();
     let essence = text.split(';').next().unwrap_or_default().trim();
     let is = |name| essence.eq_ignore_ascii_case(name);
@@ -69,7 +69,7 @@ fn not_json(why: &JsonError, bytes: &[u8]) -> String {
 }
 
 /// Checks that the bytes match their type.
-pub fn checked_value(content_type: ContentType, bytes: Bytes) -> Answer<Value> {
+pub fn checked_value(content_type: ContentType, bytes: Bytes) -> HttpResult<Value> {
     if content_type == ContentType::Json {
         check_json(&bytes).map_err(|why| Problem::bad_request(not_json(&why, &bytes)))?;
     }
@@ -78,7 +78,7 @@ pub fn checked_value(content_type: ContentType, bytes: Bytes) -> Answer<Value> {
 
 /// Charges a value to the memory budget until it has been sent, because a slow client can keep it
 /// in memory for some time. Small values are exempt.
-pub fn counted(memory: &MemoryBudget, value: Value) -> Answer<Value> {
+pub fn counted(memory: &MemoryBudget, value: Value) -> HttpResult<Value> {
     let len = value.bytes.len();
     if len <= SMALL_VALUE_BYTES {
         return Ok(value);
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use crate::http::problem::Kind;
 
-    fn typed(text: &'static str) -> Answer<ContentType> {
+    fn typed(text: &'static str) -> HttpResult<ContentType> {
         content_type(Some(&HeaderValue::from_static(text)))
     }
 

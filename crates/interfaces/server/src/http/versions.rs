@@ -4,7 +4,7 @@
 use crate::http::body::Body;
 use crate::http::conditions::{Conditions, Tags};
 use crate::http::headers::RequestHeaders;
-use crate::http::problem::{Answer, Problem};
+use crate::http::problem::{HttpResult, Problem};
 use crate::http::reply::{empty, put_version_tag};
 use http::{Response, StatusCode};
 use skein_model::TxClock;
@@ -14,7 +14,7 @@ pub const FACT_BYTES_MAX: usize = 1 << 20;
 
 /// The version on which an atlas or schema update is conditional, or `None` if any version is
 /// acceptable. `current` is the latest version known to this peer.
-pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) -> Answer<Option<u64>> {
+pub fn version_wanted(headers: &RequestHeaders<'_>, what: &str, current: u64) -> HttpResult<Option<u64>> {
     let conditions = Conditions::parse(headers)?;
     match (conditions.if_match, conditions.if_none_match) {
         (None | Some(Tags::Any), None) => Ok(None),
@@ -35,7 +35,7 @@ pub fn unless_known(
     headers: &RequestHeaders<'_>,
     version: u64,
     answer: impl FnOnce() -> Response<Body>,
-) -> Answer {
+) -> HttpResult {
     let conditions = Conditions::parse(headers)?;
     let known = conditions.if_none_match.is_some_and(|tags| tags.contain(TxClock(version)));
     let mut response = if known { empty(StatusCode::NOT_MODIFIED) } else { answer() };

@@ -6,7 +6,7 @@ use super::routes::Route;
 use super::view::View;
 use crate::http::body::Body;
 use crate::http::headers::RequestHeaders;
-use crate::http::problem::Answer;
+use crate::http::problem::HttpResult;
 use crate::http::request_body::RequestBody;
 use crate::http::route::{Port, Verb};
 use crate::http::rows::{GeoHeaders, RowName, WriteOptions};
@@ -53,7 +53,7 @@ pub trait Replication: Send + Sync {
         view: &'a View<'a>,
         ranges: &'a [(TableId, KeyRange)],
         after: Option<&'a HeaderValue>,
-    ) -> BoxFuture<'a, Answer<()>>;
+    ) -> BoxFuture<'a, HttpResult<()>>;
 
     /// Reports the origin of a version that was read and, if `with_lag` is set, this cell's
     /// replication lag.
@@ -62,10 +62,10 @@ pub trait Replication: Send + Sync {
         row: &'a RowName,
         reply: &'a ReadReply,
         with_lag: bool,
-    ) -> BoxFuture<'a, Answer<GeoHeaders>>;
+    ) -> BoxFuture<'a, HttpResult<GeoHeaders>>;
 
     /// Validates the `Copies` header before anything is written.
-    fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> Answer<AwaitCopies>;
+    fn plan_copies(&self, ops: &[RowOp], copies: &HeaderValue) -> HttpResult<AwaitCopies>;
 }
 
 /// A row request that the server delegates to [`ValueRequests`].
@@ -102,9 +102,13 @@ pub trait ValueRequests: Send + Sync {
         view: &'a View<'a>,
         headers: &'a RequestHeaders<'a>,
         request: ValueRequest<'a>,
-    ) -> BoxFuture<'a, Answer>;
+    ) -> BoxFuture<'a, HttpResult>;
 
     /// Returns operations that retain the chunks of old large values, so that `ops` can write those
     /// values again.
-    fn recover_chunks<'a>(&self, view: &'a View<'a>, ops: Vec<RowOp>) -> BoxFuture<'a, Answer<Vec<RowOp>>>;
+    fn recover_chunks<'a>(
+        &self,
+        view: &'a View<'a>,
+        ops: Vec<RowOp>,
+    ) -> BoxFuture<'a, HttpResult<Vec<RowOp>>>;
 }

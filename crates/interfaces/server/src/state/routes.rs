@@ -3,7 +3,7 @@
 
 use super::view::View;
 use crate::http::headers::RequestHeaders;
-use crate::http::problem::Answer;
+use crate::http::problem::HttpResult;
 use crate::http::reply::JSON;
 use crate::http::request_body::RequestBody;
 use crate::http::route::{Label, Needs, Parameter, Port, Verb, app_and_handler};
@@ -35,7 +35,7 @@ pub struct Request<'a> {
 }
 
 /// Turns a request into a response or a problem.
-pub type Handler = for<'a> fn(Request<'a>) -> BoxFuture<'a, Answer>;
+pub type Handler = for<'a> fn(Request<'a>) -> BoxFuture<'a, HttpResult>;
 
 /// How a path names rows: `/table/ID`, `/NAME/KEY` or `/NAME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

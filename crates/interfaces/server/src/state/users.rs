@@ -3,7 +3,7 @@
 use crate::config::Access;
 use crate::connection::limits::Connection;
 use crate::http::headers::{RequestHeaders, clip};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::state::State;
 use crate::state::logins::{Issuers, Rejection};
 use http::header::{HeaderValue, WWW_AUTHENTICATE};
@@ -32,7 +32,7 @@ impl State {
     ///
     /// 401 if there is no valid token, 403 if the token may have been exposed in transit, and 503
     /// if the token cannot be verified yet.
-    pub(crate) fn user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> Answer<Principal> {
+    pub(crate) fn user(&self, conn: &Connection, headers: &RequestHeaders<'_>) -> HttpResult<Principal> {
         if !self.asks_for_users() {
             return Ok(self.anybody.clone());
         }
@@ -63,7 +63,7 @@ impl State {
     /// # Errors
     ///
     /// 429 if the limit is exceeded.
-    pub(crate) fn check_rate(&self, user: &Principal) -> Answer<()> {
+    pub(crate) fn check_rate(&self, user: &Principal) -> HttpResult<()> {
         if let Some(limit) = user.limit()
             && !self.rates.admit(user, limit)
         {
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Returns the same user with current permissions.
-    pub(super) fn present<'a>(&self, user: &'a Principal) -> Answer<Cow<'a, Principal>> {
+    pub(super) fn present<'a>(&self, user: &'a Principal) -> HttpResult<Cow<'a, Principal>> {
         let access = self.catalog.borrow().access.clone();
         let is_locked = self.config.access == Access::Users || access.has_users();
         renew(&access, &self.issuers, user, is_locked, || self.cell.now())
@@ -104,7 +104,7 @@ impl State {
         conn: &Connection,
         headers: &RequestHeaders<'_>,
         access: &AccessState,
-    ) -> Answer<Principal> {
+    ) -> HttpResult<Principal> {
         let Some(value) = headers.authorization else {
             return Err(unauthenticated("This server requires authentication."));
         };
@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Rejects a token that was sent in clear text from another machine.
-    fn check_encrypted(&self, conn: &Connection, user: &Principal, way_out: &str) -> Answer<()> {
+    fn check_encrypted(&self, conn: &Connection, user: &Principal, way_out: &str) -> HttpResult<()> {
         if conn.is_local() || conn.is_encrypted() || self.config.behind_proxy {
             return Ok(());
         }
@@ -171,7 +171,7 @@ fn recognise(
     conn: &Connection,
     headers: &RequestHeaders<'_>,
     access: &AccessState,
-) -> Answer<Option<Principal>> {
+) -> HttpResult<Option<Principal>> {
     if let Some(value) = headers.authorization {
         return Ok(conn.credentials.cached(value));
     }
@@ -192,7 +192,7 @@ fn renew<'a>(
     user: &'a Principal,
     is_locked: bool,
     now: impl FnOnce() -> TxClock,
-) -> Answer<Cow<'a, Principal>> {
+) -> HttpResult<Cow<'a, Principal>> {
     let is_current = user.version() == access.version() && user.ends().is_none();
     if is_current || user.is_internal() {
         return Ok(Cow::Borrowed(user));

@@ -11,7 +11,7 @@ mod restores;
 
 use crate::config::{RequestConfig, ServerConfig};
 use crate::http::headers::{RequestHeaders, clip};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::route::Needs;
 use crate::state::State;
 use crate::state::extensions::{Replication, ValueRequest, ValueRequests};
@@ -64,7 +64,7 @@ impl<'a> View<'a> {
 
     /// Rejects an action for which the user lacks permission. Uses the current permissions, because
     /// a request's body may arrive long after its head.
-    pub fn check(&self, action: &Action<'_>) -> Answer<()> {
+    pub fn check(&self, action: &Action<'_>) -> HttpResult<()> {
         if let Action::Get(TableRef::Table(table), _) | Action::Read { table: TableRef::Table(table), .. } =
             action
         {
@@ -80,12 +80,12 @@ impl<'a> View<'a> {
     }
 
     /// The user with current permissions.
-    pub fn present_user(&self) -> Answer<Cow<'a, Principal>> {
+    pub fn present_user(&self) -> HttpResult<Cow<'a, Principal>> {
         self.state.present(self.user)
     }
 
     /// Fails unless the user currently has the permission that the route requires.
-    pub(crate) fn check_route(&self) -> Answer<()> {
+    pub(crate) fn check_route(&self) -> HttpResult<()> {
         let Needs::OneOf(actions @ [first, ..]) = self.needs else { return Ok(()) };
         let user = self.present_user()?;
         if actions.iter().any(|action| user.allows(action)) { Ok(()) } else { self.check(first) }
@@ -95,14 +95,14 @@ impl<'a> View<'a> {
     /// because it may have been revoked while the body was being received. If the route requires no
     /// permission, the caller must call [`View::check`]. The error states that nothing was changed,
     /// so handlers must call this before making any changes.
-    pub fn cell(&self) -> Answer<Cell> {
+    pub fn cell(&self) -> HttpResult<Cell> {
         self.check_route().map(|()| self.state.cell.on_behalf_of(self.user.name()))
     }
 
     /// Returns the state that a feature stored in
     /// [`Extensions::shared`](crate::Extensions::shared). Checks the route's permission, like
     /// [`View::cell`].
-    pub fn shared<T: Send + Sync + 'static>(&self) -> Answer<&'a T> {
+    pub fn shared<T: Send + Sync + 'static>(&self) -> HttpResult<&'a T> {
         self.check_route()?;
         self.state.extensions.shared.get().ok_or_else(|| not_installed(std::any::type_name::<T>()))
     }
@@ -117,11 +117,11 @@ impl<'a> View<'a> {
         &self.state.routes
     }
 
-    pub(crate) fn replication(&self) -> Answer<&'a dyn Replication> {
+    pub(crate) fn replication(&self) -> HttpResult<&'a dyn Replication> {
         self.state.extensions.replication.as_deref().ok_or_else(|| not_installed("replication"))
     }
 
-    fn values(&self) -> Answer<&'a dyn ValueRequests> {
+    fn values(&self) -> HttpResult<&'a dyn ValueRequests> {
         self.state.extensions.values.as_deref().ok_or_else(|| not_installed("large values"))
     }
 
@@ -130,7 +130,7 @@ impl<'a> View<'a> {
         &'a self,
         headers: &'a RequestHeaders<'a>,
         request: ValueRequest<'a>,
-    ) -> BoxFuture<'a, Answer> {
+    ) -> BoxFuture<'a, HttpResult> {
         match self.values() {
             Ok(values) => values.answer(self, headers, request),
             Err(problem) => Box::pin(std::future::ready(Err(problem))),
@@ -182,7 +182,7 @@ impl View<'_> {
         key: Bytes,
         at: Option<TxClock>,
         is_use: bool,
-    ) -> Answer<ReadReply> {
+    ) -> HttpResult<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
         self.note_access(table, &key, false);
@@ -203,7 +203,7 @@ impl View<'_> {
         table: TableId,
         key: Bytes,
         age: Duration,
-    ) -> Answer<ReadReply> {
+    ) -> HttpResult<ReadReply> {
         self.check(&Action::Get(TableRef::Table(table), &key))?;
         self.audit_read(table, &key, None);
         self.note_access(table, &key, false);
@@ -212,7 +212,7 @@ impl View<'_> {
     }
 
     /// A current timestamp at which these rows can be read together.
-    pub(crate) async fn present_of(&self, rows: &[(TableId, Bytes)]) -> Answer<TxClock> {
+    pub(crate) async fn present_of(&self, rows: &[(TableId, Bytes)]) -> HttpResult<TxClock> {
         Ok(self.state.cell.present_of(rows, self.deadline()).await?)
     }
 
@@ -247,7 +247,7 @@ impl View<'_> {
     }
 
     /// Rejects a table that clients must not change.
-    pub fn check_writable(&self, table: TableId) -> Answer<()> {
+    pub fn check_writable(&self, table: TableId) -> HttpResult<()> {
         check_not_reserved(table)?;
         let schema = &self.state.catalog.borrow().schema;
         if !schema.is_read_only(table) {
@@ -269,7 +269,7 @@ impl View<'_> {
         &self,
         mut transaction: Transaction,
         hidden: Vec<RowOp>,
-    ) -> Answer<(TxOutcome, Option<Value>)> {
+    ) -> HttpResult<(TxOutcome, Option<Value>)> {
         let user = self.state.present(self.user)?;
         for op in &transaction.ops {
             let table = TableRef::Table(op.table);
@@ -344,7 +344,7 @@ impl View<'_> {
 
     /// The user with current permissions. A user from an external issuer is assigned a number at
     /// the first write.
-    async fn numbered<'a>(&'a self, user: Cow<'a, Principal>) -> Answer<Cow<'a, Principal>> {
+    async fn numbered<'a>(&'a self, user: Cow<'a, Principal>) -> HttpResult<Cow<'a, Principal>> {
         if user.number().is_some() || user.login().is_none() {
             return Ok(user);
         }
@@ -354,7 +354,7 @@ impl View<'_> {
     }
 
     /// Returns a transaction's outcome, aborting the transaction if it is undecided.
-    pub(crate) async fn settle_transaction(&self, id: &TxId) -> Answer<Result<TxStatus, RequestError>> {
+    pub(crate) async fn settle_transaction(&self, id: &TxId) -> HttpResult<Result<TxStatus, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() && !user.may_write() {
             let detail =
@@ -367,7 +367,7 @@ impl View<'_> {
     }
 
     /// Returns a transaction's outcome if it has been decided. Has no side effects.
-    pub async fn transaction_status(&self, id: &TxId) -> Answer<Result<Option<TxStatus>, RequestError>> {
+    pub async fn transaction_status(&self, id: &TxId) -> HttpResult<Result<Option<TxStatus>, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() {
             // A user from an external issuer is assigned a number before the first transaction.
@@ -379,14 +379,14 @@ impl View<'_> {
     }
 
     /// Starts a scan, if the user may read its range.
-    pub async fn scan(&self, request: ScanRequest) -> Answer<Scan> {
+    pub async fn scan(&self, request: ScanRequest) -> HttpResult<Scan> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         self.check_not_undone([Some(request.window.since), request.window.until])?;
         Ok(self.state.cell.scan(request, self.deadline()).await?)
     }
 
     /// Checks that the user may read a range of a table, and that the table is not dropped.
-    pub async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> Answer<()> {
+    pub async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> HttpResult<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
         if OUTCOMES <= table {
             // Reserved tables contain data about the rows of all tables.
@@ -427,27 +427,30 @@ impl View<'_> {
     }
 
     /// Scans rows, allowing them to be stale by up to `age`.
-    pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Duration) -> Answer<Scan> {
+    pub(crate) async fn scan_recent(&self, request: ScanRequest, age: Duration) -> HttpResult<Scan> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         self.check_not_undone([Some(request.window.since), request.window.until])?;
         Ok(self.state.cell.scan_recent(request, age, self.deadline()).await?)
     }
 
-    pub(crate) async fn watch(&self, request: WatchRequest) -> Answer<Watch> {
+    pub(crate) async fn watch(&self, request: WatchRequest) -> HttpResult<Watch> {
         self.check_range(request.table, &request.key, request.end.as_deref()).await?;
         self.check_not_undone([request.since])?;
         Ok(self.state.cell.watch(request, self.deadline()).await?)
     }
 
     /// Rejects a user who may not read the whole table.
-    pub fn check_may_read_all(&self, table: TableId) -> Answer<()> {
+    pub fn check_may_read_all(&self, table: TableId) -> HttpResult<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start: b"", end: None })
     }
 
     /// Commits operations that need not be atomic as a group. Indexes and triggers add more
     /// operations, so several transactions may be needed. Stops at the first transaction that fails
     /// to commit, and returns its outcome along with all uncommitted operations.
-    pub async fn commit_apart<'a>(&self, mut rest: &'a [RowOp]) -> Answer<Option<(TxOutcome, &'a [RowOp])>> {
+    pub async fn commit_apart<'a>(
+        &self,
+        mut rest: &'a [RowOp],
+    ) -> HttpResult<Option<(TxOutcome, &'a [RowOp])>> {
         let mut at_once = rest.len();
         while !rest.is_empty() {
             let ops = &rest[..at_once.min(rest.len())];
@@ -465,7 +468,12 @@ impl View<'_> {
     }
 
     /// Records that the user deleted the versions newer than `kept_until` in a key range.
-    pub async fn record_deletion(&self, table: TableId, range: &KeyRange, kept_until: TxClock) -> Answer<()> {
+    pub async fn record_deletion(
+        &self,
+        table: TableId,
+        range: &KeyRange,
+        kept_until: TxClock,
+    ) -> HttpResult<()> {
         self.check_writable(table)?;
         let ranges = self.present_user()?.writable_parts(TableRef::Table(table), range);
         if !ranges.is_empty() {
@@ -478,12 +486,12 @@ impl View<'_> {
 
     /// Returns the internal name for this user's session `id`. The name is scoped to the user, so
     /// other users cannot refer to the session.
-    pub async fn session_name(&self, id: &TxId) -> Answer<Bytes> {
+    pub async fn session_name(&self, id: &TxId) -> HttpResult<Bytes> {
         Ok(stored_id(&*self.numbered(self.state.present(self.user)?).await?, id)?.into())
     }
 
     /// Returns operations that retain the chunks of any old large values that `ops` rewrite.
-    async fn chunks_for(&self, ops: &[RowOp]) -> Answer<Vec<RowOp>> {
+    async fn chunks_for(&self, ops: &[RowOp]) -> HttpResult<Vec<RowOp>> {
         let is_large = |op: &&RowOp| matches!(&op.op, WriteOp::Update(value) if value.large_size().is_some());
         let large: Vec<_> = ops.iter().filter(is_large).cloned().collect();
         if large.is_empty() { Ok(large) } else { self.values()?.recover_chunks(self, large).await }
@@ -491,7 +499,7 @@ impl View<'_> {
 
     /// Waits for a timestamp that is at most two seconds in the future, and rejects a later one.
     /// The cell does this itself for every timestamp that could advance its clock.
-    pub async fn await_timestamp(&self, time: TxClock) -> Answer<()> {
+    pub async fn await_timestamp(&self, time: TxClock) -> HttpResult<()> {
         Ok(self.state.cell.await_timestamp(time, self.deadline()).await.map(drop)?)
     }
 
@@ -539,7 +547,7 @@ fn not_installed(feature: &str) -> Box<Problem> {
     Problem::new(Kind::Internal, format!("This server was started without {feature}. Nothing changed."))
 }
 
-fn check_not_reserved(table: TableId) -> Answer<()> {
+fn check_not_reserved(table: TableId) -> HttpResult<()> {
     if table.is_reserved() {
         return Err(Problem::bad_request(format!(
             "The table ID {table} is reserved for the server. Use an ID below 0xFFFFFFFF00000000."
@@ -550,7 +558,7 @@ fn check_not_reserved(table: TableId) -> Answer<()> {
 
 /// The internal ID of this user's transaction. A user can neither retry nor settle another user's
 /// transaction, even by guessing its ID.
-fn stored_id(user: &Principal, id: &TxId) -> Answer<TxId> {
+fn stored_id(user: &Principal, id: &TxId) -> HttpResult<TxId> {
     let Some(number) = user.number() else { return Ok(id.clone()) };
     id.of_user(number.0).map_err(|why| Problem::bad_request(format!("Bad Transaction-ID: {why}")))
 }

@@ -6,7 +6,7 @@ use crate::support::{run, said, within, without_settings};
 use skein_model::{CellId, HostId};
 use skein_testkit::{or_skip, skip};
 use skein_transport::Secret;
-use skein_transport::lan::{GROUP_V4, LanAnswer, PORT, Request};
+use skein_transport::lan::{GROUP_V4, LanResponse, PORT, Request};
 use socket2::{Domain, Socket, Type};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 
@@ -92,7 +92,7 @@ fn forged_replayed_and_foreign_packets_get_no_answer_and_lead_to_no_connection()
 
     let [trap, genuine] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     [&trap, &genuine].iter().for_each(|it| it.set_nonblocking(true).unwrap());
-    let answer = |at: &TcpListener, host| LanAnswer {
+    let answer = |at: &TcpListener, host| LanResponse {
         host: HostId(host),
         addr: at.local_addr().unwrap(),
         nonce: [0; 16],
@@ -132,7 +132,7 @@ fn forged_replayed_and_foreign_packets_get_no_answer_and_lead_to_no_connection()
         asker.send_to(&packet, (GROUP_V4, PORT)).unwrap();
     }
     for asked in [request(1), request(4)] {
-        let answer = LanAnswer::decode(&within(|| receive(&asker)).0, &asked, &secret).unwrap();
+        let answer = LanResponse::decode(&within(|| receive(&asker)).0, &asked, &secret).unwrap();
         assert_eq!(
             (answer.host.to_string(), answer.addr.to_string()),
             (FIRST.into(), peer.server.peer.clone())

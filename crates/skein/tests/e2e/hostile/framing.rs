@@ -219,7 +219,7 @@ fn pipelined_requests_are_answered_in_order() {
     for i in 0..50 {
         let body = format!("\"{}\"", "x".repeat(i * 37));
         let row = table.row(&format!("k{i}"));
-        for (method, sent, status, answer) in [
+        for (method, sent, status, response) in [
             ("PUT", body.as_str(), 200, ""),
             ("GET", "", 200, body.as_str()),
             ("HEAD", "", 200, ""),
@@ -237,7 +237,7 @@ fn pipelined_requests_are_answered_in_order() {
                 method,
                 format!("{i}-{method}"),
                 status,
-                (status == 200).then(|| answer.to_owned()),
+                (status == 200).then(|| response.to_owned()),
             ));
         }
     }

@@ -230,7 +230,7 @@ pub fn noise(seed: u64, size: usize) -> Vec<u8> {
 
 /// A response to [`http`].
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The HTTP status.
     pub status: u16,
     headers: Vec<(String, String)>,
@@ -238,7 +238,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Returns the value of a header. `name` must be lower-case.
     pub fn header(&self, name: &str) -> Option<String> {
         self.headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.clone())
@@ -246,15 +246,15 @@ impl Answer {
 }
 
 /// Sends one request on a new connection. The response must be text.
-pub fn http(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+pub fn http(addr: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
     let reply = wire::ask(addr, method, path, headers, body.as_bytes());
     assert!(reply.whole, "{reply:?}");
     let body = reply.text().to_owned();
-    Answer { status: reply.status, headers: reply.headers, body }
+    HttpResponse { status: reply.status, headers: reply.headers, body }
 }
 
 /// Reads a row.
-pub fn get(addr: &str, path: &str) -> Answer {
+pub fn get(addr: &str, path: &str) -> HttpResponse {
     http(addr, "GET", path, &[], "")
 }
 

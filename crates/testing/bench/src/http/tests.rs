@@ -11,7 +11,7 @@ async fn scripted(scripts: Vec<Vec<&'static str>>) -> (HttpTarget, JoinHandle<Ve
         let mut requests = Vec::new();
         for answers in scripts {
             let (mut stream, _) = listener.accept().await.unwrap();
-            for answer in answers {
+            for response in answers {
                 let mut request = Vec::new();
                 let mut byte = [0];
                 while !request.ends_with(b"\r\n\r\n") {
@@ -28,7 +28,7 @@ async fn scripted(scripts: Vec<Vec<&'static str>>) -> (HttpTarget, JoinHandle<Ve
                 let mut body = vec![0; length];
                 stream.read_exact(&mut body).await.unwrap();
                 requests.push(head + std::str::from_utf8(&body).unwrap());
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         }
         requests

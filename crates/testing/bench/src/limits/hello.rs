@@ -63,11 +63,11 @@ async fn serve(listener: std::net::TcpListener, body: Bytes, mut stopped: onesho
         }
         let body = body.clone();
         let service = service_fn(move |_| {
-            let mut answer = hyper::Response::new(Full::new(body.clone()));
-            answer
+            let mut response = hyper::Response::new(Full::new(body.clone()));
+            response
                 .headers_mut()
                 .insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
-            async { Ok::<_, Infallible>(answer) }
+            async { Ok::<_, Infallible>(response) }
         });
         tokio::spawn(async move {
             // An error means that the client closed the connection. The client counts it.

@@ -82,7 +82,7 @@ impl Conversation<'_> {
             return None;
         }
         match reported.await {
-            Reported::Answer(json) => Some(parsed(&json)).filter(|response| response["stop"] != true),
+            Reported::Response(json) => Some(parsed(&json)).filter(|response| response["stop"] != true),
             Reported::Ended | Reported::Unknown => None,
             Reported::Malformed(why) => {
                 shared.break_with(why);

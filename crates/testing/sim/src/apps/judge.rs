@@ -95,8 +95,8 @@ impl Evidence {
         let is_done = found.len() == names.len();
         require!(is_done || found.is_empty(), "has only the effects {found:?}");
         let mut may_be_done = false;
-        for answer in &asked.answers {
-            let replies = match answer {
+        for response in &asked.answers {
+            let replies = match response {
                 None => Err(AppError::Unknown(String::new())),
                 Some(Err(error)) => Err(error.clone()),
                 Some(Ok(Called::Queued)) => Ok(None),

@@ -104,7 +104,7 @@ fn failure(text: impl ToString) -> Failure {
 fn peer_error(error: CallError) -> PeerError {
     match error {
         CallError::NotSent { why, .. } => PeerError::Unreachable(why),
-        CallError::NoAnswer { why, .. } => PeerError::NoAnswer(why),
+        CallError::NoResponse { why, .. } => PeerError::NoResponse(why),
         CallError::Failed(failure) => PeerError::Refused(failure.text),
     }
 }

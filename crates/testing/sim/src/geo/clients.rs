@@ -7,7 +7,7 @@ use crate::whole::trouble;
 use bytes::Bytes;
 use skein_cell::{Cell, RequestError, ScanRequest, ScanRow, ScanWindow, TxOutcome};
 use skein_check::history::CallId;
-use skein_check::{Answer, Asked, Change, Demand, Row, When};
+use skein_check::{Asked, CallResult, Change, Demand, Row, When};
 use skein_geo::{Arrival, CopiesPlan, CopiesWanted, CopyState, Geo};
 use skein_model::{
     ContentType, KeyRange, Origin, Pick, Refusal, RowOp, Slice, TableId, Transaction, Ttl, TxClock, TxId,
@@ -121,7 +121,7 @@ impl GroupClient {
         self.stage.regions[self.region].history.borrow_mut().begin(0, self.stage.micros(), asked)
     }
 
-    fn end(&self, call: CallId, response: Answer) {
+    fn end(&self, call: CallId, response: CallResult) {
         let history = &self.stage.regions[self.region].history;
         history.borrow_mut().end(call, self.stage.micros() + TICK_MICROS, response);
     }
@@ -131,7 +131,7 @@ impl GroupClient {
         let call = self.begin(Asked::Read { row: row.clone(), at: When::Present });
         if let Ok(read) = Box::pin(self.cell.read(row.table, row.key.clone(), None, deadline())).await {
             let value = read.value.map(|value| value.bytes);
-            self.end(call, Answer::Found { read_time: read.read_time, time: read.time, value });
+            self.end(call, CallResult::Found { read_time: read.read_time, time: read.time, value });
             self.seen = Some((row, read.read_time));
             self.stage.count("reads");
         }
@@ -160,7 +160,7 @@ impl GroupClient {
         let call = self.begin(Asked::Scan { table, slice: Slice::ALL, at: When::Present });
         if let Ok((until, rows)) = scan(&self.cell, table, Pick::Latest).await {
             let rows = rows.into_iter().filter_map(|row| Some((row.key, row.time, row.value?.bytes)));
-            self.end(call, Answer::Scanned { until, rows: rows.collect(), complete: true });
+            self.end(call, CallResult::Scanned { until, rows: rows.collect(), complete: true });
             self.stage.count("scans");
         }
     }
@@ -225,19 +225,19 @@ impl GroupClient {
         let copies = self.cell.plan_copies(&ops, wanted).ok().filter(|_| stage.draw(6) == 0);
         let tx = Transaction { id, id_from_client: true, condition, author: None, ops };
         let response = match Box::pin(self.cell.write(tx, deadline())).await.map_err(|it| trouble(it, true)) {
-            Ok(TxOutcome::Committed(time)) => Answer::Committed(time),
-            Ok(TxOutcome::Refused(Refusal::Stale { latest, .. })) => Answer::Stale(latest),
-            Ok(TxOutcome::Refused(_)) => Answer::Collision,
-            Ok(TxOutcome::Aborted) => Answer::Aborted,
-            Err(Trouble::Unknown(why)) => Answer::Unknown(why),
-            Err(Trouble::Nothing(why) | Trouble::Gone(why)) => Answer::Nothing(why),
+            Ok(TxOutcome::Committed(time)) => CallResult::Committed(time),
+            Ok(TxOutcome::Refused(Refusal::Stale { latest, .. })) => CallResult::Stale(latest),
+            Ok(TxOutcome::Refused(_)) => CallResult::Collision,
+            Ok(TxOutcome::Aborted) => CallResult::Aborted,
+            Err(Trouble::Unknown(why)) => CallResult::Unknown(why),
+            Err(Trouble::Nothing(why) | Trouble::Gone(why)) => CallResult::Nothing(why),
             Err(Trouble::Broken(why)) => return stage.broken.set(Some(why)),
         };
         {
             let write = &mut stage.writes.borrow_mut()[number];
             stage.trace.say(|| format!("{} writes {:?}: {response:?}", region.name, write.changes));
-            write.is_open = matches!(response, Answer::Unknown(_));
-            if let Answer::Committed(time) = response {
+            write.is_open = matches!(response, CallResult::Unknown(_));
+            if let CallResult::Committed(time) = response {
                 (write.origin, write.answered) = (Some(Origin { time, site }), stage.micros() + TICK_MICROS);
                 stage.count("commits");
                 if let Some(plan) = copies {

@@ -6,7 +6,7 @@ use super::stage::{GROUP, OFFERS, Stage, TABLES, soon};
 use bytes::{Buf, Bytes};
 use skein_catalog::geo::group::GeoGroup;
 use skein_cell::{RequestError, TxStatus};
-use skein_check::{Answer, Asked, Row};
+use skein_check::{Asked, CallResult, Row};
 use skein_geo::{Geo, GeoError};
 use skein_model::system_tables::{CONFLICTS, DIVERGENT_WRITES};
 use skein_model::{Conflict, Origin, Pick, SiteId, TxClock};
@@ -79,25 +79,25 @@ pub async fn conclude(stage: &Stage) -> Result<Vec<Remains>, String> {
         if write.origin.is_some() || !region.exists.get() {
             continue;
         }
-        let answer = match write.is_open {
-            false => Answer::Aborted,
+        let response = match write.is_open {
+            false => CallResult::Aborted,
             true => match stage
                 .insist("an outcome", write.region, async |cell| cell.tx_status(id, soon()).await)
                 .await?
             {
-                TxStatus::Committed(time) => Answer::Committed(time),
-                TxStatus::Aborted => Answer::Aborted,
+                TxStatus::Committed(time) => CallResult::Committed(time),
+                TxStatus::Aborted => CallResult::Aborted,
             },
         };
         let settled = &mut stage.writes.borrow_mut()[number];
         settled.is_open = false;
-        if let Answer::Committed(time) = answer {
+        if let CallResult::Committed(time) = response {
             settled.origin = region.site.get().map(|site| Origin { time, site });
         }
         if write.changes.keys().all(|row| row.table != OFFERS) {
             let mut history = region.history.borrow_mut();
             let call = history.begin(0, stage.micros(), Asked::Status { id: write.id });
-            history.end(call, stage.micros(), answer);
+            history.end(call, stage.micros(), response);
         }
     }
     stage.until("the cells to be equal and quiet", async || equal(stage).await).await?;

@@ -6,7 +6,7 @@ use super::ending::{Held, HeldRows, Remains};
 use super::stage::{CARTS, OFFERS, ORDERS, Stage, Story};
 use crate::machine::EPOCH_MICROS;
 use bytes::Bytes;
-use skein_check::{Answer, Asked, Change, Demand, Moment, Row, Truth};
+use skein_check::{Asked, CallResult, Change, Demand, Moment, Row, Truth};
 use skein_model::{Origin, TxClock, TxId};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
@@ -281,7 +281,7 @@ impl Judge<'_> {
                     [(row.clone(), version.value.clone().map_or(Change::Delete, Change::Put))].into();
                 let id = TxId::from_be_bytes(&(number + 1).to_be_bytes());
                 let call = history.begin(0, 0, Asked::Write { id, demand: Demand::None, changes });
-                history.end(call, Moment::MAX, Answer::Committed(version.time));
+                history.end(call, Moment::MAX, CallResult::Committed(version.time));
                 self.stage.count("copies");
             }
         }

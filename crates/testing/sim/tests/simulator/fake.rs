@@ -5,13 +5,13 @@
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use skein_check::{Answer, Row, When};
+use skein_check::{CallResult, Row, When};
 use skein_model::{
     Atlas, Budget, Cohort, ContentType, Cost, HostId, RaftGroupId, Slice, StoreId, TableId, Transaction,
     TxClock, TxId, Value, WriteOp,
 };
 use skein_sim::machine::Machine;
-use skein_sim::system::{Digest, Found, KeyAnswer, NoStart, Peer, Place, ScanRows, System, Trouble};
+use skein_sim::system::{Digest, Found, KeyResponse, NoStart, Peer, Place, ScanRows, System, Trouble};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -65,7 +65,7 @@ impl Bug {
 #[derive(Default)]
 struct Store {
     rows: BTreeMap<Row, BTreeMap<TxClock, Option<Bytes>>>,
-    outcomes: BTreeMap<TxId, Answer>,
+    outcomes: BTreeMap<TxId, CallResult>,
     keys: BTreeMap<String, (u64, Bytes)>,
     key_versions: u64,
     clock: u64,
@@ -85,24 +85,24 @@ impl Store {
     }
 
     /// The reason for rejecting the transaction, if any.
-    fn refusal(&self, tx: &Transaction) -> Option<Answer> {
+    fn refusal(&self, tx: &Transaction) -> Option<CallResult> {
         let latest = tx.ops.iter().map(|op| self.newest(&row(op.table, &op.key), TxClock::MAX).0).max();
         tx.ops.iter().find_map(|op| {
             let (time, value) = self.newest(&row(op.table, &op.key), TxClock::MAX);
             match op.op {
-                WriteOp::Create(_) if value.is_some() => Some(Answer::Collision),
+                WriteOp::Create(_) if value.is_some() => Some(CallResult::Collision),
                 WriteOp::Hold | WriteOp::Update(_) | WriteOp::Delete
                     if tx.condition.is_some_and(|it| it < time) =>
                 {
-                    latest.map(Answer::Stale)
+                    latest.map(CallResult::Stale)
                 }
                 _ if op.expect.iter().all(|expect| expect.holds(time, value.is_some())) => None,
-                _ => latest.map(Answer::Stale),
+                _ => latest.map(CallResult::Stale),
             }
         })
     }
 
-    fn write(&mut self, tx: &Transaction) -> Answer {
+    fn write(&mut self, tx: &Transaction) -> CallResult {
         let time = self.tick();
         for op in &tx.ops {
             let value = match &op.op {
@@ -122,7 +122,7 @@ impl Store {
             self.rows.entry(row.clone()).or_default().insert(time, value);
             self.last = Some((row, time));
         }
-        Answer::Committed(time)
+        CallResult::Committed(time)
     }
 }
 
@@ -188,7 +188,7 @@ impl FakePeer {
 }
 
 impl Peer for FakePeer {
-    async fn read(&self, row: &Row, at: When, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn read(&self, row: &Row, at: When, deadline: Instant) -> Result<CallResult, Trouble> {
         self.travel(deadline).await?;
         let mut store = self.fake.store.borrow_mut();
         let read_time = at.time().unwrap_or_else(|| store.tick());
@@ -200,36 +200,36 @@ impl Peer for FakePeer {
         {
             (time, value) = store.newest(row, TxClock(time.0 - 1));
         }
-        Ok(Answer::Found { read_time, time, value })
+        Ok(CallResult::Found { read_time, time, value })
     }
 
-    async fn write(&self, tx: Transaction, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn write(&self, tx: Transaction, deadline: Instant) -> Result<CallResult, Trouble> {
         let bug = self.fake.bug;
         let early = self.fake.store.borrow().refusal(&tx);
         self.travel(deadline).await?;
-        let answer = {
+        let response = {
             let mut store = self.fake.store.borrow_mut();
             let before = store.outcomes.get(&tx.id).filter(|_| bug != Bug::WritesTwice).cloned();
             before.unwrap_or_else(|| {
                 let refusal = if bug == Bug::LosesUpdates { early } else { store.refusal(&tx) };
-                let answer = refusal.unwrap_or_else(|| store.write(&tx));
-                store.outcomes.insert(tx.id.clone(), answer.clone());
-                answer
+                let response = refusal.unwrap_or_else(|| store.write(&tx));
+                store.outcomes.insert(tx.id.clone(), response.clone());
+                response
             })
         };
         match self.travel(deadline).await {
-            Ok(()) => Ok(answer),
+            Ok(()) => Ok(response),
             Err(_) if bug == Bug::LiesAboutNothing => Err(Trouble::Nothing("nothing was written".into())),
             Err(_) => Err(Trouble::Unknown("the time ran out".into())),
         }
     }
 
-    async fn status(&self, id: TxId, deadline: Instant) -> Result<Answer, Trouble> {
+    async fn status(&self, id: TxId, deadline: Instant) -> Result<CallResult, Trouble> {
         self.travel(deadline).await?;
         let mut store = self.fake.store.borrow_mut();
-        Ok(match store.outcomes.entry(id).or_insert(Answer::Aborted) {
-            Answer::Committed(time) => Answer::Committed(*time),
-            _ => Answer::Aborted,
+        Ok(match store.outcomes.entry(id).or_insert(CallResult::Aborted) {
+            CallResult::Committed(time) => CallResult::Committed(*time),
+            _ => CallResult::Aborted,
         })
     }
 
@@ -288,22 +288,22 @@ impl Peer for FakePeer {
         expected: u64,
         value: Bytes,
         deadline: Instant,
-    ) -> Result<KeyAnswer, Trouble> {
+    ) -> Result<KeyResponse, Trouble> {
         self.travel(deadline).await?;
-        let answer = {
+        let response = {
             let mut store = self.fake.store.borrow_mut();
             let version = store.keys.get(key).map_or(0, |(version, _)| *version);
             if version == expected || self.fake.bug == Bug::OverwritesKeys {
                 store.key_versions += 1;
                 let version = store.key_versions;
                 store.keys.insert(key.to_owned(), (version, value));
-                KeyAnswer::Written(version)
+                KeyResponse::Written(version)
             } else {
-                KeyAnswer::Is(version)
+                KeyResponse::Is(version)
             }
         };
         self.travel(deadline).await.map_err(|_| Trouble::Unknown("the time ran out".into()))?;
-        Ok(answer)
+        Ok(response)
     }
 
     async fn get_key(&self, key: &str, deadline: Instant) -> Result<(u64, Bytes), Trouble> {

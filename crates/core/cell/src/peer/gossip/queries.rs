@@ -24,10 +24,10 @@ pub(super) struct OpenQueries {
 impl Gossip {
     /// Queries all peers. Returns `None` if this peer has too many open queries or is stopping.
     pub(crate) async fn query(&self, question: Question, members: BTreeSet<HostId>) -> Option<Answer> {
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         let event = Event::Ask(Box::new((question, OpenQuery { members, done })));
         self.shared.events.try_send(event).ok()?;
-        answer.await.ok()
+        response.await.ok()
     }
 }
 
@@ -44,10 +44,12 @@ impl Driver {
         }
     }
 
-    pub(super) fn answered(&mut self, mut answer: Answer) {
-        let Some(OpenQuery { mut members, done }) = self.queries.open.remove(&answer.ticket) else { return };
+    pub(super) fn answered(&mut self, mut response: Answer) {
+        let Some(OpenQuery { mut members, done }) = self.queries.open.remove(&response.ticket) else {
+            return;
+        };
         // Gossip drops a peer that has left or stays silent, but it remains a member of the cell.
-        let coverage = &mut answer.coverage;
+        let coverage = &mut response.coverage;
         let known = self.node.facts().hosts().chain([self.node.me().id]);
         for host in known.chain(coverage.missing_named.iter().copied()) {
             members.remove(&host);
@@ -61,6 +63,6 @@ impl Driver {
             coverage.missing_named.sort_unstable();
         }
         // Fails only if the caller has given up.
-        let _ = done.send(answer);
+        let _ = done.send(response);
     }
 }

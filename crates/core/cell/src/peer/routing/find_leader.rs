@@ -178,9 +178,9 @@ impl Leaders {
             // No other host could serve the request, so retrying it gains nothing.
             let until = if hosts == [host] { deadline } else { deadline.min(now + timeout) };
             match tokio::time::timeout_at(until, ask(host, until)).await {
-                Ok(Attempt::Done(answer)) => {
+                Ok(Attempt::Done(response)) => {
                     self.learn(group, host);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Ok(Attempt::Final(error)) => return Err(heard.at_the_end(error, id)),
                 Ok(Attempt::Elsewhere(hint)) => {

@@ -311,7 +311,7 @@ impl Router {
             Err(CallError::NotSent { why, .. }) => {
                 Attempt::NotDone(format!("{host} cannot be reached: {why}"))
             }
-            Err(CallError::NoAnswer { why, .. }) => {
+            Err(CallError::NoResponse { why, .. }) => {
                 Attempt::Ambiguous(format!("{host} did not respond: {why}"))
             }
             Err(CallError::Failed(error)) if error.code == failure::NOT_READY => {

@@ -126,7 +126,7 @@ where
             // The request continues after the client has given up, as it would on another machine.
             let asked = tokio::spawn(request(cohort, again, until + PATIENCE));
             match tokio::time::timeout_at(until, asked).await {
-                Ok(Ok(Ok(answer))) => return Ok(answer),
+                Ok(Ok(Ok(response))) => return Ok(response),
                 Ok(Ok(Err(RequestError::NotLeader { leader }))) => hint = leader.map(|leader| leader.store.0),
                 Ok(Ok(Err(error @ RequestError::IdReused { .. }))) => {
                     return Err(error);

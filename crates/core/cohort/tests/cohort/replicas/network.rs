@@ -137,14 +137,14 @@ impl Peers for Link {
                     return Err(PeerError::Unreachable("the peer is not running".into()));
                 };
                 // The receiver continues even if the sender is gone.
-                let answer = tokio::spawn(async move { cohort.handle_request(me, body).await });
-                let answer = answer.await.map_err(|e| PeerError::NoAnswer(e.to_string()))?;
+                let response = tokio::spawn(async move { cohort.handle_request(me, body).await });
+                let response = response.await.map_err(|e| PeerError::NoResponse(e.to_string()))?;
                 if !network.travel(to.store, me.store).await {
                     return std::future::pending().await;
                 }
-                answer.map_err(|e| PeerError::Refused(e.to_string()))
+                response.map_err(|e| PeerError::Refused(e.to_string()))
             };
-            let late = || Err(PeerError::NoAnswer("too late".into()));
+            let late = || Err(PeerError::NoResponse("too late".into()));
             tokio::time::timeout_at(deadline, exchange).await.unwrap_or_else(|_| late())
         })
     }
@@ -169,7 +169,7 @@ impl Peers for Link {
                 async move {
                     match network.travel(from.store, me.store).await {
                         true => item,
-                        false => Err(PeerError::NoAnswer("cut".into())),
+                        false => Err(PeerError::NoResponse("cut".into())),
                     }
                 }
             })

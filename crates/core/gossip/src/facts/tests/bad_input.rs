@@ -65,9 +65,15 @@ fn strangers_are_refused_all_but_the_question_whether_one_is_there() {
     let mut net = net();
     let stranger = peer(7);
     let digest = FactsMessage::Digest { records: 1, settings: 2 }.encode();
-    assert_eq!(net.unmoved(|net| net.receive(HONEST, stranger, &digest)), Err(Refused::Stranger(stranger)));
+    assert_eq!(
+        net.unmoved(|net| net.receive(HONEST, stranger, &digest)),
+        Err(Refused::UnknownSender(stranger))
+    );
     let items = FactsMessage::Items { more: false, items: vec![whole(50, version(1, 1), &[])] }.encode();
-    assert_eq!(net.unmoved(|net| net.receive(HONEST, stranger, &items)), Err(Refused::Stranger(stranger)));
+    assert_eq!(
+        net.unmoved(|net| net.receive(HONEST, stranger, &items)),
+        Err(Refused::UnknownSender(stranger))
+    );
     assert_eq!(
         net.unmoved(|net| net.receive(HONEST, stranger, &FactsMessage::Answer.encode())),
         Err(Refused::Stale)

@@ -133,7 +133,7 @@ fn what_was_on_its_way_when_a_link_went_down_is_taken_in_and_no_more_than_that()
     net.unlink(0, 1);
     net.run(Duration::from_millis(20));
     assert!(net.agree());
-    assert_eq!(net.receive(1, peer(0), &items), Err(Refused::Stranger(peer(0))), "once");
+    assert_eq!(net.receive(1, peer(0), &items), Err(Refused::UnknownSender(peer(0))), "once");
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn counters(world: &World) -> QueryCounters {
 fn a_partial_answer_from_a_peer_that_was_not_asked_is_refused() {
     let (mut world, _, other) = waiting();
     for from in [other, 3, 77] {
-        assert_eq!(say(&mut world, from, &sum(&[from], 1)), Err(Refused::Stranger(peer(from))));
+        assert_eq!(say(&mut world, from, &sum(&[from], 1)), Err(Refused::UnknownSender(peer(from))));
     }
     assert_eq!(counters(&world).strangers, 3);
 }
@@ -64,7 +64,7 @@ fn a_partial_answer_from_a_peer_that_was_not_asked_is_refused() {
 fn a_child_that_has_the_question_from_elsewhere_says_so_once_and_is_not_waited_for() {
     let (mut world, child, other) = waiting();
     let elsewhere = QueryMessage::Elsewhere { id: world.id }.encode();
-    assert_eq!(raw(&mut world, other, elsewhere.clone()), Err(Refused::Stranger(peer(other))));
+    assert_eq!(raw(&mut world, other, elsewhere.clone()), Err(Refused::UnknownSender(peer(other))));
     let sent = world.messages;
     assert_eq!(raw(&mut world, child, elsewhere.clone()), Ok(()));
     assert_eq!(world.messages, sent + 1, "nothing is left to wait for, so the peer responds");
@@ -153,9 +153,9 @@ fn strays_of_a_flood_are_bounded_by_sender_and_by_size() {
     assert_eq!(raw(&mut world, 10_000, bytes), Err(Refused::Flood));
     // The forged direct responses overlap each other, so no peer in them is counted twice.
     world.run();
-    let (_, answer) = world.answers.remove(0);
-    assert_eq!(answer.tally.valued, answer.coverage.counted as u64);
-    assert!(answer.coverage.left_out > 0);
+    let (_, response) = world.answers.remove(0);
+    assert_eq!(response.tally.valued, response.coverage.counted as u64);
+    assert!(response.coverage.left_out > 0);
 }
 
 #[test]

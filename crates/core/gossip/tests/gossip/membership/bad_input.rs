@@ -43,7 +43,7 @@ fn strangers_cannot_send_walks_and_are_told_that_they_are_none() {
         MembershipMessage::Probe,
     ] {
         let (result, sent) = one.hears(99, &message);
-        assert_eq!(result, Err(Refused::Stranger(peer(99))), "{message:?}");
+        assert_eq!(result, Err(Refused::UnknownSender(peer(99))), "{message:?}");
         assert_eq!(sent, [(peer(99).addr, MembershipMessage::Unlink { instead: None })]);
     }
     assert_eq!(one.views(), before);
@@ -61,7 +61,7 @@ fn strangers_can_neither_broadcast_nor_compare_facts() {
         facts::FactsMessage::Digest { records: 1, settings: 1 }.encode().into(),
     ] {
         let (result, sent) = one.handle(Input::Received { from: peer(99), bytes: message });
-        assert_eq!(result, Err(Refused::Stranger(peer(99))));
+        assert_eq!(result, Err(Refused::UnknownSender(peer(99))));
         assert_eq!(sent, [(peer(99).addr, MembershipMessage::Unlink { instead: None })]);
     }
     assert_eq!((one.views(), one.node.broadcast().trees(), one.node.facts().hosts_len()), (before, 0, 0));

@@ -13,8 +13,8 @@ fn faults(text: &str) -> Vec<(usize, AccessFault)> {
     }
 }
 
-fn rows(right: RowRight, name: &str, prefix: &[u8]) -> Right {
-    Right::Rows(right, RowScope::Table { name: name.to_owned(), prefix: prefix.to_owned() })
+fn rows(right: RowPermission, name: &str, prefix: &[u8]) -> Permission {
+    Permission::Rows(right, RowScope::Table { name: name.to_owned(), prefix: prefix.to_owned() })
 }
 
 #[test]
@@ -27,18 +27,18 @@ user web{get catalog/"web:";write sessions/"\"\\\x00\xff";read *;};
 user root { all; }; user none { };
 "#;
     let list = list(text);
-    let clerk = [rows(RowRight::Read, "patients", b""), rows(RowRight::Write, "visits", b"")];
+    let clerk = [rows(RowPermission::Read, "patients", b""), rows(RowPermission::Write, "visits", b"")];
     assert_eq!(list.roles, BTreeMap::from([("clerk".to_owned(), BTreeSet::from(clerk))]));
     let anna = &list.users["anna"];
     assert_eq!((anna.limit, anna.rights.len()), (NonZeroU32::new(2000), 0));
     assert_eq!(anna.roles, BTreeSet::from(["clerk".to_owned()]));
     let web = [
-        rows(RowRight::Get, "catalog", b"web:"),
-        rows(RowRight::Write, "sessions", b"\"\\\0\xff"),
-        Right::Rows(RowRight::Read, RowScope::All),
+        rows(RowPermission::Get, "catalog", b"web:"),
+        rows(RowPermission::Write, "sessions", b"\"\\\0\xff"),
+        Permission::Rows(RowPermission::Read, RowScope::All),
     ];
     assert_eq!(list.users["web"].rights, BTreeSet::from(web));
-    assert_eq!(list.users["root"].rights, BTreeSet::from([Right::Cell(CellRight::All)]));
+    assert_eq!(list.users["root"].rights, BTreeSet::from([Permission::Cell(CellPermission::All)]));
     assert_eq!(list.users["none"], UserRules::default());
     assert_eq!(AccessList::parse(""), Ok(AccessList::default()));
 }
@@ -218,8 +218,8 @@ proptest! {
     #[test]
     fn every_prefix_reads_back_as_printed(prefix in prop::collection::vec(any::<u8>(), 1..20), text in "\\PC{1,9}|.{1,9}") {
         for prefix in [prefix, text.into_bytes()] {
-            let printed = format!("user a {{ {}; }};", rows(RowRight::Get, "b", &prefix));
-            prop_assert_eq!(&list(&printed).users["a"].rights, &BTreeSet::from([rows(RowRight::Get, "b", &prefix)]));
+            let printed = format!("user a {{ {}; }};", rows(RowPermission::Get, "b", &prefix));
+            prop_assert_eq!(&list(&printed).users["a"].rights, &BTreeSet::from([rows(RowPermission::Get, "b", &prefix)]));
         }
     }
 }

@@ -103,8 +103,8 @@ proptest! {
     #[test]
     fn answers_travel(yes: bool, bytes: u64) {
         let lineage = Lineage::of_terms(&[(1, 5), (3, 2)]);
-        for answer in [RebuildAnswer::NotNow, RebuildAnswer::Yes(lineage), RebuildAnswer::Stopped] {
-            prop_assert_eq!(RebuildAnswer::decode(answer.encode()).unwrap(), answer);
+        for response in [RebuildResponse::NotNow, RebuildResponse::Yes(lineage), RebuildResponse::Stopped] {
+            prop_assert_eq!(RebuildResponse::decode(response.encode()).unwrap(), response);
         }
         let presence = Presence { replica_id: bytes, stays: yes };
         prop_assert_eq!(Presence::decode(presence.encode()).unwrap(), presence);

@@ -4,7 +4,7 @@ use super::*;
 use crate::http::problem::Kind;
 use proptest::prelude::*;
 
-fn parse(text: &str) -> Answer<Vec<RowOp>> {
+fn parse(text: &str) -> HttpResult<Vec<RowOp>> {
     parse_batch(
         &Bytes::copy_from_slice(text.as_bytes()),
         |table| match table {

@@ -3,7 +3,7 @@
 use super::View;
 use crate::http::body::Body;
 use crate::http::headers::{RequestHeaders, clip};
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use crate::http::rows::{CELL, GeoHeaders, ORIGIN_TX_CLOCK, add_headers, header};
 use crate::state::extensions::AwaitCopies;
 use bytes::Bytes;
@@ -20,7 +20,7 @@ pub struct GeoWrite(Option<AwaitCopies>);
 
 impl View<'_> {
     /// Rejects a request that is meant for another cell.
-    pub(crate) fn check_cell(&self, value: &HeaderValue) -> Answer<()> {
+    pub(crate) fn check_cell(&self, value: &HeaderValue) -> HttpResult<()> {
         let (text, own) = (String::from_utf8_lossy(value.as_bytes()), self.state.cell.cell());
         match text.parse::<CellId>() {
             Ok(cell) if cell == own => Ok(()),
@@ -51,7 +51,7 @@ impl View<'_> {
         &self,
         rows: &[(TableId, Bytes)],
         headers: &RequestHeaders<'_>,
-    ) -> Answer<GeoHeaders> {
+    ) -> HttpResult<GeoHeaders> {
         let catalog = self.state.catalog.borrow().clone();
         let (mut ranges, mut are_all_copied) = (BTreeSet::new(), true);
         for (table, key) in rows {
@@ -72,7 +72,7 @@ impl View<'_> {
         table: TableId,
         keys: KeyRange,
         headers: &RequestHeaders<'_>,
-    ) -> Answer<GeoHeaders> {
+    ) -> HttpResult<GeoHeaders> {
         let is_copied = |group: &GeoGroup| {
             group.ranges.iter().any(|it| it.share.table == table && it.share.keys.overlaps(&keys))
         };
@@ -89,7 +89,7 @@ impl View<'_> {
         &self,
         keys: &[(TableId, KeyRange)],
         headers: &RequestHeaders<'_>,
-    ) -> Answer<GeoHeaders> {
+    ) -> HttpResult<GeoHeaders> {
         if !keys.is_empty() || headers.after.is_some() {
             self.replication()?.await_readable(self, keys, headers.after).await?;
         }
@@ -101,7 +101,11 @@ impl View<'_> {
     /// Validates `Copies` before anything is written. Returns `None` if the write does not involve
     /// a replication group.
     #[inline]
-    pub fn plan_write(&self, ops: &[RowOp], headers: &RequestHeaders<'_>) -> Answer<Option<Box<GeoWrite>>> {
+    pub fn plan_write(
+        &self,
+        ops: &[RowOp],
+        headers: &RequestHeaders<'_>,
+    ) -> HttpResult<Option<Box<GeoWrite>>> {
         let Some(copies) = headers.copies else {
             let geo = &self.state.catalog.borrow().geo;
             let is_copied = |op: &RowOp| op.op.writes() && geo.range_of(op.table, &op.key).is_some();
@@ -152,7 +156,7 @@ impl View<'_> {
 
     /// Checks that this cell accepts writes to a range, for requests that write what a scan finds.
     /// Otherwise, an empty scan of a read-only copy would look like a success.
-    pub async fn check_written_here(&self, table: TableId, keys: KeyRange) -> Answer<()> {
+    pub async fn check_written_here(&self, table: TableId, keys: KeyRange) -> HttpResult<()> {
         let catalog = self.catalog();
         for group in catalog.geo.groups.values() {
             let range = group.ranges.iter().find(|it| it.share.table == table && it.share.keys.covers(&keys));

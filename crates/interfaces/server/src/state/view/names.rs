@@ -3,7 +3,7 @@
 
 use super::View;
 use crate::http::conditions::TagScope;
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use skein_model::{Expect, TableId, Transaction, TxClock};
 
 impl View<'_> {
@@ -19,7 +19,7 @@ impl View<'_> {
 
     /// Rejects a read by table name if its timestamp may have come from an earlier table with the
     /// same name.
-    pub fn check_name_held(&self, table: TableId, time: Option<TxClock>) -> Answer<()> {
+    pub fn check_name_held(&self, table: TableId, time: Option<TxClock>) -> HttpResult<()> {
         if !time.is_some_and(|time| self.predates_name(table, time)) {
             return Ok(());
         }

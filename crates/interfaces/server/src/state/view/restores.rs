@@ -1,7 +1,7 @@
 //! Rejects reads and fails conditions at timestamps that a restore has undone.
 
 use super::View;
-use crate::http::problem::{Answer, Kind, Problem};
+use crate::http::problem::{HttpResult, Kind, Problem};
 use skein_model::{Expect, Transaction, TxClock};
 
 impl View<'_> {
@@ -12,7 +12,7 @@ impl View<'_> {
     }
 
     /// Rejects reads at, or starting from, a timestamp that a restore has undone.
-    pub fn check_not_undone<const N: usize>(&self, times: [Option<TxClock>; N]) -> Answer<()> {
+    pub fn check_not_undone<const N: usize>(&self, times: [Option<TxClock>; N]) -> HttpResult<()> {
         let backups = &self.state.catalog.borrow().backups;
         let undone = times.into_iter().flatten().find(|time| backups.is_undone(*time));
         let Some((time, restored)) = undone.zip(backups.restored.as_ref()) else { return Ok(()) };

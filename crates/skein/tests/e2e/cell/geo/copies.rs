@@ -1,10 +1,10 @@
 //! Tests of the headers of replicated rows, and of the requests that a copy rejects.
 
 use super::world::{World, ended, eventually};
-use crate::support::{Answer, get, http, put, run};
+use crate::support::{HttpResponse, get, http, put, run};
 use serde_json::Value;
 
-fn problem(response: &Answer) -> (u16, String) {
+fn problem(response: &HttpResponse) -> (u16, String) {
     let body: Value = serde_json::from_str(&response.body).unwrap_or_default();
     (response.status, body["type"].as_str().unwrap_or_default().replace("urn:skein:problem:", ""))
 }

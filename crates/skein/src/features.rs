@@ -37,6 +37,18 @@ pub async fn prepare(server: &Extensions) {
     }
 }
 
+/// Each heading in the help with its commands, separated by spaces.
+pub const COMMAND_HEADINGS: &[(&str, &str)] = &[
+    ("Getting started", "demo init serve console"),
+    ("Data", "get put delete scan history watch import export"),
+    ("Tables and apps", "table app"),
+    ("Monitoring", "status job gossip"),
+    ("Cluster management", "atlas drain rejoin forget drive group"),
+    ("Backup and recovery", "backup restore rewind recover doctor"),
+    ("Security", "user tickets cert audit"),
+    ("Shell integration", "completions man"),
+];
+
 /// The commands provided by feature crates.
 #[derive(Debug, Subcommand)]
 pub enum FeatureCommand {

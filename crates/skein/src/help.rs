@@ -4,23 +4,12 @@
 //! command is hidden for that purpose, and man pages and completions therefore list them all.
 
 use crate::args::Cli;
+use crate::features::COMMAND_HEADINGS;
 use clap::{Arg, Command, CommandFactory as _};
 use skein_cli::error::EXIT_CODES;
 
 /// The maximum line width, in columns. Help is wrapped earlier on a narrower terminal.
 const COLUMNS_MAX: usize = 100;
-
-/// Each heading with its commands, separated by spaces.
-const COMMAND_HEADINGS: &[(&str, &str)] = &[
-    ("Getting started", "demo init serve console"),
-    ("Data", "get put delete scan history watch import export"),
-    ("Tables and apps", "table app"),
-    ("Monitoring", "status job gossip"),
-    ("Cluster management", "atlas drain rejoin forget drive group"),
-    ("Backup and recovery", "backup restore rewind recover doctor"),
-    ("Security", "user tickets cert audit"),
-    ("Shell integration", "completions man"),
-];
 
 /// The flag headings of the commands that have many flags. The columns are the command, the
 /// heading, the common flags, and the advanced flags, which only `--help` shows.

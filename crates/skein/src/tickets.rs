@@ -148,7 +148,7 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
 fn admin_env(host: &str, ca: &Path, token: &AccessToken) -> String {
     format!(
         "# For the shell of the cell's first administrator. Keep it secret.\nexport SKEIN_URL=https://{host}:{HTTP_PORT}\n\
-         export SKEIN_CA='{}'\nexport SKEIN_TOKEN={}\n",
+         unset SKEIN_ADMIN_URL\nexport SKEIN_CA='{}'\nexport SKEIN_TOKEN={}\n",
         ca.display().to_string().replace('\'', "'\\''"),
         token.reveal()
     )

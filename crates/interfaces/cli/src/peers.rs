@@ -125,8 +125,8 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     if revoked {
         output::out(format_args!(
             "revoked: the connected peers no longer accept {}; a replacement needs a new ID (skein tickets \
-             --new-id)\nif its key was stolen, rotate the CA before you start a new or stopped peer, \
-             because such a peer still trusts the key",
+             --new-id)\nif its key was stolen, also rotate the CA, because clients and isolated peers \
+             still trust the key",
             args.host
         ));
     } else if !forgotten && peer.is_none() {

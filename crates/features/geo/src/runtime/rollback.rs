@@ -278,7 +278,7 @@ mod tests {
 
     impl Forger {
         fn set(&self, cell: &str, state: SourceState, response: LinkResponse) {
-            let reply = LinkReply { state, lineage: None, response, bytes: 0 };
+            let reply = LinkReply { state, lineage: None, answer: response, bytes: 0 };
             locked(&self.0).insert(cell.to_owned(), pack(&Ok::<_, String>(reply)));
         }
     }

@@ -22,7 +22,7 @@ pub struct EtcdTarget {
 }
 
 impl EtcdTarget {
-    /// The supported workloads: all of them.
+    /// This target supports all workloads.
     pub const ASKED: &[Workload] = &[
         Workload::Put,
         Workload::Get,
@@ -89,7 +89,7 @@ impl EtcdClient {
     ) -> Result<Option<Vec<u8>>, Failure> {
         let options = GetOptions::new().with_range(end).with_limit(limit).with_revision(*revision);
         let response = self.kv.get(from, Some(options)).await.map_err(failure)?;
-        // Later pages are read at the revision of the first page.
+        // Remember the first page's revision, so that later pages read the same snapshot.
         if let (0, Some(header)) = (*revision, response.header()) {
             *revision = header.revision();
         }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Rows per batch during the initial load.
 const FILL_ROWS: u64 = 1000;
 
-/// Rows that are written together, and the client waiting for the sync.
+/// A pending write: the rows to commit together, and the client to notify after the sync.
 struct Write {
     rows: Vec<(Vec<u8>, Vec<u8>)>,
     synced: oneshot::Sender<bool>,
@@ -27,7 +27,7 @@ pub struct FjallTarget {
 }
 
 impl FjallTarget {
-    /// The supported workloads: all of them.
+    /// This target supports all workloads.
     pub const ASKED: &[Workload] = crate::etcd::EtcdTarget::ASKED;
 
     /// Opens or creates the database in `dir`.
@@ -57,7 +57,7 @@ fn write(database: &Database, rows: &Keyspace, mut waiting: mpsc::UnboundedRecei
             next = waiting.try_recv().ok();
         }
         let done = batch.commit().is_ok();
-        // A client that has stopped does not need the result.
+        // Ignore send errors, which only mean that the client has already stopped.
         for writer in writers {
             let _ = writer.send(done);
         }
@@ -76,7 +76,7 @@ impl Target for FjallTarget {
     }
 }
 
-/// One client task.
+/// A benchmark client, which runs as a task in this process.
 pub struct FjallClient {
     target: FjallTarget,
     own_key: Vec<u8>,
@@ -118,8 +118,8 @@ impl Client for FjallClient {
                 Ok(Done { rows: 0, bytes: bytes as u64 })
             }
             Op::Conditional => {
-                // No other client writes this row, so the condition always holds. Its only cost is
-                // the read.
+                // Emulate a conditional write by reading the row first. No other client writes this
+                // row, so the condition always holds and the read is the only extra cost.
                 self.target.rows.get(&self.own_key).map_err(|_| DISK_ERROR)?;
                 self.put_all(vec![(self.own_key.clone(), values.next_value().to_vec())]).await
             }

@@ -3,8 +3,9 @@
 //! requests needed are implemented here.
 //!
 //! K2V does not order writes. A write without a prior read adds a sibling value, and all siblings
-//! must be kept. A put therefore reads first, as applications must. Reads return what a quorum has,
-//! so they may miss a write in progress, or see it once and miss it later.
+//! must be kept. The benchmark therefore reads a row before each put, as an application would need
+//! to. Reads are quorum reads, so a write in progress may be invisible, or visible to one read but
+//! not to a later read.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -31,7 +32,7 @@ const BUCKET: &str = "/bench";
 const KEY_ID: &str = "GK000000000000000000000001";
 const SECRET: &str = "0101010101010101010101010101010101010101010101010101010101010101";
 
-/// All rows are in one partition, within which they are sorted.
+/// The partition key for all rows. K2V sorts rows within a partition.
 const PARTITION: &str = "rows";
 const ROWS: &str = "/bench/rows";
 /// The header that identifies the version returned by a read.
@@ -77,7 +78,8 @@ async fn open(host: &str) -> Result<Sender, Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-    // The task ends when the sender is dropped. Errors also reach the sender.
+    // The connection task exits when the request sender is dropped. Its result can be ignored,
+    // because the sender also reports connection errors.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -139,7 +141,7 @@ struct Item {
     v: Vec<Option<String>>,
 }
 
-/// One client, with a connection of its own.
+/// A benchmark client with a dedicated connection.
 pub struct GarageClient {
     host: String,
     sender: Sender,
@@ -198,7 +200,8 @@ fn spell(row: u64) -> String {
     String::from_utf8_lossy(&Key::Spread(row).spell()).into_owned()
 }
 
-/// The size in bytes of the first of several Base64-encoded values.
+/// Decodes the first of a row's Base64-encoded values, checks that it is `expected` bytes long, and
+/// returns that length.
 fn measure(values: &[Option<String>], expected: usize) -> Result<u64, Failure> {
     let value = values.iter().flatten().next().ok_or(Failure::Named("no such key"))?;
     match BASE64.decode(value) {
@@ -257,7 +260,8 @@ mod tests {
 
     #[test]
     fn the_key_of_a_day_is_that_of_amazons_example() {
-        // From "Examples of how to derive a signing key for Signature Version 4".
+        // The test vector comes from AWS's "Examples of how to derive a signing key for Signature
+        // Version 4".
         let steps = ["20120215", "us-east-1", "iam", "aws4_request"];
         let secret = b"AWS4wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_vec();
         let key = steps.into_iter().fold(secret, |key, text| mac(&key, text));

@@ -28,7 +28,7 @@ pub struct PostgresTarget {
 }
 
 impl PostgresTarget {
-    /// The supported workloads: all of them.
+    /// This target supports all workloads.
     pub const ASKED: &[Workload] = crate::etcd::EtcdTarget::ASKED;
 
     /// Creates the table on the server at the first of `urls`
@@ -61,7 +61,7 @@ impl Target for PostgresTarget {
     }
 }
 
-/// One client on its own connection.
+/// A benchmark client with a dedicated connection.
 pub struct PostgresClient {
     client: tokio_postgres::Client,
     number: u64,

@@ -1,5 +1,5 @@
 //! Summarises benchmark rounds as medians and ratios. Ratios are computed within each round,
-//! because its systems ran on the same machine within minutes of each other.
+//! because all systems in a round ran on the same machine within minutes of each other.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -83,7 +83,7 @@ impl Side {
         self.errors += run.errors.values().sum::<u64>();
     }
 
-    /// `ops/s (p50 / p99 ms)`.
+    /// Formats the results as a table cell: `ops/s (p50 / p99 ms)`.
     fn cell(&self) -> String {
         let rate = median(&self.ops_per_second).unwrap_or(0.0);
         format!("{rate:.0} ({} / {})", ms(&self.p50_us), ms(&self.p99_us))
@@ -100,16 +100,17 @@ pub struct Line {
     /// The fixed request rate, as a percentage of each system's capacity. `None` for a closed-loop
     /// run at full speed.
     pub load_percent: Option<u64>,
-    /// Each system's numbers, by name.
+    /// The results, keyed by system name.
     pub sides: BTreeMap<String, Side>,
-    /// The ratio of Skein's throughput to that of each other system or limit, per round, keyed by
-    /// name.
+    /// Skein's throughput in each round relative to another system or to a baseline (`Limit`),
+    /// keyed by the name of that system or baseline.
     pub ratios: BTreeMap<String, Vec<f64>>,
 }
 
 impl Line {
-    /// The limit with which this workload is compared. HTTP dominates the cost of reading a row,
-    /// while the store and the disk dominate all other workloads.
+    /// The name of the baseline for this workload. Single-row reads are compared with a bare HTTP
+    /// server, because HTTP dominates their cost. Other workloads are compared with fjall, because
+    /// the store and the disk dominate.
     fn limit(&self) -> String {
         match self.workload.as_str() {
             "get" => "hello".to_owned(),
@@ -135,7 +136,7 @@ impl Line {
     }
 }
 
-/// A measured performance limit of the machine.
+/// A baseline measurement, which gives an upper bound on performance on this machine.
 #[derive(Debug, Serialize)]
 pub struct Limit {
     /// What was measured.
@@ -159,7 +160,7 @@ pub struct Summary {
     pub systems: Vec<String>,
     /// Workloads in the order in which Skein ran them.
     pub lines: Vec<Line>,
-    /// Limits in the order they were measured.
+    /// The baselines, in the order in which they were measured.
     pub limits: Vec<Limit>,
 }
 
@@ -203,8 +204,7 @@ impl Summary {
         }
     }
 
-    /// Adds a round: the results of Skein and the other systems, and the limits of the machine and
-    /// of fjall.
+    /// Adds one round of results for Skein, the other systems, and the machine and fjall baselines.
     fn add(&mut self, skein: &Round, others: &BTreeMap<String, Round>, limits: [Option<Round>; 2]) {
         if self.rounds == 0 {
             self.machine = skein.machine.clone();

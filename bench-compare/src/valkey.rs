@@ -1,5 +1,5 @@
-//! The Valkey benchmark target, accessed with the Rust Redis client. It is an upper bound, because
-//! it needs no consensus.
+//! The Valkey benchmark target, accessed with the Rust Redis client. Valkey runs no consensus
+//! protocol, so its results serve as an upper bound on performance.
 
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, RedisError};
@@ -19,7 +19,7 @@ pub struct ValkeyTarget {
 }
 
 impl ValkeyTarget {
-    /// The supported workloads. Valkey's keys are unordered.
+    /// The supported workloads. Scans are excluded, because Valkey's keys are unordered.
     pub const ASKED: &[Workload] =
         &[Workload::Put, Workload::Get, Workload::Mixed, Workload::Batch2, Workload::Hot, Workload::Cond];
 
@@ -31,7 +31,7 @@ impl ValkeyTarget {
 }
 
 async fn connect(url: String) -> Result<MultiplexedConnection, RedisError> {
-    // The load generator applies its own timeout.
+    // Disable the client's timeout, because the load generator applies its own.
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     redis::Client::open(url)?.get_multiplexed_async_connection_with_config(&config).await
 }

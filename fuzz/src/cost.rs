@@ -8,8 +8,8 @@ const EXPANDED_BYTES_MAX: usize = 256 << 10;
 /// Marks repeated text in the input of [`expand`].
 const REPEAT: u8 = b'`';
 
-/// Runs a target on an input of `input_bytes`, and panics if its cost is out of proportion. The
-/// target may hold `extra_bytes` of memory beyond what its input justifies.
+/// Runs a fuzz target, and panics if its cost is disproportionate to the input size, `input_bytes`.
+/// The target is allowed `extra_bytes` of memory in addition to the size-based limit.
 pub(crate) fn bounded(input_bytes: usize, extra_bytes: usize, target: impl FnOnce()) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let began = cpu_time();
@@ -21,13 +21,14 @@ pub(crate) fn bounded(input_bytes: usize, extra_bytes: usize, target: impl FnOnc
         "{input_bytes} bytes of input held {} bytes of memory",
         allocated.bytes_max
     );
-    // Unlike CPU time, this measure of work is the same on every machine.
+    // Also use allocations as a measure of work, because unlike CPU time they are the same on every
+    // machine.
     assert!(
         allocated.bytes_total <= 32 * held_max as u64,
         "{input_bytes} bytes of input allocated {} bytes in total",
         allocated.bytes_total
     );
-    // Enough for linear work in an unoptimized or instrumented build.
+    // The time limit is generous enough for linear work in an unoptimised or instrumented build.
     let took_max = Duration::from_millis(250) + Duration::from_micros(5 * input_bytes as u64);
     assert!(took <= took_max, "{input_bytes} bytes of input took {took:?} of CPU time");
 }

@@ -15,10 +15,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The number of peers. One additional peer exists only as a name.
+/// The number of simulated peers. One more peer ID is used in messages, but has no node behind it.
 const PEERS: usize = 3;
 
-/// A peer that asks to be woken again and again without time passing would keep a core busy.
+/// The maximum number of timer wakeups at a single instant. Exceeding it indicates a busy loop.
 const WAKES_AT_ONCE_MAX: usize = 64;
 
 /// The maximum number of steps in a script, so that long inputs are not slow.
@@ -42,7 +42,7 @@ struct World {
     /// The messages in flight, in order, by sender and receiver.
     wires: BTreeMap<(usize, usize), VecDeque<Frame>>,
     incarnation: u64,
-    /// Whether all bytes so far came from the peers themselves, and no peer has lost its state.
+    /// Whether no message has been forged or altered so far, and no peer has lost its state.
     honest: bool,
     sent: u64,
     delivered: BTreeSet<(usize, Bytes)>,
@@ -79,8 +79,9 @@ impl World {
         let before = node.links().set();
         let refused = node.handle(input, self.now, &mut self.rng, &mut out).is_err();
         if refused {
-            // The peer may still tell the sender that they are not neighbours, and run any timers
-            // that are due.
+            // A rejected message must have no effect other than outgoing messages. The peer may
+            // still notify the sender that they are not neighbours, and run any timers that are
+            // due.
             let only_sends = out.effects.iter().all(|effect| matches!(effect, Effect::Send { .. }));
             assert!(only_sends, "who refuses takes nothing on: {:?}", out.effects);
             assert_eq!(node.links().set(), before, "who refuses keeps its links");
@@ -89,8 +90,8 @@ impl World {
         let mut neighbours = BTreeSet::new();
         for (_, neighbour) in node.links().iter() {
             assert_ne!(neighbour.peer.id, peer(to).id, "nobody is its own neighbour");
-            // A forged message can give a peer a false address. The peer then has two entries until
-            // that address fails to respond.
+            // A forged message can supply a false address for a neighbour, which is then listed
+            // twice until the false address fails to respond.
             let Peer { id, addr } = neighbour.peer;
             let fresh = neighbours.insert(if self.honest { (Some(id), None) } else { (None, Some(addr)) });
             assert!(fresh, "{} is a neighbour of {} twice", neighbour.peer, peer(to));

@@ -170,7 +170,8 @@ pub fn target(data: &[u8]) {
 
 /// Fuzzes the frames received on a shared connection.
 pub fn frames(data: &[u8]) {
-    // The buffer grows to the length that a frame announces.
+    // Allow extra memory, because the receive buffer grows to the length declared in a frame
+    // header.
     bounded(data.len(), 2 * REQUEST_BYTES_MAX + 64 * data.len(), || fuzzing::frames(data));
 }
 

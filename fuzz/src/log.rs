@@ -17,9 +17,9 @@ fn options() -> LogOptions {
     }
 }
 
-/// Inspecting the log must change nothing, and opening it must reach the same verdict. A log that
-/// opens must contain all entries that it reports, and must accept a new entry that survives a
-/// crash.
+/// Fuzzes log recovery. Inspecting the log must change nothing, and must agree with opening it on
+/// whether the log is valid. A log that opens must contain all entries that it reports, and must
+/// accept a new entry that survives a crash.
 pub fn log(data: &[u8]) {
     let Ok(disk) = build(data) else { return };
     let before = contents(&disk);
@@ -28,7 +28,8 @@ pub fn log(data: &[u8]) {
     match (verified, Log::open(Arc::new(disk.clone()), options())) {
         (Ok(report), Ok(log)) => goes_on(&disk, &report, log),
         (Err(verify), Err(open)) => assert_eq!(verify.to_string(), open.to_string()),
-        // Whether all groups fit depends on the options, which an inspection does not have.
+        // This disagreement is allowed: the group limit depends on the log options, which
+        // inspection does not use.
         (Ok(_), Err(LogError::TooManyGroups { .. })) => {}
         (verified, opened) => panic!("a look gives {verified:?}, opening {opened:?}"),
     }
@@ -72,7 +73,7 @@ fn goes_on(disk: &MemDisk, report: &LogReport, log: Log) {
     let state = group.state();
     let last = state.last.or(state.purged.map(|(index, _)| index)).unwrap_or(0);
     if last == u64::MAX - 1 {
-        // The largest number is not a valid index, so this group is full.
+        // `u64::MAX` is not a valid index, so nothing can be appended to this group.
         return;
     }
     let payload = Bytes::from_static(b"one more");
@@ -87,9 +88,9 @@ fn goes_on(disk: &MemDisk, report: &LogReport, log: Log) {
     let crashed = disk.crash_losing_all();
     log.close();
     if report.closed {
-        // To start quickly, recovery does not scan past the end of a cleanly closed log, and a real
-        // log leaves nothing there. Records planted there may be mistaken for the log's
-        // continuation.
+        // Skip the crash check. For a fast startup, recovery does not scan past the end of a
+        // cleanly closed log. A real log has no records there, but the fuzzer may have added some,
+        // which could be mistaken for the log's continuation.
         return;
     }
     for (disk, how) in [(crashed, "after a crash"), (disk.killed(), "after a close")] {

@@ -1,6 +1,6 @@
-//! Builds disk images such as a hostile or broken machine might leave: a log's control file and
-//! segments, with valid checksums and fuzzer-chosen contents. Implemented from
-//! `docs/format/index.md`, independently of the code under test.
+//! Builds adversarial disk images: a log's control file and segments, with valid checksums but
+//! fuzzer-chosen contents. The format is implemented from `docs/format/index.md`, independently of
+//! the code under test.
 
 use crate::bytes_of::Take;
 use skein_storage::disk::{Disk, MemDisk};
@@ -15,8 +15,8 @@ const SALT: u32 = 0x5EED_5A17;
 const STORE: u64 = 0;
 const HEADER: usize = 4096;
 
-/// The disk that `data` describes: the control file, then one segment after another, each a list of
-/// instructions.
+/// Builds a disk image from `data`, which describes the control file and then gives a list of
+/// instructions for generating each segment.
 pub fn build(data: &[u8]) -> io::Result<MemDisk> {
     let mut take = Take(data);
     let disk = MemDisk::new();
@@ -57,8 +57,8 @@ fn put(disk: &MemDisk, name: &str, bytes: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// `| magic | version | checksum of all but itself | numbers |`: a slot of the control file, or a
-/// segment's header.
+/// Encodes a control file slot or a segment header as `| magic | version | checksum | numbers |`.
+/// The checksum covers all other fields.
 fn framed(magic: &[u8; 8], version: u32, numbers: &[u64]) -> Vec<u8> {
     let mut out = magic.to_vec();
     out.extend_from_slice(&version.to_le_bytes());
@@ -107,7 +107,8 @@ impl Records<'_> {
                     let at = out.len() - 1 - usize::from(self.take.byte());
                     out[at] ^= self.take.byte();
                 }
-                // A record left over from before the file was reused.
+                // Use another generation's checksum seed, to simulate a stale record in a recycled
+                // file.
                 _ => seed = crc32c::crc32c_append(SALT, &self.take.number().to_le_bytes()),
             }
         }

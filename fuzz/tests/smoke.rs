@@ -9,7 +9,7 @@ use std::path::Path;
 /// The number of mutations per seed. They depend only on the seed's position in its directory.
 const MUTATIONS: u64 = 60;
 
-/// SplitMix64.
+/// A SplitMix64 pseudorandom number generator.
 struct Random(u64);
 
 impl Random {
@@ -55,7 +55,7 @@ fn run(name: &str, target: Target) {
     let seeds = seeds(name);
     assert!(!seeds.is_empty(), "{name} has no seeds");
     for (at, (path, seed)) in seeds.iter().enumerate() {
-        // Shown only when the target panics.
+        // The test harness shows this output only if the target panics.
         println!("{path}");
         target(seed);
         let mut random = Random(at as u64);

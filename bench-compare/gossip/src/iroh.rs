@@ -26,9 +26,9 @@ const TOPIC: [u8; 32] = [7; 32];
 
 /// A peer identifier. iroh identifies peers by their 32-byte public keys.
 pub trait Name: PeerIdentity + 'static {
-    /// The name of the peer with this index.
+    /// Returns the identifier for the peer with this index.
     fn of(index: u32) -> Self;
-    /// The index from which this name was derived.
+    /// Returns the peer index from which this identifier was derived.
     fn index(self) -> u32;
 }
 
@@ -74,11 +74,12 @@ struct AddrInfo {
 /// State shared by all peers.
 #[derive(Debug)]
 pub struct Shared {
-    /// The simulator's time zero on the protocol's clock. Only differences matter.
+    /// The `Instant` that corresponds to time zero in the simulator. Its value is arbitrary,
+    /// because the protocol uses only elapsed times.
     zero: Instant,
-    /// The configuration of every peer.
+    /// The protocol configuration, which is the same for all peers.
     config: Config,
-    /// Scratch space.
+    /// A reusable buffer that collects the recipients of outgoing messages.
     sent: Vec<Node>,
 }
 
@@ -90,9 +91,9 @@ impl Default for Shared {
     }
 }
 
-/// One peer.
+/// A simulated peer that runs iroh-gossip.
 pub struct Iroh<N> {
-    /// Absent until the peer starts.
+    /// The protocol state, or `None` until the peer starts.
     state: Option<State<N, Xoshiro256PlusPlus>>,
     timers: TimerMap<Timer<N>>,
     next: Option<Time>,
@@ -258,7 +259,8 @@ fn addr(node: Node) -> SocketAddr {
     SocketAddr::from(([10, a, b, c], 7400))
 }
 
-/// iroh's round number is private, so this extracts it through the codec.
+/// Returns the hop count of a delivery. iroh stores it in a private round number, which can be read
+/// only by serialising it.
 fn hops(scope: DeliveryScope) -> u8 {
     let DeliveryScope::Swarm(round) = scope else { return 0 };
     let round: Option<u16> = postcard::to_allocvec(&round).ok().and_then(|it| postcard::from_bytes(&it).ok());
@@ -290,12 +292,13 @@ impl<N: Name> Subject for Iroh<N> {
         out.extend_from_slice(&self.neighbours);
     }
 
-    /// iroh's network layer persists nothing across restarts.
+    /// Returns no peers, because iroh's network layer persists nothing across restarts.
     fn remembered(&self) -> Vec<Node> {
         Vec::new()
     }
 
-    /// Not observable, because the fields are private. See the scenario that measures allocations.
+    /// Returns 0, because iroh's state is private and its size cannot be computed here. A separate
+    /// scenario measures it at the allocator.
     fn state_bytes(&self) -> usize {
         0
     }

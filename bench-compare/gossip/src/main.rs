@@ -1,7 +1,7 @@
 //! Compares Skein's gossip with iroh-gossip, using the same simulator, scenarios, seeds and
 //! metrics.
 //!
-//! `docs/BENCHMARKS.md` has the results.
+//! `docs/benchmarks/operations.md` has the results.
 
 mod iroh;
 mod state;

@@ -6,7 +6,8 @@ use skein_gossip_sim::scenario::Target;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// Measures that do not rank the protocols, or that iroh-gossip does not expose.
+/// Metrics omitted from the table, because they do not show which protocol is better or because
+/// iroh-gossip does not expose them.
 const LEFT_OUT: [Measure; 5] =
     [Measure::DegreeMin, Measure::DegreeMax, Measure::StateBytes, Measure::StateGrowth, Measure::Hops];
 

@@ -114,7 +114,7 @@ pub async fn find(args: &RepositoryArgs) -> Result<Repository, BackupError> {
     open(&args.target, false)?.find(args.from_cell.as_deref().unwrap_or_default()).await
 }
 
-/// The target of `--backup-to`.
+/// Opens the backup target specified by `--backup-to`.
 pub fn target_of_server(config: &CheckedConfig, dir: &Path) -> Result<Option<Target>, CliError> {
     let Some(target) = config.backup_to.clone() else { return Ok(None) };
     let target = open(&TargetArgs { target, key_file: config.backup_key_file.clone() }, true)
@@ -399,7 +399,7 @@ async fn prune(
 }
 
 async fn forget(args: &BackupArgs, target: &str) -> Result<Report, CliError> {
-    // The server registers a directory under its canonical path.
+    // Resolve a relative path, because the server registers a directory under its canonical path.
     let is_relative = !target.contains("://") && Path::new(target).is_relative();
     let path =
         std::fs::canonicalize(target).or_else(|_| std::path::absolute(target)).ok().filter(|_| is_relative);

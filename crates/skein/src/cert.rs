@@ -29,7 +29,7 @@ pub fn run(args: &CertArgs) -> Result<Exit, CliError> {
 fn ca(dir: &Path) -> Result<String, CliError> {
     let what = "cannot create a CA";
     let (certificate, key) = files(dir, CA);
-    // Check first: replacing a CA would invalidate the certificates of all peers.
+    // Never overwrite an existing CA, because that would invalidate the certificates of all peers.
     refuse_to_replace(what, &[&certificate, &key])?;
     let pem = make_ca().map_err(|e| CliError::new(Exit::Failed, what).because_of(&e))?;
     keep(what, dir, CA, &pem)?;

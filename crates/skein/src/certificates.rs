@@ -96,7 +96,7 @@ impl Certificates {
         });
         let (peers, https) = (peers.transpose()?, files.read_https().transpose()?);
         if let Some(Err(TlsError::OutOfDate)) = https.as_ref().map(|it| it.check_date(SystemTime::now())) {
-            // Peers and local clients can still access the rows.
+            // Warn instead of failing, because peers and local clients can still access the rows.
             tracing::warn!(
                 "the certificate for clients is outside its validity period, so clients will reject it; \
                  replace the certificate file"
@@ -221,7 +221,7 @@ fn read_https(files: &HttpsFiles, client_ca: Option<&Path>) -> Result<Https, Cli
 fn create(dir: &Path, host: HostId, name: &str) -> Result<HttpsFiles, CliError> {
     let files = TlsFiles::in_dir(dir);
     let own = HttpsFiles { cert: files.cert.clone(), key: files.key.clone() };
-    // An interrupted startup may have left incomplete files.
+    // Also regenerate unreadable files, which an interrupted startup may have left behind.
     if !files.ca.exists() || read_https(&own, None).is_err() {
         let what = "cannot create a certificate for clients";
         let made = make_ca().and_then(|ca| make_peer(&ca, host, &names(name)).map(|pem| (ca, pem)));

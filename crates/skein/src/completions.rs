@@ -19,7 +19,8 @@ const VARIABLE: &str = "SKEIN_COMPLETE";
 /// hang.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Bash splits words at `:` and `=`, so a URL would count as several arguments.
+/// A Bash wrapper that is needed because Bash splits words at `:` and `=`, so a URL would otherwise
+/// count as several arguments.
 const BASH_END: &str = r#"_skein() {
     local word glue= whole=()
     for word in "${COMP_WORDS[@]:0:COMP_CWORD}"; do
@@ -125,14 +126,14 @@ fn value_after(words: &[String], flag: &str) -> Option<String> {
     Some(rest.strip_prefix([' ', '='])?.split(' ').next()?.to_owned())
 }
 
-/// The body of a successful GET.
+/// Sends a GET request, and returns the response body if it succeeds.
 fn ask(target: Option<Target>, path: &str) -> Option<bytes::Bytes> {
     let mut connection = Connection::new(target?);
     let runtime = crate::small_runtime().ok()?;
     let call =
         async { tokio::time::timeout(RESPONSE_WITHIN, connection.call(Call::new(Method::GET, path))).await };
     let response = runtime.block_on(call);
-    // A DNS lookup may still be running.
+    // Do not wait for the runtime's threads, because a DNS lookup may still be running.
     runtime.shutdown_background();
     response.ok()?.ok().filter(|response| response.status.is_success()).map(|response| response.body)
 }

@@ -276,7 +276,7 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
-    /// The files that a ticket provides.
+    /// The paths of the files that are installed from a join ticket.
     pub fn in_dir(dir: &Path) -> TlsFiles {
         TlsFiles { ca: dir.join("ca.pem"), cert: dir.join("host.pem"), key: dir.join("host.key") }
     }
@@ -559,7 +559,7 @@ impl Config {
             client_ca: self.http_tls_client_ca,
             share_admin_addr: self.share_admin_addr,
             share_http_addr: self.share_http_addr.or_else(|| match &self.joined {
-                // The name in the certificate.
+                // Advertise the hostname from the ticket, because it matches the certificate.
                 Some(joined) => joined.address(http_addr.port()),
                 None => public_form(http_addr),
             }),

@@ -34,7 +34,7 @@ use holder::HolderNote;
 const IDENTITY_DRAFT: &str = "skein.id.new";
 /// This file's format version applies to the whole directory.
 const IDENTITY_KIND: Kind = Kind { name: "skein-directory", format: 1, bytes_max: 4096 };
-/// The name of the identity file until a restore completes.
+/// The name that the identity file has while a restore is in progress.
 const RESTORING_FILE: &str = "skein.restoring";
 /// The lock file, held by the process that is using the directory.
 pub const LOCK_FILE: &str = "LOCK";
@@ -104,7 +104,7 @@ pub enum DataDirError {
     /// An I/O error.
     #[error("cannot {action} {path}")]
     Io {
-        /// The failed action, as a bare verb.
+        /// The action that failed, as a verb for the error message, such as "read".
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
@@ -113,7 +113,8 @@ pub enum DataDirError {
     },
 }
 
-/// Builds the I/O error for a file or directory. `action` is a bare verb.
+/// Builds the I/O error for a file or directory. `action` is a verb for the error message, such as
+/// "read".
 pub fn io_error(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.into();
     move |source| DataDirError::Io { action, path, source }

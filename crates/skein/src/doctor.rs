@@ -458,7 +458,8 @@ fn check_stores(
 
 /// Reads a store from end to end. Also returns its log position.
 fn check_store(dir: &Path) -> Result<(VerifyReport, StorePlace), EngineError> {
-    // Opening a store completes an interrupted creation. A check must not change anything.
+    // Skip a store whose creation was interrupted. Opening it would complete the creation, and a
+    // check must not change anything.
     if !LsmEngine::is_there(dir)? {
         return Ok((VerifyReport::default(), StorePlace::default()));
     }
@@ -474,7 +475,7 @@ fn check_store(dir: &Path) -> Result<(VerifyReport, StorePlace), EngineError> {
     };
     let place = StorePlace {
         reached: engine.durable_position(),
-        // If the report lists damage, an error here adds nothing.
+        // Ignore this error if the report already lists damage.
         rests_on: if report.damaged.is_empty() { rests_on? } else { rests_on.unwrap_or_default() },
     };
     Ok((report, place))

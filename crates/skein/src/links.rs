@@ -116,7 +116,8 @@ impl HttpLinks {
                     return Ok(answer.body);
                 }
                 Ok(answer) => failures.push(format!("{url} {}", self.explain(&answer, group, name, &cell))),
-                // The client's advice applies to the command line, not to links.
+                // Replace the client library's advice to set `SKEIN_CA`, which applies to the
+                // command line but not to replication links.
                 Err(why) if why.contains("SKEIN_CA") => failures.push(format!(
                     "the certificate of {url} is from an unknown CA; copy that cell's ca.pem to {}",
                     self.file(name, "pem").display()
@@ -196,7 +197,8 @@ impl OtherCell {
                 None => self.connect(url, has_others).await?,
             };
             match connection.call(call.clone()).await {
-                // The other side may have just closed the connection. All requests can be retried.
+                // The server may have just closed this pooled connection, so try again. All link
+                // requests are safe to retry.
                 Err(ClientError::Broken { .. }) if !is_new => {}
                 Err(error) => return Err(with_cause(error)),
                 Ok(answer) => {

@@ -45,7 +45,8 @@ use tokio::runtime::{Builder, Runtime};
 const VERSION: &str = env!("SKEIN_VERSION");
 
 fn main() -> ExitCode {
-    // Servers start their workers this way. It is not a user-facing command.
+    // Servers start their worker processes by running `skein work`, which is not a user-facing
+    // command.
     if std::env::args_os().skip(1).eq(["work"]) {
         return skein_worker::run();
     }
@@ -62,7 +63,8 @@ fn main() -> ExitCode {
             | Command::Import(_)
             | Command::Feature(_)
     ) {
-        // These commands write rows or keys to files, possibly in a world-readable directory.
+        // Make new files private, because these commands write rows or keys to a directory that may
+        // be world-readable.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
     let outcome = match cli.command {
@@ -117,7 +119,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a command that only talks to a server. The box lets all commands share the runtime's code.
+/// Runs a command that only talks to a server. The future is boxed so that the runtime code is not
+/// instantiated separately for each command.
 fn run(command: Pin<Box<dyn Future<Output = Result<Exit, CliError>>>>) -> Result<Exit, CliError> {
     small_runtime()?.block_on(command)
 }

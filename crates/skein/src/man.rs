@@ -29,7 +29,8 @@ fn write(command: &Command, dir: &Path) -> io::Result<usize> {
         .manual("Skein Manual");
     let mut page = Vec::new();
     man.render(&mut page)?;
-    // The library would reflow the examples and tables into one paragraph.
+    // Render the notes here as preformatted text, because the library would reflow their examples
+    // and tables into one paragraph.
     if let Some(notes) = command.get_after_help() {
         writeln!(page, ".SH NOTES\n.nf")?;
         for line in notes.to_string().lines() {

@@ -10,7 +10,8 @@ use std::path::Path;
 
 /// The minimum budget: enough for a full batch and a cache of a useful size.
 pub const BUDGET_BYTES_MIN: u64 = 128 << 20;
-/// Minimum for requests in flight: one full batch, both as bytes and as parsed operations.
+/// The minimum memory for in-flight requests: enough for one full batch, both as raw bytes and as
+/// parsed operations.
 const REQUEST_BYTES_MIN: u64 = 64 << 20;
 /// Fixed overhead: the executable, its threads, and table indexes.
 const STANDING_BYTES: u64 = 32 << 20;
@@ -44,7 +45,8 @@ pub struct Split {
     pub budget: u64,
     /// Block cache: two thirds of what remains after requests and fixed overhead.
     pub cache: u64,
-    /// Write buffers: rows that are not yet in tables. One third of the same remainder.
+    /// Write buffers, which hold rows not yet flushed to disk: one third of what remains after
+    /// requests and fixed overhead.
     pub write_buffer: u64,
     /// In-flight request bodies: a quarter of the budget, but at least 64 MiB.
     pub requests: u64,

@@ -311,7 +311,8 @@ async fn send_table(
         end: args.end.clone().map(Bytes::from),
     };
     let mut reader = snapshot.read(id, range.clone());
-    // An interrupted restore may have left other rows in the new table.
+    // For a new table, replace the entire key range, because an interrupted restore may have left
+    // other rows in it.
     let KeyRange { mut start, end } = if args.replace { range } else { KeyRange::ALL };
     let (rows, path) = (progress::row_counter(), format!("/rows?{}", changes.query));
     let sends_chunks = !changes.is_dry_run;
@@ -458,7 +459,7 @@ fn conclude(exit: Exit, mut failures: Vec<CliError>) -> Result<Exit, CliError> {
     last.map_or(Ok(exit), Err)
 }
 
-/// What a series of requests has written, or would write.
+/// The changes that a restore or rewind has made, or would make in a dry run.
 #[derive(Default)]
 struct Changes {
     is_dry_run: bool,
@@ -526,7 +527,8 @@ impl Changes {
         Ok((!output::confirmed()?).then(|| Report("nothing changed".to_owned(), json!({"rows": 0}))))
     }
 
-    /// Sends a request that writes only differences. Returns the key at which it stopped early.
+    /// Sends a request that writes only the rows that differ. If the server stopped early, returns
+    /// the key from which to continue.
     async fn send(
         &mut self,
         admin: &mut Connection,
@@ -540,8 +542,9 @@ impl Changes {
                 admin.call(call.clone().slow()).await.map_err(|error| unreachable(args, what, &error))?;
             match response.status {
                 StatusCode::OK => break parse(&response, what)?,
-                // If the first request failed, it may still have written rows at an unknown
-                // timestamp.
+                // Retry transient errors, except on the first request. That request may have
+                // written rows despite failing, so no timestamp before the first write would be
+                // known.
                 StatusCode::SERVICE_UNAVAILABLE
                 | StatusCode::GATEWAY_TIMEOUT
                 | StatusCode::TOO_MANY_REQUESTS

@@ -158,8 +158,8 @@ impl Attempt {
         if !self.is_new || self.opened.load(Ordering::Acquire) {
             return;
         }
-        // An identity is only written to an empty directory. Without an identity, the files may
-        // belong to the user.
+        // If the directory has an identity, its files belong to Skein, because an identity is only
+        // ever written to an empty directory. Otherwise they may belong to the user.
         let is_ours = data_dir::read_identity(self.dir.path()).is_ok();
         let had = self.had.as_deref().unwrap_or_default();
         let files = std::fs::read_dir(self.dir.path()).into_iter().flatten().flatten();
@@ -180,7 +180,7 @@ fn take_directory(args: &ServeArgs) -> Result<Lock, DataDirError> {
     if args.init {
         data_dir::create_directory(&args.dir)?;
     } else {
-        // Check before trying the lock, because that creates a file.
+        // Check that this is a data directory before locking it, because locking creates a file.
         data_dir::read_identity(&args.dir)?;
     }
     Lock::take(&args.dir)
@@ -245,7 +245,8 @@ fn keep_addresses(dir: &Path, settings: &Settings) -> Result<(), DataDirError> {
     // differently.
     let line = |(name, addr): (&str, &Option<String>)| Some(format!("{name} = {:?}\n", addr.as_ref()?));
     let open = settings.open.map(|open| format!("open = {open}\n"));
-    // A peer that restarted without the secret would be rejected by all other peers.
+    // Also save the path of the secret file, because a peer that restarted without the secret would
+    // be rejected by all other peers.
     let secret = settings.secret_file.as_ref().and_then(|path| std::path::absolute(path).ok());
     let secret =
         secret.and_then(|path| Some(format!("secret_file = {}\n", serde_json::to_string(&path).ok()?)));
@@ -411,7 +412,8 @@ async fn serve(
         tokio::select! {
             () = stopped(stop) => {}
             why = async { cell.admin().displaced().await } => {
-                // Two servers would each accept writes that the other does not see.
+                // Shut down, because otherwise two servers would each accept writes that the other
+                // does not see.
                 let is_lost = matches!(why, Displaced::Directory(_));
                 let _ = displaced.set(why);
                 stopper.send_replace(true);
@@ -420,7 +422,8 @@ async fn serve(
                 }
             }
         }
-        // The server still accepts requests here. It forwards them to the new leaders.
+        // While leadership is being transferred, the server still accepts requests and forwards
+        // them to the new leaders.
         cell.admin().step_down(HAND_OVER_WITHIN).await;
     };
     server.run(Box::pin(leaving)).await;
@@ -438,7 +441,7 @@ async fn serve(
         // files.
         std::process::exit(trouble.exit().code().into());
     }
-    // The loader stops at the same signal, and has saved its progress.
+    // The import task stops on the same signal, and saves its progress.
     let _ = loading.await;
     keeping.abort();
     if let Some(reloading) = reloading {
@@ -451,7 +454,7 @@ async fn serve(
             "skein: stopped without closing the log, because the disk is not responding; the next start \
              recovers the log",
         );
-        // An orderly exit would wait for the disk.
+        // Exit immediately, because an orderly shutdown would block on the disk.
         std::process::exit(Exit::Failed.code().into());
     }
     if let Some(Displaced::DuplicateHost(why)) = displaced.into_inner() {
@@ -573,7 +576,7 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
             format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
         }
         Readiness::Ready => format!("ready; check the cell with skein status --url {scheme}://{admin}"),
-        // This is expected briefly after startup.
+        // The cohorts normally have no leaders for a short time after startup.
         Readiness::NotReady(_) if !cell.atlas().is_empty() => format!(
             "listening, and waiting for the leaders of the cohorts; {scheme}://{admin}/health/ready shows \
              when rows are served"

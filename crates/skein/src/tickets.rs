@@ -79,8 +79,8 @@ pub fn run(args: &TicketsArgs) -> Result<Exit, CliError> {
     for (name, port) in &hosts {
         let addr = format!("{}:{port}", bracketed(name));
         plan.peers.retain(|peer| !(args.new_id && peer.ends_with(&format!("={addr}"))));
-        // A known host's ticket was deleted or never written. Other tickets already refer to its
-        // host ID.
+        // If the host is already known, its ticket was deleted or never written. Reuse its host ID,
+        // because other tickets already refer to that ID.
         let known = plan.peers.iter().filter_map(|peer| peer.split_once('='));
         let known = known.filter(|(_, at)| *at == addr).find_map(|(id, _)| id.parse().ok());
         let host = match known {

@@ -1,7 +1,7 @@
 //! The global allocator, and a way to make it return free memory to the system.
 //!
 //! The allocator is mimalloc: a request costs about an eighth less CPU time than with the system's
-//! allocator (`docs/BENCHMARKS.md`). jemalloc saves a little more, but needs make to build.
+//! allocator. jemalloc saves a little more, but needs make to build.
 //!
 //! This is a separate crate because the release profile does not optimise the `skein` crate, and
 //! every allocation passes through the crate that declares the allocator.
@@ -20,12 +20,13 @@ pub fn give_back() {
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-/// `mi_option_purge_delay`, for which the bindings have no constant, and its default.
+/// The ID of `mi_option_purge_delay`, for which the bindings have no constant. The next constant is
+/// the option's default value.
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 const PURGE_DELAY_MILLIS: std::ffi::c_long = 1000;
 
-/// Sets whether the allocator keeps freed pages for a second, as it does by default. That saves
-/// page faults, but adds about 60 MiB to the peak of an import.
+/// Sets whether the allocator keeps freed pages for a second, as it does by default. Keeping them
+/// avoids page faults, but adds about 60 MiB to the peak memory usage of an import.
 #[allow(unsafe_code)]
 pub fn retain_freed_pages(retains: bool) {
     // SAFETY: the call stores one aligned word. Other threads may see the old value for a while.

@@ -44,7 +44,7 @@ pub struct NewTokenBody {
     /// The ID of the token being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<String>,
-    /// The latest expiry time of the replaced token, in microseconds since 1970.
+    /// The time by which the replaced token must expire, in microseconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
 }

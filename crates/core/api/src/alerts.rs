@@ -57,9 +57,10 @@ pub enum AlertKind {
     /// An app's events are long overdue or have failed permanently, or a trigger's table is
     /// missing.
     AppStalled,
-    /// An index cannot become ready until rows are changed.
+    /// Existing rows prevent an index from becoming ready, and must be changed first.
     IndexStuck,
-    /// A replica on this peer has stopped, and only `skein recover` can resolve that.
+    /// A replica on this peer has stopped, and cannot resume until an operator runs `skein
+    /// recover`.
     RecoveryNeeded,
     /// A background job has crashed, or has been failing for five minutes.
     JobFailing,
@@ -67,11 +68,13 @@ pub enum AlertKind {
     CertificateExpiring,
     /// A token is about to expire and has no replacement.
     TokenExpiring,
-    /// This cell has lost writes that it had replicated, and is fetching them from the others.
+    /// This cell has lost writes that it had already replicated, and is fetching them back from the
+    /// other cells.
     CellRolledBack,
     /// An initial copy, a writer change or a full sync has made no progress for a minute.
     GroupStuck,
-    /// A failover left out acknowledged writes, and no operator has resolved them yet.
+    /// Some acknowledged writes had not reached the new writer at a failover, and no operator has
+    /// resolved them yet.
     DivergentWrites,
 }
 
@@ -151,7 +154,7 @@ impl AlertKind {
     /// The interval at which an alert is logged again while it remains active.
     pub fn remind_after(self) -> Duration {
         match self {
-            // These alerts may stay active for days.
+            // These alerts may stay active for days, so they are logged less often.
             AlertKind::TimesAhead
             | AlertKind::CertificateExpiring
             | AlertKind::TokenExpiring

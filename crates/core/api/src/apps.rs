@@ -31,7 +31,7 @@ pub struct HandlerStatus {
     pub running: u64,
     /// The number of dead letters (events that failed permanently).
     pub dead: u64,
-    /// How long the oldest event has been due.
+    /// The time since the oldest queued event became due.
     pub oldest_seconds: f64,
     /// The rate of completed calls and events, including rejected ones.
     pub done_per_second: f64,
@@ -39,7 +39,7 @@ pub struct HandlerStatus {
     pub failed_per_second: f64,
     /// The median duration of a call or event, including the commit.
     pub p50_millis: f64,
-    /// The 99th percentile of that duration.
+    /// The 99th percentile duration of a call or event, including the commit.
     pub p99_millis: f64,
     /// Events emitted per second, keyed by `app@handler`.
     pub emits_per_second: BTreeMap<String, f64>,
@@ -54,7 +54,7 @@ pub struct LogLine {
     pub host: String,
     /// The handler's name.
     pub handler: String,
-    /// The line.
+    /// The message text.
     pub text: String,
 }
 
@@ -112,7 +112,7 @@ pub struct Cleared {
     pub events: usize,
 }
 
-/// One step of a replay.
+/// The response to one request in a paginated replay of a table's rows as events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayPage {
     /// The number of rows replayed as events.

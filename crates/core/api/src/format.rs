@@ -9,7 +9,7 @@ pub fn count(number: usize, what: &str) -> String {
     format!("{number} {what}{}", if number == 1 { "" } else { "s" })
 }
 
-/// The hosts, separated by commas.
+/// Formats host IDs as a comma-separated list.
 pub fn list(hosts: &BTreeSet<HostId>) -> String {
     hosts.iter().map(HostId::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -85,7 +85,8 @@ impl Chosen {
         led: &BTreeMap<HostId, Vec<usize>>,
         candidates: &[Vec<HostId>],
     ) -> bool {
-        // For each reached host: the cohort that it would take over, and from which host.
+        // Maps each host visited by the search to the cohort that it would take over and that
+        // cohort's current leader.
         let mut reached: BTreeMap<HostId, (usize, HostId)> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
         while let Some(host) = queue.pop_front() {

@@ -12,7 +12,7 @@ pub const ROWS_PER_COHORT: usize = 64;
 pub struct SeenRow {
     /// The table.
     pub table: TableId,
-    /// The start of the key.
+    /// The key, or its prefix if it was truncated.
     pub key: Vec<u8>,
     /// The hash of the row, if the key was truncated.
     pub clipped: Option<u32>,
@@ -21,7 +21,7 @@ pub struct SeenRow {
 impl SeenRow {
     const KEY_BYTES_MAX: usize = 256;
 
-    /// Keeps at most 256 bytes of the key.
+    /// Creates a row identifier, truncating the key to 256 bytes.
     pub fn new(table: TableId, key: &[u8]) -> SeenRow {
         let clipped = (Self::KEY_BYTES_MAX < key.len()).then(|| skein_model::row_hash(table, key));
         SeenRow { table, key: key[..key.len().min(Self::KEY_BYTES_MAX)].to_vec(), clipped }
@@ -43,13 +43,13 @@ impl RowRates {
         self.reads + self.writes
     }
 
-    /// Adds other rates to these.
+    /// Adds `other` to these rates.
     pub fn add(&mut self, other: RowRates) {
         self.reads += other.reads;
         self.writes += other.writes;
     }
 
-    /// Turns totals into rates.
+    /// Converts totals to per-second rates by dividing them by `seconds`.
     pub fn over(self, seconds: f64) -> RowRates {
         RowRates { reads: self.reads / seconds, writes: self.writes / seconds }
     }
@@ -58,9 +58,9 @@ impl RowRates {
 /// The load measured over one time window.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// The rates of each cohort, keyed by its position.
+    /// The read and write rates of each cohort, keyed by its position in the atlas.
     pub cohorts: BTreeMap<usize, RowRates>,
-    /// Rows with the positions of their cohorts, hottest first.
+    /// Per-row rates, hottest first. Each entry starts with the atlas position of the row's cohort.
     pub rows: Vec<(usize, SeenRow, RowRates)>,
 }
 

@@ -141,7 +141,7 @@ pub const METRICS: &[(MetricKind, &str, &str)] = &[
     (Counter, "skein_watchers_cut_total", "Watches ended by the server, by reason."),
 ];
 
-/// The names of all metrics, without `skein_`.
+/// The names of all metrics, without the `skein_` prefix.
 pub fn metric_names() -> impl Iterator<Item = &'static str> {
     METRICS.iter().filter_map(|(_, name, _)| name.strip_prefix("skein_"))
 }

@@ -60,7 +60,7 @@ impl PeerLabels {
         let mut text = String::new();
         for word in prose.split_inclusive(' ') {
             let id = word.trim_end_matches([' ', ',', ';', ':', '.', ')']);
-            // A table or a cell may have the same ID as a host.
+            // Do not replace a table ID or cell ID that happens to equal a host ID.
             let is_host = !text.ends_with("table ") && !text.ends_with("cell ");
             match self.labels.get(id) {
                 Some(label) if is_host => text.push_str(&word.replace(id, label)),

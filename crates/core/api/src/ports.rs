@@ -29,7 +29,8 @@ impl PortRole {
 
 /// The value of the header, such as `role=data, other=9990, advertised=443, instance=17`.
 ///
-/// It deliberately contains no host name, so it cannot direct a client's token to another host.
+/// The header deliberately omits the hostname, so it cannot cause a client to send its token to
+/// another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
     /// The role of the port that received the request.

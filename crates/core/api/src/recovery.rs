@@ -9,7 +9,8 @@ use std::fmt::Write as _;
 /// elections known only to unreachable replicas.
 pub const TERM_GAP: u64 = 1000;
 
-/// The condition of a replica. If two conditions apply, the greater one takes precedence.
+/// The condition of a replica. If two conditions apply, the variant declared later takes
+/// precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplicaCondition {
@@ -76,8 +77,8 @@ impl RecoveryPlan {
         }
     }
 
-    /// Describes the plan for the audit trail. If `positions` is false, only the decisions are
-    /// included.
+    /// Describes the plan for the audit trail. If `positions` is false, the replicas' log positions
+    /// are omitted and only the decisions are included.
     pub fn describe(&self, positions: bool) -> String {
         let mut text = "forced recovery; acknowledged writes may be lost".to_owned();
         for group in &self.groups {
@@ -125,7 +126,7 @@ pub struct GroupRecovery {
 }
 
 impl GroupRecovery {
-    /// The term in which the source becomes the only member.
+    /// The Raft term in which the source replica becomes the group's only member.
     pub fn forced_term(&self) -> u64 {
         self.replicas.iter().filter_map(|it| it.term).max().unwrap_or(0).saturating_add(TERM_GAP)
     }

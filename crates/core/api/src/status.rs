@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CellStatus {
-    /// The cell.
+    /// The cell ID.
     pub cell: CellId,
     /// The peer that created this status.
     pub host: HostId,
@@ -28,7 +28,8 @@ pub struct CellStatus {
     pub cohorts: Vec<CohortStatus>,
     /// The resharding in progress, if any.
     pub resharding: Option<ReshardStatus>,
-    /// The cohort count of the target queued behind the current change, if any.
+    /// The number of cohorts in the target atlas that will be applied after the current change, if
+    /// one is queued.
     pub cohorts_next: Option<u32>,
     /// The status of the catalog's Raft group.
     pub catalog: CatalogStatus,
@@ -41,7 +42,7 @@ pub struct ReportedAlert {
     /// The alert.
     #[serde(flatten)]
     pub alert: Alert,
-    /// The peer.
+    /// The reporting peer.
     pub reported_by: HostId,
 }
 
@@ -81,7 +82,7 @@ impl Health {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PeerStatus {
-    /// The peer.
+    /// The peer's host ID.
     pub host: HostId,
     /// The peer's last known display name, if it has one. Names are not necessarily unique.
     pub name: Option<String>,
@@ -127,8 +128,8 @@ pub struct ReshardStatus {
     pub to: Vec<BTreeSet<HostId>>,
     /// The total number of slices to move.
     pub slices: u32,
-    /// The number of slices that have moved. After the first one the resharding cannot be
-    /// cancelled.
+    /// The number of slices that have moved. Once any slice has moved, the resharding can no longer
+    /// be cancelled.
     pub moved: u32,
     /// Whether the resharding was cancelled.
     pub cancelled: bool,
@@ -234,11 +235,11 @@ pub struct ReplicaStatus {
 pub struct CopyStatus {
     /// The number of bytes received.
     pub bytes: u64,
-    /// The approximate total.
+    /// The estimated total number of bytes to transfer.
     pub bytes_total: u64,
     /// The number of rows received.
     pub rows: u64,
-    /// The approximate total.
+    /// The estimated total number of rows to transfer.
     pub rows_total: u64,
     /// Bytes per second during the last ten seconds, if known.
     pub bytes_per_second: Option<u64>,
@@ -250,11 +251,11 @@ pub struct CopyStatus {
 pub struct MoveStatus {
     /// The number of bytes received.
     pub bytes: u64,
-    /// The approximate total; `None` if the leader did not report.
+    /// The estimated total number of bytes to copy; `None` if the leader did not report it.
     pub bytes_total: Option<u64>,
     /// The number of rows received.
     pub rows: u64,
-    /// The approximate total; `None` if the leader did not report.
+    /// The estimated total number of rows to copy; `None` if the leader did not report it.
     pub rows_total: Option<u64>,
     /// The current rate in bytes per second. `None` if nothing is being copied or the rate is not
     /// known yet.
@@ -291,7 +292,7 @@ pub struct CatalogStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CatalogMember {
-    /// The peer.
+    /// The member's host ID.
     pub host: HostId,
     /// Whether the member is a voter yet. `None` if this peer is not a member and could not query
     /// the leader.
@@ -337,7 +338,7 @@ impl PeerReclaim {
 pub enum FactValue {
     /// An integer.
     Int(i64),
-    /// Any other finite number.
+    /// A finite floating-point number.
     Float(f64),
     /// One line of text.
     Text(String),

@@ -68,8 +68,8 @@ pub struct RewindBody {
     pub before: u64,
     /// If the request ended early, the percent-encoded `key` parameter for the next request.
     pub next: Option<String>,
-    /// With `expired`, the percent-encoded keys of the rows that cannot be restored because another
-    /// row now has their value in a unique index.
+    /// If the request specified `expired`, the percent-encoded keys of the rows that cannot be
+    /// restored because they would now violate a unique index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<String>,
 }

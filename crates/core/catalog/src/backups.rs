@@ -44,7 +44,8 @@ pub struct Restored {
 pub struct ExpectedTarget {
     /// The target's absolute path or URL.
     pub address: String,
-    /// The host that has the directory. `None` for a URL, and for an inherited target.
+    /// The host on which the target directory is located. `None` if the target is a URL or was
+    /// inherited.
     pub host: Option<HostId>,
     /// When the target was registered. Reports about an earlier registration are ignored.
     pub since: TxClock,
@@ -60,7 +61,8 @@ pub struct BackupState {
     pub schedule: BackupSchedule,
     /// The targets that are expected to get backups.
     pub expected: Vec<ExpectedTarget>,
-    /// For each holder, the oldest timestamp that it needs and the expiry time of its pin.
+    /// The pins that protect history from garbage collection. Maps each holder to the oldest
+    /// timestamp that it needs and the pin's expiry time.
     pub(crate) pins: BTreeMap<u64, (TxClock, TxClock)>,
     /// The restore that created the cell.
     pub restored: Option<Restored>,
@@ -73,7 +75,7 @@ pub enum BackupChange {
     Schedule(BackupSchedule),
     /// Replaces a holder's pin, and removes expired pins.
     Pin {
-        /// The holder.
+        /// The ID of the pin's holder.
         holder: u64,
         /// The oldest timestamp that the holder needs.
         time: TxClock,
@@ -82,7 +84,7 @@ pub enum BackupChange {
         /// The current timestamp.
         now: TxClock,
     },
-    /// Records the restore of a new cell, with its users.
+    /// Records that this cell was restored from a backup, and installs the restored users.
     Restored(Restored, Arc<AccessState>),
     /// Registers an expected backup target. Has no effect if the target is already registered.
     Expect(ExpectedTarget),
@@ -107,14 +109,16 @@ impl BackupState {
         self.restored.as_ref().is_some_and(|restored| restored.at < time && time < restored.start)
     }
 
-    /// Transactions whose ID a server generated before this timestamp may be included in the
-    /// restored rows, but backups do not record their outcomes.
+    /// The timestamp from which transaction outcomes are known. A transaction whose ID a server
+    /// generated earlier may be included in the restored rows, but backups do not record its
+    /// outcome.
     pub fn outcomes_from(&self) -> TxClock {
         let from = |it: &Restored| it.start.min(TxClock(it.at.0.saturating_add(SKEW_MAX_MICROS)));
         self.restored.as_ref().map_or(TxClock::ZERO, from)
     }
 
-    /// User key versions start above this number, so that no version from the old cell is reused.
+    /// The lower bound for key versions in the user key-value store. It prevents a restored cell
+    /// from reusing the original cell's versions.
     pub(crate) fn key_versions_from(&self) -> u64 {
         self.restored.as_ref().map_or(0, |restored| restored.start.0)
     }

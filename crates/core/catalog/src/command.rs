@@ -32,14 +32,14 @@ pub const REQUEST_BYTES_MAX: usize = ATLAS_BYTES_MAX + SCHEMA_BYTES_MAX;
 /// A command with an ID. It takes effect once, however often it is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// A random number that the sender chose.
+    /// The request ID, chosen at random by the sender.
     pub id: u128,
     /// A catalog log index that the sender knew to be committed before its first attempt. The
     /// catalog can determine whether this request was applied as long as it remembers all requests
     /// after that index.
     pub after: u64,
-    /// Whether the request may be a retry. The rejection of a retry is permanent, so a delayed
-    /// earlier copy has no effect either.
+    /// Whether the request may be a retry. If a retry is rejected, the catalog records the
+    /// rejection, so that a delayed earlier attempt cannot take effect afterwards.
     pub again: bool,
     /// The user who requested the change. `None` if the cell initiated it.
     pub by: Option<Requester>,
@@ -105,7 +105,7 @@ pub enum Command {
         key: String,
         /// The new value.
         value: Value,
-        /// The condition.
+        /// The precondition for the write.
         expect: KeyExpect,
     },
     /// Removes a key from the user key-value store. Has no effect if the key is absent and `expect`
@@ -113,7 +113,7 @@ pub enum Command {
     DeleteKey {
         /// The key.
         key: String,
-        /// The condition.
+        /// The precondition for the deletion.
         expect: KeyExpect,
     },
     /// Sets the target cohorts using [`skein_model::Atlas::next`], or by
@@ -138,7 +138,7 @@ pub enum Command {
     Present {
         /// The host.
         host: HostId,
-        /// The key.
+        /// The certificate key.
         key: PeerKey,
     },
     /// Changes the backup metadata.
@@ -152,7 +152,8 @@ pub enum Command {
     },
     /// Changes the apps.
     Apps(skein_model::apps::AppChange),
-    /// Records an operator's forced recovery, before it can lose any write.
+    /// Records a forced recovery. This command is applied before any recovery step that can lose
+    /// writes.
     Recover(RecoveryRecord),
     /// Records the committed entries of Raft groups replaced by resharding, as reported by their
     /// leader.
@@ -205,8 +206,8 @@ pub enum AccessChange {
         /// The administrator's token.
         token: NewToken,
     },
-    /// Assigns a number to a user authenticated by an issuer. Does nothing if the user already has
-    /// one.
+    /// Assigns a numeric ID to a user authenticated by an external token issuer. Does nothing if
+    /// the user already has an ID.
     NumberUser {
         /// The user's name; see [`Login::user`](skein_model::access::Login::user).
         name: String,
@@ -261,7 +262,7 @@ pub enum KeyExpect {
     Absent,
     /// The key has a value.
     Present,
-    /// The key has a value of this version.
+    /// The key exists and has this version.
     Version(u64),
 }
 
@@ -311,7 +312,7 @@ pub enum Refusal {
     /// The expected version is not the current version.
     #[error("{subject} is at version {current}, not {expected}; read it again, then retry the change")]
     Stale {
-        /// The subject.
+        /// The item whose version did not match.
         subject: Subject,
         /// The current version; 0 for an absent key.
         current: u64,
@@ -354,7 +355,7 @@ pub enum Refusal {
         list(hosts)
     )]
     UnknownHosts {
-        /// The hosts.
+        /// The unknown hosts.
         hosts: BTreeSet<HostId>,
     },
     /// [`Command::PutAtlas`] would change the number of cohorts.
@@ -365,7 +366,7 @@ pub enum Refusal {
     CohortCount {
         /// The current number of cohorts.
         current: usize,
-        /// The submitted number.
+        /// The number of cohorts in the submitted atlas.
         submitted: usize,
     },
     /// The schema's text has errors.
@@ -386,7 +387,7 @@ pub enum Refusal {
         /// The directory that the host has now.
         joining: StoreId,
     },
-    /// Another host has the same directory.
+    /// The data directory is already registered to another host.
     #[error(
         "store {store} already belongs to host {host}: a peer cannot be created by copying a data \
          directory; run `skein init` in an empty directory"
@@ -407,7 +408,7 @@ pub enum Refusal {
         /// The position of a cohort that needs the host.
         cohort: usize,
     },
-    /// No step starts from the current state of its cohort.
+    /// None of the reported transitions applies to its cohort's current state.
     #[error("the cohorts have changed in the meantime; read the atlas again")]
     NothingToAdvance,
     /// The key is empty or too long.
@@ -437,7 +438,7 @@ pub enum Refusal {
          {KEYS_BYTES_MAX}; delete some keys, or use a table"
     )]
     Full {
-        /// The size that the store would have.
+        /// The size that the store would have after the write, in bytes.
         bytes: usize,
     },
     /// The user key-value store has too many keys.
@@ -450,9 +451,9 @@ pub enum Refusal {
          requests after entry {since} are tracked"
     )]
     TooOld {
-        /// The index in the request.
+        /// The log index in the request's `after` field.
         after: u64,
-        /// Requests after this index are remembered.
+        /// The log index after which the catalog still remembers all requests.
         since: u64,
     },
     /// The request was rejected earlier, and the rejection is permanent.
@@ -473,14 +474,14 @@ pub enum Refusal {
         /// The host.
         host: HostId,
     },
-    /// A moving cohort may still count on the host's vote.
+    /// The host may still be a voter in a cohort that is being moved.
     #[error(
         "host {host} may still be a voter of cohort {cohort}, which is moving: forget the host once the atlas is settled (see `skein atlas watch`); if the atlas cannot settle without the host, restart the host, or move the cohort to running hosts with PUT /atlas"
     )]
     MayVote {
         /// The host.
         host: HostId,
-        /// The position of that cohort.
+        /// The atlas position of the moving cohort.
         cohort: usize,
     },
     /// The change to a replication group is invalid.
@@ -560,8 +561,8 @@ impl Request {
     ///
     /// [`Refusal::TooLarge`] if the encoded request exceeds the size limit.
     pub fn encode(&self) -> Result<Vec<u8>, Refusal> {
-        // Writing to memory does not fail, and all our types have a length that postcard can
-        // compute.
+        // Encoding cannot fail: the output is in memory, and postcard can compute the length of
+        // every type used here.
         let bytes = postcard::to_extend(self, vec![REQUEST_VERSION]).unwrap_or_default();
         match bytes.len() {
             1..=REQUEST_BYTES_MAX => Ok(bytes),

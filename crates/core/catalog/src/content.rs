@@ -34,7 +34,7 @@ pub struct Content {
     pub state: Arc<CatalogState>,
     /// The user key-value store, which is held only by catalog members.
     pub keys: Keys,
-    /// The latest requests.
+    /// The most recent requests, used to deduplicate retries.
     recent: Recent,
     /// The audit trail of recent user changes, which is held only by catalog members.
     pub audit: AuditTrail,
@@ -61,8 +61,8 @@ impl Content {
             Ok(done) => done,
             Err(refusal) => {
                 if request.again {
-                    // An earlier copy may still arrive. It must not take effect after the sender
-                    // has received this rejection.
+                    // Record the rejection. A delayed earlier attempt may still arrive, and must
+                    // not take effect after the sender has been told that the request failed.
                     self.recent.remember(request.id, index, None);
                 }
                 return Err(refusal);
@@ -247,8 +247,8 @@ fn put_atlas(
         let (current, submitted) = (before.atlas.cohorts.len(), targets.len());
         return Err(Refusal::CohortCount { current, submitted });
     }
-    // A forgotten host may stay in the cohorts that name it already, but new cohorts may not name
-    // it.
+    // A forgotten host may remain in the cohorts that already include it, but must not be added to
+    // any other cohort.
     let new = |position: usize, host: &HostId| !before.atlas.cohorts[position].hosts().any(|h| h == *host);
     let unknown: BTreeSet<HostId> = targets
         .iter()
@@ -263,7 +263,8 @@ fn put_atlas(
     put_hosts(before, index, targets)
 }
 
-/// Sets target hosts for the same number of cohorts. All hosts are known.
+/// Sets the target hosts without changing the number of cohorts. The caller must have checked that
+/// all the hosts are known.
 pub(crate) fn put_hosts(
     before: &CatalogState,
     index: u64,
@@ -288,8 +289,8 @@ fn put_cohorts(state: &mut CatalogState, index: u64, atlas: Atlas) {
         facts.since = index;
         match (old, new) {
             (_, Cohort::Settled { .. }) => facts.lingering_voters.clear(),
-            // A membership change was in progress. The next move starts from whatever membership it
-            // reached, so any of its hosts may still be voters.
+            // This move interrupts a membership change, which may have been partly applied. Any
+            // host involved in that change may therefore still be a voter.
             (Cohort::Moving { .. } | Cohort::Returning { .. }, Cohort::Issuing { .. }) => {
                 facts.lingering_voters.extend(old.hosts());
             }
@@ -408,11 +409,12 @@ fn forget(before: &CatalogState, host: HostId) -> Result<Option<CatalogState>, R
     for (position, (facts, cohort)) in before.cohorts.iter().zip(&before.atlas.cohorts).enumerate() {
         let [one, other] = match cohort {
             Cohort::Returning { hosts, from } => [hosts, from],
-            // The move has not begun, so only the origin votes.
+            // The move has not begun, so only the origin hosts are voters.
             Cohort::Issuing { origin, .. } if facts.lingering_voters.is_empty() => [origin, origin],
             _ => [cohort.origin(), cohort.target()],
         };
-        // The catalog's group follows cohort 0, but uses only some of its hosts.
+        // The catalog is replicated on a subset of cohort 0's hosts, so its quorum must be checked
+        // separately.
         let kept = (position == 0).then(|| [kept_by(one), kept_by(other)]);
         if cohort.target().contains(&host) {
             // The cohort includes this host, and cannot settle until the host has a directory

@@ -31,7 +31,7 @@ pub enum CatalogError {
     /// changed.
     #[error("only {host}, the first host of cohort 0, can create the cell, but that host {why}")]
     NoFounder {
-        /// The host.
+        /// The host responsible for the bootstrap.
         host: HostId,
         /// The reason.
         why: String,
@@ -40,7 +40,7 @@ pub enum CatalogError {
     /// does not bootstrap one. Nothing changed.
     #[error("this peer will not create a cell, because a cell with the same ID may exist: {why}")]
     NotAdmitted {
-        /// The evidence.
+        /// The evidence that the cell already exists.
         why: String,
     },
     /// Cohort leaders still need this host's directory. Nothing changed.
@@ -54,7 +54,7 @@ pub enum CatalogError {
     /// Another host is bootstrapping the cell at this moment. Nothing was done here; try again.
     #[error("host {host} is creating the cell; try again in a few seconds")]
     BeingFounded {
-        /// The host.
+        /// The host that is bootstrapping the cell.
         host: HostId,
     },
     /// This peer has detected another cell with the same ID.
@@ -89,7 +89,7 @@ pub enum OpenCatalogError {
     TwoBootstraps(#[from] TwoBootstraps),
 }
 
-/// The error that a client receives.
+/// Converts a catalog error into the error returned to the client.
 impl From<CatalogError> for RequestError {
     fn from(error: CatalogError) -> RequestError {
         let detail = error.to_string();

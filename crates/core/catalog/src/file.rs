@@ -21,11 +21,11 @@ pub const CATALOG_FORMAT: u32 = 15;
 /// use less than half of this.
 pub const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// The state of this peer's replica, as of one log entry.
+/// The name of the file that holds a checkpoint of this peer's catalog replica.
 pub const REPLICA: &str = "catalog";
-/// The newest state that this peer has learned from other peers.
+/// The name of the file that holds the newest state learned from other peers.
 pub const LEARNED: &str = "catalog.learned";
-/// The record of a bootstrap in progress.
+/// The name of the file that records a bootstrap in progress.
 pub const INTENT: &str = "catalog.founding";
 
 const KIND: Kind = Kind { name: "skein-catalog", format: CATALOG_FORMAT, bytes_max: FILE_BYTES_MAX };
@@ -33,11 +33,12 @@ const KIND: Kind = Kind { name: "skein-catalog", format: CATALOG_FORMAT, bytes_m
 /// The content of a file, and its position in the log of the catalog's group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
-    /// The position in the form that the Raft group uses; `None` for a learned state.
+    /// The log position, as encoded by the Raft group; `None` for a state learned from another
+    /// peer.
     pub place: Option<bytes::Bytes>,
     /// The number of log entries that the content includes.
     pub position: u64,
-    /// The content. A learned state has no keys.
+    /// The catalog content. A state learned from another peer does not include user keys.
     pub content: Content,
 }
 
@@ -106,7 +107,8 @@ pub fn with_body(body: &[u8]) -> Vec<u8> {
     KIND.file(body)
 }
 
-/// The form in which a learned state is saved: without keys and without a position.
+/// Prepares a state learned from another peer for saving. The result has no user keys and no log
+/// position.
 pub(crate) fn learned(state: &Arc<crate::CatalogState>) -> Saved {
     Saved { place: None, position: 0, content: Content::of_state(state.clone()) }
 }

@@ -67,13 +67,13 @@ pub(crate) struct Inner {
     pub(crate) random: RandomSource,
     pub(crate) known: Known,
     pub(crate) machine: Arc<CatalogMachine>,
-    /// Replaced when the replica is [renewed](Catalog::renew).
+    /// This peer's catalog replica, which is replaced when it is [renewed](Catalog::renew).
     replica: RwLock<Group<CatalogMachine>>,
     options: GroupOptions,
     log: GroupLog,
     pub(crate) bootstrap: bootstrap::BootstrapState,
     pub(crate) observed: Mutex<Observed>,
-    /// Notified when there is a new observation.
+    /// Wakes the supervisor when there is a new observation.
     pub(crate) news: Notify,
     /// The last known leader.
     pub(crate) leader: Mutex<Option<HostId>>,
@@ -156,8 +156,9 @@ pub struct CatalogInfo {
 }
 
 impl Catalog {
-    /// Opens the newest state that this peer has learned, and its replica of the catalog's group.
-    /// The replica of a peer that is not a member waits until it becomes one.
+    /// Loads the newest state that this peer has learned, and opens its catalog replica. If the
+    /// peer is not a member of the catalog's Raft group, the replica stays idle until the peer is
+    /// added.
     ///
     /// A bootstrap that was interrupted by a crash is finished in the background. Wait for it with
     /// [`Catalog::state`].
@@ -252,8 +253,8 @@ impl Catalog {
         self.inner.catch_up(summary, hosts, deadline).await
     }
 
-    /// Whether to accept a connection from a peer with this host ID, directory and catalog version.
-    /// The error is for that peer's operator.
+    /// Decides whether to accept a connection from a peer with this host ID, directory and catalog
+    /// version. The error message is intended for the connecting peer's operator.
     ///
     /// A peer with a newer catalog is always accepted, because its directory may have been replaced
     /// while this peer was offline. If all other peers' directories were replaced, this peer would
@@ -476,7 +477,8 @@ impl Catalog {
         let replica_id = inner.group().replica_id();
         self.tasks.stop();
         inner.group().force_single_member(forced.term).await?;
-        // This replica only applies the rest of the log. No request can reach it.
+        // Open the replica temporarily, just to apply the rest of the log. No request can reach
+        // this instance.
         let applying = inner.open_replica(replica_id).await?;
         let mut role = applying.role();
         let led = tokio::time::timeout(APPLIED_WITHIN, role.wait_for(|role| role.leading)).await;
@@ -504,7 +506,8 @@ impl Catalog {
     pub fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.tasks.stop();
-            // An outdated file only slows the next start, because the log has everything.
+            // A failed checkpoint only slows the next startup, because all changes are still in the
+            // log.
             if let Err(error) = self.inner.group().checkpoint().await {
                 tracing::debug!(%error, "cannot write the catalog's file during shutdown");
             }
@@ -533,7 +536,8 @@ impl Inner {
 
     /// Creates a request that was never sent before.
     pub(crate) fn request(&self, command: Command) -> Request {
-        // All locally known entries are committed.
+        // `after` must be a committed index. Both the known state and the applied position contain
+        // only committed entries, so use whichever is later.
         let after = self.known.state().version.max((*self.machine.position().borrow()).saturating_sub(1));
         Request { id: self.draw_id(), after, again: false, by: None, command }
     }

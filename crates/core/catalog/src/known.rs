@@ -17,16 +17,16 @@ use tokio::sync::watch;
     "two cells have the same cell ID: this peer's cell has bootstrap ID {ours}, and another peer's has {theirs}; keep the cell that has your rows, and start the peers of the other one in new directories (skein init)"
 )]
 pub struct TwoBootstraps {
-    /// The bootstrap of this peer's cell.
+    /// The bootstrap ID of this peer's cell.
     pub ours: BootstrapId,
-    /// The bootstrap of the other cell.
+    /// The bootstrap ID of the other cell.
     pub theirs: BootstrapId,
 }
 
 pub(crate) struct Known {
     disk: Arc<dyn Disk>,
     newest: watch::Sender<Arc<CatalogState>>,
-    /// The version in the file.
+    /// The catalog version that was last saved to disk.
     kept: tokio::sync::Mutex<u64>,
     conflict: watch::Sender<Option<TwoBootstraps>>,
 }

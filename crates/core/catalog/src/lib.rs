@@ -1,12 +1,12 @@
-//! The catalog: a replicated state machine with the cell's metadata, and a small key-value store
-//! for users. It is a Raft group of its own on hosts of cohort 0.
+//! The catalog: a replicated state machine that holds the cell's metadata and a small key-value
+//! store for users. It runs as a separate Raft group on some or all of cohort 0's hosts.
 //!
-//! A module imports only from those that are listed before it:
+//! Each module depends only on the modules listed before it:
 //!
 //! * [`geo`], [`backups`], [`state`]: what every peer knows, such as atlas, schema and members;
 //! * [`command`]: the changes that can be requested;
-//! * [`content`]: the pure rules that apply them, the audit trail and the users' keys;
-//! * [`supervisor`]: decides when a cohort that is moving reaches its next state; pure;
+//! * [`content`]: the pure functions that apply commands, the audit trail and the user keys;
+//! * [`supervisor`]: pure functions that decide when a moving cohort advances to its next state;
 //! * [`mod@file`], [`link`], [`machine`]: the formats on disk and on the wire, and the state
 //!   machine;
 //! * `known`, `errors`, `recovery`: the newest state that a peer has learned, and forced recovery;

@@ -1,4 +1,4 @@
-//! The messages between the catalogs of different peers, and the trait that carries them.
+//! The catalog messages exchanged between peers, and the transport trait used to send them.
 //!
 //! ```text
 //! | version u8 = 4 | CatalogCall or CatalogReply, in postcard's encoding |
@@ -22,12 +22,13 @@ use tokio::time::Instant;
 const VERSION: u8 = 6;
 /// The maximum message size, which accommodates the largest state, listing or request.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// The maximum number of keys in one list.
+/// The maximum number of keys returned by one list request.
 pub const LIST_MAX: usize = 1000;
 /// The maximum total size of the values in one listing, in bytes. The first value may exceed this
 /// limit.
 pub const LIST_BYTES_MAX: usize = 1 << 20;
-/// The maximum time for which a host holds a watch. The client then reissues it.
+/// The maximum time for which a host keeps a watch request open. The client then sends the request
+/// again.
 pub const WATCH_MAX: Duration = Duration::from_secs(60);
 
 /// Why a host did not respond.
@@ -47,7 +48,7 @@ pub trait CatalogLink: Send + Sync + 'static {
     fn ask(&self, to: HostId, body: Bytes, deadline: Instant)
     -> BoxFuture<'static, Result<Bytes, LinkError>>;
 
-    /// The hosts that are connected now. This host may be among them.
+    /// The currently connected hosts, possibly including the local host.
     fn reachable(&self) -> Vec<HostId>;
 
     /// The evidence, if any, that a cell with this ID exists and that this peer does not belong to
@@ -56,8 +57,7 @@ pub trait CatalogLink: Send + Sync + 'static {
         None
     }
 
-    /// The hosts that an operator told this peer to join. They may have bootstrapped the cell long
-    /// ago.
+    /// The seed hosts given to `--hail`. They may already have bootstrapped the cell.
     fn hailed(&self) -> BTreeSet<HostId> {
         BTreeSet::new()
     }
@@ -109,7 +109,7 @@ pub(crate) enum CatalogCall {
     List {
         /// The prefix of the keys.
         prefix: String,
-        /// The list begins after this key.
+        /// List only keys that sort after this key.
         after: Option<String>,
         /// The maximum number of keys.
         max: usize,
@@ -122,7 +122,7 @@ pub(crate) enum CatalogCall {
         key: String,
         /// The version that the sender has; 0 for no value.
         version: u64,
-        /// How long to wait.
+        /// The maximum time to wait for a change.
         wait: Duration,
     },
     /// A report from a cohort leader.
@@ -162,7 +162,8 @@ pub(crate) enum CatalogReply {
     Key(Option<KeyEntry>),
     /// The reply to [`CatalogCall::List`].
     Keys(Vec<(String, KeyEntry)>),
-    /// The reply to a report or a release, and to [`CatalogCall::Learn`] once the state is known.
+    /// Acknowledges a report or a release. Also acknowledges [`CatalogCall::Learn`] once this peer
+    /// has the announced state.
     Done,
     /// This host does not lead the catalog. Nothing was done.
     Elsewhere {

@@ -1,5 +1,5 @@
-//! The state machine of the catalog's Raft group. It is in memory, and writes a file at
-//! checkpoints.
+//! The state machine of the catalog's Raft group. The state is held in memory and written to a file
+//! at each checkpoint.
 
 use crate::command::{Outcome, Refusal, Request, RequestFault};
 use crate::content::Content;
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 /// applied, so only a few are needed.
 const RESULTS_MAX: usize = 256;
 
-/// The result of an entry.
+/// The result of applying a log entry.
 pub(crate) type Applied = Result<Outcome, Refusal>;
 
 /// The content of this peer's replica and its position in the log.
@@ -137,8 +137,8 @@ impl Machine for CatalogMachine {
         let position = entry.position();
         let request = match &entry.command {
             Some(command) => Some(Request::decode(command).map_err(|fault| match fault {
-                // If a replica skipped an entry that it does not understand, it would differ from
-                // the others permanently.
+                // Stop the replica. If it skipped an entry that it cannot decode, it would
+                // permanently diverge from the other replicas.
                 RequestFault::OtherVersion { .. } | RequestFault::Malformed(_) => {
                     MachineError::Damaged(fault.to_string())
                 }

@@ -19,8 +19,8 @@ pub struct ForcedCatalog {
     pub term: u64,
     /// The newest state that any reachable peer has learned.
     pub newest: Arc<CatalogState>,
-    /// Whether `newest` is known to descend from the replica's state, which may not hold after a
-    /// conflict.
+    /// Whether `newest` is known to be a later version of the replica's own state. This may be
+    /// false if the catalog's replicas have diverged.
     pub continues: bool,
     /// The user who ordered the recovery.
     pub by: Requester,
@@ -36,12 +36,14 @@ impl ForcedCatalog {
         let own = &saved.content.state;
         let mut state =
             CatalogState::clone(if continues && own.version < newest.version { &newest } else { own });
-        // Stores and rows may exist under the IDs that the discarded side has handed out.
+        // Do not reuse group or table IDs allocated in the discarded history, because stores and
+        // rows may still exist under those IDs.
         state.next_group = state.next_group.max(newest.next_group);
         if !continues {
             state.table_ids.skip_past(&newest.table_ids);
         }
-        // Clients and peers keep the atlas and the schema with the greatest version.
+        // Clients and peers adopt an atlas or schema only if its version is higher than theirs, so
+        // advance both versions beyond any known value.
         state.schema_version = state.schema_version.max(newest.schema_version) + 1;
         Arc::make_mut(&mut state.atlas).version = state.atlas.version.max(newest.atlas.version) + 1;
         let index = saved.position.max(newest.version) + INDEX_GAP;
@@ -63,7 +65,8 @@ mod tests {
     use crate::{Content, Refusal};
     use skein_model::{HostId, StoreId, TableId, TxClock};
 
-    /// Recovers a replica with version 5 while another peer has learned version 9, with a table.
+    /// Recovers a replica at catalog version 5 while another peer has learned version 9, which
+    /// defines a table.
     fn recovered(continues: bool) -> Saved {
         let own = CatalogState { version: 5, ..state_of(&[&[1, 2, 3]]) };
         let mut newest = CatalogState { version: 9, cohorts_wanted: 7, ..own.clone() };

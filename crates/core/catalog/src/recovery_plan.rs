@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub struct ReplicaReport {
     /// Whether the replica's data can be trusted.
     pub condition: ReplicaCondition,
-    /// `None` if the replica cannot be opened.
+    /// The replica's Raft state, or `None` if the replica cannot be opened.
     pub summary: Option<ReplicaSummary>,
     /// See [`PlannedReplica::ceiling`].
     pub ceiling: Option<TxClock>,
@@ -31,12 +31,13 @@ pub struct ExpectedGroup {
     pub group: RaftGroupId,
     /// The name shown to the operator.
     pub name: String,
-    /// Empty if the catalog no longer has the group, but a peer still has a replica.
+    /// The group's hosts. Empty if the group is no longer in the catalog, but a peer still has a
+    /// replica.
     pub hosts: BTreeSet<HostId>,
 }
 
-/// The replicas of a group that are not discarded, although their committed entries conflict with
-/// those on `source`.
+/// Returns the group's replicas whose committed entries conflict with those on `source`, and that
+/// have not been discarded yet.
 pub fn conflicting_with(
     source: HostId,
     group: RaftGroupId,
@@ -70,8 +71,9 @@ pub fn plan(
     let forced = || groups.iter().filter(|it| matches!(it.action, RecoveryAction::Force { .. }));
     let mut excluded: BTreeSet<HostId> = forced().flat_map(|it| &it.unreachable).copied().collect();
     if forced().any(|it| it.group == RaftGroupId::CATALOG) {
-        // Rows may have moved to any member since the forced catalog was current. Only the hosts of
-        // a cohort that has no other copy are still awaited.
+        // The recovered catalog may be stale, and rows may since have moved to any member.
+        // Therefore exclude all unreachable members, except those that host a cohort with no
+        // reachable replica.
         let awaited = groups.iter().filter(|it| it.action == RecoveryAction::NoCopy);
         let awaited: BTreeSet<HostId> = awaited.flat_map(|it| &it.unreachable).copied().collect();
         excluded.extend(members.difference(&awaited).filter(|host| !reports.contains_key(host)));
@@ -103,7 +105,7 @@ impl ReadableReplica<'_> {
     }
 }
 
-/// Whether the sound replicas among these can elect a leader.
+/// Whether the healthy replicas in `replicas` can elect a leader.
 fn can_elect(replicas: &[ReadableReplica<'_>]) -> bool {
     let sound = replicas.iter().filter(|it| it.condition == ReplicaCondition::Sound);
     let sound: Vec<&ReplicaSummary> = sound.map(|it| it.summary).collect();
@@ -166,7 +168,8 @@ fn planned(
         ceiling: report.ceiling,
         discard: discarded.contains(&host),
     };
-    // The catalog has an empty replica on every peer.
+    // Every peer has a catalog replica, which is empty on non-members. Omit those replicas from the
+    // plan.
     let is_relevant =
         |host: &HostId| expected.hosts.contains(host) || readable.iter().any(|it| it.host == *host);
     GroupRecovery {
@@ -201,15 +204,16 @@ fn decide(
         let Some(chosen) = readable.iter().find(|it| Some(it.host) == keep) else {
             return Some((RecoveryAction::Undecided, BTreeSet::new()));
         };
-        // A diverged replica may be too far behind the others for their lineages to show it.
+        // A diverged replica may be so far behind that comparing lineages reveals no conflict. If
+        // either replica is marked as diverged, require proof that the two agree.
         let is_other_side = |it: &ReadableReplica<'_>| {
             let (ours, theirs) = (&chosen.summary.committed, &it.summary.committed);
             let is_diverged = it.condition == Diverged || chosen.condition == Diverged;
             it.conflicts_with(chosen) || is_diverged && !ours.agrees_with(theirs)
         };
         kept.retain(|it| it.host == chosen.host || !is_other_side(it));
-        // A replica that ends before the fork agrees with both sides, but only one side may be
-        // kept.
+        // If the chosen replica's log ends before the histories fork, it is consistent with both
+        // branches, but only one branch may be kept.
         if kept.iter().any(|it| kept.iter().any(|other| it.conflicts_with(other))) {
             return Some((RecoveryAction::Undecided, BTreeSet::new()));
         }
@@ -218,7 +222,8 @@ fn decide(
         readable.iter().filter(|it| !stays(it)).map(|it| it.host).collect::<BTreeSet<_>>()
     };
     let is_kept = |it: &ReadableReplica<'_>| kept.iter().any(|kept| kept.host == it.host);
-    // Peers may have learned a state of the catalog from either side, so it is always replaced.
+    // Discarding the diverged replicas is sufficient if the rest can elect a leader. The catalog
+    // always needs a forced recovery, because peers may have learned its state from either branch.
     if can_elect(&kept) && group != RaftGroupId::CATALOG && kept.iter().all(|it| it.condition != Diverged) {
         return Some((RecoveryAction::Discard, all_but(&is_kept)));
     }
@@ -229,8 +234,9 @@ fn decide(
     let Some(source) = kept.iter().max_by_key(rank) else {
         return Some((RecoveryAction::NoCopy, BTreeSet::new()));
     };
-    // After a conflict, the other replicas could still form a majority without the source. If there
-    // was no conflict they cannot, and the source rebuilds them or brings them up to date.
+    // After a conflict, discard all other replicas, because they could still form a majority
+    // without the source. Without a conflict they cannot, so the source can rebuild them or bring
+    // them up to date.
     let stays = |it: &ReadableReplica<'_>| {
         it.host == source.host || !is_conflict && it.summary.last <= source.summary.last
     };

@@ -52,8 +52,8 @@ pub struct CohortFacts {
     pub since: u64,
     /// The replicas that initialise the group and form its first membership.
     pub founders: BTreeMap<HostId, StoreId>,
-    /// Whether the group has been initialised. It must never be initialised again, even if a disk
-    /// has lost it.
+    /// Whether the Raft group has been initialised. A group must never be initialised twice, even
+    /// if its data is lost from a disk.
     pub opened: bool,
     /// Hosts that may still be voters even though they are no longer in the atlas, left over from
     /// moves cancelled since the cohort last settled. They cannot be forgotten until the cohort
@@ -115,7 +115,7 @@ pub struct CatalogState {
     pub ended: BTreeMap<RaftGroupId, Option<Lineage>>,
     /// The resharding in progress.
     pub resharding: Option<Resharding>,
-    /// The target cohorts that follow once the current change is complete.
+    /// The queued target cohorts, which are applied once the current change is complete.
     pub then: Option<Vec<Cohort>>,
     /// The log index at which the mapping of rows to cohorts last changed; 0 if it has never
     /// changed. See [`Begin::division`](skein_cohort::two_phase::Begin::division).
@@ -188,7 +188,8 @@ impl CatalogState {
         Home { site: self.site(), former }
     }
 
-    /// Decides whether the cell's groups allow a transaction, and prepares its operations.
+    /// Decides whether the cell's replication groups admit a transaction, and sets the fences and
+    /// origins of its operations.
     #[inline]
     pub fn admit(&self, ops: &mut [RowOp]) -> Admission {
         let has_groups = self.geo.version != 0 || !self.geo.former.is_empty();
@@ -211,9 +212,10 @@ impl CatalogState {
         self.excluded.values().copied().filter(|host| !self.members.contains_key(host)).collect()
     }
 
-    /// Whether a forced recovery has excluded this directory, given the version of its catalog. A
-    /// catalog that was forced back to an older state does not know the directories that joined
-    /// later, so it cannot list them.
+    /// Whether a forced recovery has excluded this directory. `version` is the directory's catalog
+    /// version. If the recovery reverted the catalog to an older state, directories that joined
+    /// after that state cannot be listed explicitly, so any unregistered directory whose catalog
+    /// predates the recovery also counts as excluded.
     pub(crate) fn excludes(&self, host: HostId, store: StoreId, version: u64) -> bool {
         let is_unknown = self.members.get(&host) != Some(&store);
         self.excluded.contains_key(&store) || is_unknown && (1..self.forced_at).contains(&version)

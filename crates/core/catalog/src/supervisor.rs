@@ -1,11 +1,11 @@
 //! Uses peer reports to decide when a moving cohort advances to its next state. Runs on the catalog
 //! leader.
 //!
-//! The rules are pure. [`Observed`] collects the reports, and a newer one is never replaced by an
-//! older one. [`next_command`] compares them with the catalog. The resulting command names the
-//! states that it was decided for, so if an administrator changes the atlas at the same moment,
-//! exactly the affected steps are ignored. A new leader starts without observations, because peers
-//! repeat their reports until the catalog shows them.
+//! This module performs no I/O. [`Observed`] collects the reports, and never replaces a report with
+//! an older one. [`next_command`] compares the reports with the catalog. Each step in the resulting
+//! command records the cohort state on which it was based, so if an administrator changes the atlas
+//! concurrently, only the affected steps are ignored. A new leader can start without observations,
+//! because peers resend their reports until the catalog reflects them.
 
 use crate::command::ReshardStep;
 use crate::state::resharding::{ReshardPhase, Resharding};
@@ -153,8 +153,8 @@ fn reshard(state: &CatalogState, change: &Resharding, observed: &Observed) -> Op
             && reports().count() == change.cohorts.len()
             && is_known_everywhere(state, observed, change.since)
             && change.cohorts.iter().all(|it| decide(&it.hosts, &known)),
-        // A lost cohort has also lost the slices that it had taken over. The old cohorts still hold
-        // an earlier state of those rows.
+        // Ignore reports from lost cohorts, because the slices that they had taken over are lost
+        // too. The old cohorts still hold an earlier state of those rows.
         opened: reports()
             .filter(|(it, _)| !it.is_lost())
             .flat_map(|(_, report)| report.opened.iter().copied())

@@ -49,7 +49,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A write stops waiting for its cell to become the writer this long before its deadline.
+/// A write that is waiting for this cell to become the writer gives up when less than this much
+/// time remains before its deadline.
 const OPENS_WITHIN: Duration = Duration::from_millis(500);
 /// How long a read waits for a TTL extension. This is long enough to cover a failover.
 const EXTEND_WITHIN: Duration = Duration::from_secs(3);
@@ -280,13 +281,15 @@ impl Cell {
         Box::pin(async move {
             let routes = self.peer.routes.borrow().clone();
             let CatalogState { schema, geo, .. } = &*routes.state;
-            // The other cells of a replication group would not learn of an extension.
+            // Do not extend the TTL of a row in a replication group, because the extension would
+            // not be replicated to the other cells.
             let is_due = reply.needs_extension()
                 && schema.memory(table).is_none()
                 && geo.range_of(table, &key).is_none();
             let (true, Ok(place)) = (is_due, routes.place_at(row_hash(table, &key))) else { return reply };
             let request = RowRequest::ExtendTtl(table, key, reply.time);
-            // The read itself has succeeded, so its response must not wait for a full timeout.
+            // The read itself has succeeded, so do not let the TTL extension delay the response for
+            // the full request timeout.
             let deadline = deadline.min(Instant::now() + EXTEND_WITHIN);
             match self.peer.router.ask(&place, request, None, deadline, None).await {
                 Ok(RowResponse::Read { time, info, .. }) if time == reply.time => ReadReply { info, ..reply },
@@ -313,7 +316,8 @@ impl Cell {
             return Err(error);
         }
         match attempt(error, self.host()) {
-            // The leader has already used up the available time.
+            // Do not retry after `Busy`, because waiting on the leader has already used up the
+            // available time.
             Attempt::Final(error) | Attempt::Busy(error) => Err(error),
             Attempt::Ambiguous(why) => Ok(Some(why)),
             Attempt::Done(_) | Attempt::Elsewhere(_) | Attempt::NotDone(_) | Attempt::Moved => Ok(None),
@@ -325,7 +329,7 @@ impl Cell {
     /// If all rows and the ID belong to one cohort, the transaction is one log entry there.
     /// Otherwise a coordinator runs it over several cohorts; see [`skein_cohort::coordinator`].
     pub async fn write(&self, mut tx: Transaction, mut deadline: Instant) -> Result<TxOutcome, RequestError> {
-        // No replica could read such a row back from its log.
+        // Reject oversized rows, because no replica could read them back from its log.
         tx.ops.iter().try_for_each(RowOp::check_size).map_err(|detail| RequestError::TooLarge { detail })?;
         if let Some(condition) = tx.condition {
             deadline = self.await_timestamp(condition, deadline).await?;
@@ -336,7 +340,8 @@ impl Cell {
             let routes = router.routes(deadline).await?;
             tx.ops.iter().try_for_each(|op| routes.check_on_disk(op.table))?;
             let admission = routes.state.admit(&mut tx.ops);
-            // If the transaction may have run before, only its cohort can report the outcome.
+            // Only a first attempt can be rejected here. If the transaction may have run before,
+            // its cohort must be asked for the outcome.
             let is_new = !tx.id_from_client && ambiguous.is_none();
             match &admission {
                 Admission::Soon(_) if Instant::now() + OPENS_WITHIN < deadline => {
@@ -407,7 +412,8 @@ impl Cell {
     ) -> Result<Transaction, RequestError> {
         let is_late = deadline <= Instant::now();
         match obstacle {
-            // The rows belong to several cohorts now.
+            // The rows have moved and now span several cohorts, so the transaction must be routed
+            // again.
             RequestError::Moved { ambiguous: why } if !is_late => *ambiguous = why,
             RequestError::Moved { ambiguous: Some(why) } => {
                 return Err(RequestError::Unknown { id: tx.id, why });
@@ -453,8 +459,10 @@ impl Cell {
         Box::pin(self.read(table, key, at, deadline))
     }
 
-    /// Runs a single-row transaction on an in-memory table of `size` bytes. Also returns the result
-    /// of a change, because no history retains it. Only the leader records the ID.
+    /// Runs a single-row transaction on an in-memory table whose capacity is `size` bytes. If the
+    /// operation modifies the value in place, also returns the resulting value, because these
+    /// tables have no history from which to read it. The transaction ID is recorded only on the
+    /// leader.
     pub async fn write_in_memory(
         &self,
         tx: Transaction,
@@ -501,8 +509,8 @@ impl Cell {
     }
 }
 
-/// The error for the client. If an earlier attempt was `ambiguous`, a later failure does not
-/// determine the outcome.
+/// Builds the error for the client. If an earlier attempt may have executed (`ambiguous`), a later
+/// failure does not prove that the transaction failed.
 fn after_attempt(error: RequestError, id: &TxId, ambiguous: &Option<String>) -> RequestError {
     ambiguous.clone().map_or(error, |why| RequestError::Unknown { id: id.clone(), why })
 }

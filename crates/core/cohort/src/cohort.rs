@@ -103,21 +103,22 @@ impl At {
     }
 }
 
-/// Whether these slices contain all rows of a transaction, and its outcome if this cohort is to be
-/// the anchor (`is_anchor`).
+/// Whether the owned slices contain all of the transaction's rows. If `is_anchor` is set, they must
+/// also contain the record of its outcome.
 pub(crate) fn has_all(owned: &OwnedSlices, tx: &Transaction, is_anchor: bool) -> bool {
     (!is_anchor || owned.has(tx.id.anchor()))
         && tx.ops.iter().all(|op| owned.has(row_hash(op.table, &op.key)))
 }
 
 impl Cohort {
-    /// The current timestamp, which is at or after every timestamp that this replica has issued or
-    /// promised.
+    /// The current timestamp. It is at or after every timestamp that this replica has issued to a
+    /// write or promised to a reader.
     pub fn now(&self) -> TxClock {
         self.issued().max(TxClock(self.inner.shared.wall()))
     }
 
-    /// The latest timestamp that this replica knows to have been issued or promised.
+    /// The latest timestamp that this replica knows to have been issued to a write or promised to a
+    /// reader.
     pub fn issued(&self) -> TxClock {
         let shared = &self.inner.shared;
         let leader_state = shared.leader_state();
@@ -145,15 +146,15 @@ impl Cohort {
         self.inner.shared.rows()
     }
 
-    /// Returns the inputs of a lookup: the current leadership, the rows, and a lower bound on their
-    /// applied position.
+    /// Returns the inputs for a row lookup: the current leadership period, the row store, and the
+    /// last entry that the store is known to include.
     pub(crate) fn observe(&self) -> Result<(Leadership, Rows, Observed), RequestError> {
         let shared = &self.inner.shared;
         if let Some(refusal) = shared.refusal() {
             return Err(self.elsewhere(refusal));
         }
-        // The order matters: the lookups may or may not see entries that are applied after this
-        // line.
+        // Read the applied sequence number first, so that it is a lower bound: the lookup may or
+        // may not see entries that are applied after this line.
         let observed = Observed { sequence: shared.applied(), ..Observed::default() };
         let leader_state = shared.leader_state();
         let leadership = leader_state.leadership()?;
@@ -170,12 +171,14 @@ impl Cohort {
             return Ok(observed);
         }
         self.check_owned(has)?;
-        // The rows obtained earlier may lack a slice that has just been opened.
+        // Fetch the row store again, because the earlier handle may lack a slice that the cohort
+        // has only just taken over.
         self.observe()
     }
 
-    /// Checks ownership before a lookup on the leader. The lookup's result is valid only for rows
-    /// that the cohort already owned. Afterwards the caller checks that the cohort still owns them.
+    /// Checks ownership before a lookup on the leader, because the result is valid only for rows
+    /// that the cohort owned when the lookup began. The caller must check ownership again
+    /// afterwards.
     pub(crate) fn check_opened(&self, has: impl FnOnce(&OwnedSlices) -> bool) -> Result<(), RequestError> {
         let shared = &self.inner.shared;
         if shared.is_whole() || shared.leader_state().leadership().is_err() {

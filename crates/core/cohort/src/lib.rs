@@ -10,8 +10,9 @@
 //!    rows.
 //! 5. `shared`: notifies readers, and then the waiting writer, that the entry has been applied.
 //!
-//! `shared` also states what a replica may read and return when the leadership changes. Entry,
-//! clock and sequencer are pure: they read no clock, use no random numbers and do no I/O.
+//! `shared` also documents what a replica may read and return when leadership changes. The `entry`,
+//! `clock` and `sequencer` modules are pure: they do not read the system clock, use random numbers
+//! or perform I/O.
 #![forbid(unsafe_code)]
 
 mod cohort;

@@ -82,7 +82,7 @@ pub fn create(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
     let mut file = options.open(path)?;
     if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
-        // Otherwise a partial file would block the next attempt.
+        // Remove the partial file, which would otherwise cause the next attempt to fail.
         let _ = fs::remove_file(path);
         return Err(error);
     }

@@ -75,7 +75,7 @@ impl FileError {
 /// The type of a file: its name, format version and size limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
-    /// The first word of the file.
+    /// The file type name, which is the first word of the header line.
     pub name: &'static str,
     /// The format version that this release writes, and the only version that it reads.
     pub format: u32,

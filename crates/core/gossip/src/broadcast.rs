@@ -8,14 +8,16 @@
 //! exchange what each missed. A payload that arrives twice prunes the link on which the duplicate
 //! arrived.
 //!
-//! An origin has no tree if it is new, has restarted, or was evicted by more recent origins. Its
-//! first broadcast then does not flood the network but sends short announcements (*scouts*) ahead;
-//! see [`Start::Scout`]. Trees are directed and never shared, so a slow leaf of one tree is not an
-//! inner node of all others.
+//! An origin has no tree if it is new or has restarted, or if its tree was evicted to make room for
+//! more recent origins. Instead of flooding the network, its next broadcast is preceded by short
+//! announcements (*scouts*) that build the tree; see [`Start::Scout`]. Trees are directed and never
+//! shared, so a slow peer that is a leaf in one tree does not have to relay broadcasts in all the
+//! others.
 //!
 //! Push, lazy push, graft and prune follow Leitão, Pereira and Rodrigues, "Epidemic Broadcast
 //! Trees" (SRDS 2007), sections 3.3 to 3.8. This implementation adds per-origin trees, scouts,
-//! parent selection by latency instead of hop count, windows and spans.
+//! parent selection by latency instead of hop count, sliding windows for duplicate detection, and
+//! ranges of broadcast IDs (*spans*) that let a new neighbour catch up.
 
 mod cache;
 mod config;
@@ -49,9 +51,9 @@ use wanted::{Want, Wanted};
 /// fit into a few packets.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// Added to the incarnation when broadcasts were forged with sequence numbers that this peer has
-/// not reached, which forces a new run. Incarnations that are timestamps, in microseconds, stay
-/// below this value until the year 2112.
+/// The amount by which this peer increases its incarnation after an attacker has forged broadcasts
+/// with its future sequence numbers. To other peers, the increase looks like a restart.
+/// Incarnations derived from microsecond timestamps stay below this value until the year 2112.
 const NEXT_RUN: u64 = 1 << 52;
 
 /// Once this many announcements are queued, they are flushed without waiting for
@@ -261,9 +263,9 @@ impl Broadcast {
         }
         self.seq = self.seq.checked_add(1).ok_or(Refused::Flood)?;
         if std::mem::take(&mut self.is_forged) {
-            // Peers that accepted the forged numbers would treat this peer's next broadcasts as
-            // duplicates. The sequence continues across runs, so no ID repeats even if the
-            // incarnation wraps around.
+            // Switch to a new incarnation, because peers that accepted the forged sequence numbers
+            // would treat this peer's next broadcasts as duplicates. The sequence number is not
+            // reset, so IDs stay unique even if the incarnation wraps around.
             self.incarnation = self.incarnation.wrapping_add(NEXT_RUN);
         }
         let (origin, incarnation, seq) = (self.me, self.incarnation, self.seq);
@@ -377,7 +379,7 @@ impl Broadcast {
         self.cache.touch() ^ announced ^ origin
     }
 
-    /// Prefetches the data one pointer beyond what [`Self::touch_behind`] reads.
+    /// Prefetches the data referenced by the pointers that [`Self::touch_behind`] has loaded.
     #[inline]
     pub(crate) fn touch_farther(&self) -> u64 {
         self.cache.touch_newest()

@@ -17,10 +17,11 @@
 //! with a higher version. Facts relayed by anti-entropy cannot be verified, so the layers above
 //! must treat all facts as hints.
 //!
-//! In reading order: `version`, `record` (one owner), `own` (this peer's facts), `forest` (all
-//! records, and sums of ranges), `item` and `message` (the wire format), `receive` and `exchange`
-//! (responses), `pace` (when to compare), `apply` (accepting changes), `spread` (what is
-//! broadcast), `departed` (peers that left), `settings`, `services`.
+//! Suggested reading order for the submodules: `version`, `record` (one peer's facts), `own` (this
+//! peer's facts), `forest` (the index of all records, with range sums), `item` and `message` (the
+//! wire format), `receive` and `exchange` (message handling), `pace` (anti-entropy scheduling),
+//! `apply` (applying changes), `spread` (the broadcast queue), `departed` (departed peers),
+//! `settings`, `services`.
 
 mod apply;
 mod config;
@@ -378,7 +379,7 @@ impl Facts {
             }
         }
         loop {
-            // The membership protocol already monitors neighbours.
+            // Do not probe neighbours, because the membership protocol already monitors them.
             let records = &self.records;
             let worth_asking = |host: HostId| {
                 let neighbour = cx.links.iter().any(|(_, neighbour)| neighbour.peer.id == host);
@@ -390,7 +391,8 @@ impl Facts {
                     self.counters.probes += 1;
                     self.send(addr, &FactsMessage::Probe, cx);
                 }
-                // If this peer has no links, the more likely cause is that its own network is down.
+                // A peer with no links reports no departures, because the probe most likely failed
+                // due to a local network outage.
                 Some(Due::Gone(..)) if cx.links.is_empty() => {}
                 Some(Due::Gone(host, version)) => {
                     let place = place_of(host);

@@ -13,11 +13,12 @@
 //! numbers (Das, Gupta, Motivala, DSN 2002, section 4.2). [`HealthConfig::refutations_max`]
 //! prevents a peer that can send but is unreachable from refuting accusations indefinitely.
 //!
-//! When a well-known peer dies, thousands of others could accuse it at once. Each waits for a
-//! random time, mostly long and rarely short, and stays silent if a quorum has accused the peer by
-//! then (Nonnenmacher, Biersack, "Scalable Feedback for Large Groups", ToN 1999; their exponential
-//! timers, in steps of powers of two). As a result, the number of broadcasts is about the quorum
-//! plus a few, however many peers notice the death.
+//! When a widely used peer fails, thousands of other peers could accuse it at once. To prevent
+//! this, each peer waits for a random delay, biased towards long delays, and sends nothing if a
+//! quorum has accused the peer in the meantime. The delays follow the exponential timers of
+//! Nonnenmacher and Biersack, "Scalable Feedback for Large Groups" (ToN 1999), in steps of powers
+//! of two. As a result, the number of broadcasts only slightly exceeds the quorum, however many
+//! peers detect the failure.
 //!
 //! Each peer decides from the accusations that it has received. The decisions agree to the extent
 //! that the broadcasts reached all peers.
@@ -188,8 +189,8 @@ impl Health {
         let (me, window) = (self.me, self.config.window);
         let case = &mut self.cases[at];
         case.accuse(me, now, self.config.accusers_max);
-        // The accusation is repeated before it expires, which also lets peers with diverging
-        // judgements converge.
+        // Rebroadcast the accusation before it expires. This also helps peers that disagree about
+        // the host's health to converge.
         let known = case.reported.is_some_and(|at| now.since(at) < window / 2);
         let waits = self.pending.iter().any(|it| it.item.host == host && it.item.notice == Notice::Accused);
         if !known && !waits && self.pending.len() < ITEMS_MAX {
@@ -300,7 +301,8 @@ impl Health {
         said: Time,
         now: Time,
     ) -> Result<(), Refused> {
-        // Until the first refutation, other peers do not know this incarnation's refutation number.
+        // Reject accusations with an outdated number only after this incarnation's first
+        // refutation. Until then, other peers cannot know the current number.
         if self.number.counter > 0 && number < self.number {
             return Err(Refused::Stale);
         }

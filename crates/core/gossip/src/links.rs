@@ -133,9 +133,10 @@ pub struct Links {
     /// A hash of the address in each slot, so that a lookup need not read every neighbour.
     tags: [u8; LINKS_MAX],
     up: LinkSet,
-    /// Entries whose link is not up are stale.
+    /// The neighbours that are stored inline. An entry is valid only while its link is up.
     first: [Neighbour; INLINE],
-    /// Stored together because a peer reads all of them when it sends heartbeats.
+    /// The last send and receive times for the inline links. They are stored contiguously because
+    /// the heartbeat timer reads all of them.
     clocks: [Clock; INLINE],
     more: Vec<(Neighbour, Clock)>,
 }
@@ -283,7 +284,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_byte_is_found_wherever_it_is(byte in 0_u8..4, low: u8, bytes in prop::array::uniform16(0_u8..4)) {
-            // Bytes that differ in a single bit, the highest and the lowest included.
+            // Generate similar bytes, including pairs that differ only in the highest or lowest
+            // bit.
             let spread = |byte: u8| low ^ [0, 1, 0x80, 0xFF][usize::from(byte)];
             let found = places_of(spread(byte), &bytes.map(spread));
             let places = (0..LINKS_MAX).filter(|at| bytes[*at] == byte);

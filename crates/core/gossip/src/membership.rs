@@ -14,10 +14,10 @@
 //!   links or has a surplus link to hand over. If the walk finds neither, its final peer accepts a
 //!   surplus link. The number of peers with a surplus link therefore stabilises at the point where
 //!   about half of these walks succeed, and no peer stays below its target.
-//! * **A surplus of two links** is removed by introducing two neighbours to each other. A peer that
-//!   inserts itself into a link elsewhere and then sheds the surplus has moved within the overlay.
-//!   Such moves merge the halves of a healed partition, and mix peers that started at the same
-//!   moment and linked to the nearest ones.
+//! * **Two surplus links** are removed by introducing two neighbours to each other. A peer *moves*
+//!   within the overlay by inserting itself into a link elsewhere and then dropping its surplus
+//!   links. Moves merge the two sides of a healed partition. They also randomise the overlay when
+//!   many peers have started simultaneously and linked only to nearby peers.
 //! * **The passive view is the front of an address book** of a few hundred contacts; see [`book`].
 #![allow(clippy::module_name_repetitions)]
 
@@ -282,8 +282,8 @@ impl Membership {
         }
     }
 
-    /// Processes expired timers. Returns the number of leading messages whose send times are
-    /// already recorded, so that the caller can skip [`Self::sent`] for them.
+    /// Processes expired timers. Returns a count `n`: the first `n` messages queued by this call
+    /// already have their send times recorded, so the caller can skip [`Self::sent`] for them.
     pub(crate) fn deadline(&mut self, step: &mut Step<'_>) -> usize {
         let emitted = if self.beat_due <= step.now { self.look_at_links(step) } else { 0 };
         if self.shuffle.due() <= step.now {
@@ -385,7 +385,7 @@ impl Membership {
     /// case nothing has changed.
     #[inline]
     pub(crate) fn take_beat(&mut self, from: Peer, bytes: &Frame, now: Time) -> bool {
-        // With this many links, the peer does not look for more.
+        // The fast path is safe only if this peer has enough links and is not searching for more.
         let settled = self.phase == Phase::Settled && self.links.len() >= self.config.active;
         settled && MembershipMessage::is_beat(bytes) && self.heard(from, now).is_some()
     }
@@ -445,7 +445,8 @@ impl Membership {
         self.book.not_passive(peer.addr);
         self.expected = self.expected.saturating_sub(1);
         if self.phase == Phase::Outside {
-            // Some contact admitted this peer, even if that contact did not reply directly.
+            // The first link proves that the join succeeded, although the contact that handled it
+            // may not have replied directly. Mark all contacts as trusted again.
             self.book.trust_all();
             self.phase = Phase::Inside;
         }
@@ -488,7 +489,7 @@ impl Membership {
         set.iter().nth(step.rng.random_range(0..set.len()))
     }
 
-    /// Allows this many more incoming links for a while.
+    /// Temporarily allows `links` additional incoming links.
     fn expect(&mut self, links: u8, now: Time) {
         if self.expected_until <= now {
             self.expected = 0;

@@ -252,8 +252,8 @@ impl GossipNode {
     pub fn touch(&self, message: Option<&Frame>, step: u8) -> u64 {
         let tag = message.and_then(|bytes| bytes.head().first().copied());
         let of_broadcast = tag.is_some_and(|tag| tag >> 4 == 2);
-        // Attribute the deadline to the broadcast layer if its timer is the earliest. `due` is not
-        // in the CPU cache until after the first step.
+        // For a timer event, prefetch the broadcast state if the broadcast timer is the earliest.
+        // Evaluate this lazily, because `due` is not in the CPU cache until after the first step.
         let broadcast_due = || tag.is_none() && self.due == Some(self.broadcast_due);
         match step {
             0 => self.membership.touch(),
@@ -337,8 +337,8 @@ impl GossipNode {
             return self.facts.handle(from, link, tag, reader, &mut lend(step, self.membership.links()));
         }
         if tag >> 4 == 4 {
-            // Accepted from any peer: a peer that has lost its path up the tree responds to the
-            // query's initiator directly.
+            // Accept query messages from non-neighbours too, because a peer that has lost its
+            // parent responds directly to the query's initiator.
             let local =
                 View { facts: &self.facts, me: self.membership.me.id, links: self.membership.links() };
             let mut cx = lend(step, self.membership.links());
@@ -434,8 +434,8 @@ impl GossipNode {
     fn routed(&mut self, event: BroadcastEvent, step: &mut Step<'_>) {
         let mut cx = lend(step, self.membership.links());
         let local = View { facts: &self.facts, me: self.membership.me.id, links: self.membership.links() };
-        // Each component counts its own rejected payloads. The broadcast that carried them was
-        // still valid.
+        // Ignore payload errors here. Each component counts the payloads that it rejects, and the
+        // broadcast that carried them was still valid.
         match event {
             BroadcastEvent::Delivered { id, channel: Channel::App, payload, hops, .. } => {
                 if id.origin != self.membership.me.id {
@@ -494,7 +494,7 @@ impl query::Local for View<'_> {
 
     fn known(&self, each: &mut dyn FnMut(HostId)) {
         self.facts.hosts().for_each(&mut *each);
-        // Neighbours may not have published any fact yet.
+        // Add the neighbours separately, because they may not have published any facts yet.
         self.links.iter().for_each(|(_, neighbour)| each(neighbour.peer.id));
     }
 }

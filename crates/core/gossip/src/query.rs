@@ -1,14 +1,14 @@
 //! Distributed queries over the node attributes of all peers, with in-network aggregation up the
 //! initiator's broadcast tree.
 //!
-//! The query travels as a broadcast ([`Channel::Query`](crate::broadcast::Channel)). The neighbour
-//! that forwarded it to a peer is the peer's parent. The neighbours to which the peer forwards it
-//! are its children, except those that decline because they had it already; a neighbour that
-//! requests it later becomes a child too. A peer merges the partial results of its children with
-//! its own and sends the merged result to its parent, once: when all children have responded,
-//! declined or disconnected, or when its share of the time is used up (as in TAG: Madden et al.,
-//! OSDI 2002, where deeper nodes also respond earlier). In a stable tree that is one message down
-//! and one up per peer.
+//! The query is sent as a broadcast ([`Channel::Query`](crate::broadcast::Channel)). A peer's
+//! parent is the neighbour from which it received the query. Its children are the neighbours to
+//! which it forwards the query, except those that decline it as a duplicate. A neighbour that
+//! requests the query later also becomes a child. Each peer merges its children's partial results
+//! with its own, and sends a single result to its parent. It does so when all children have
+//! responded, declined or disconnected, or when its time budget expires. Deeper peers have smaller
+//! budgets, as in TAG (Madden et al., OSDI 2002). In a stable tree, each peer receives one query
+//! message and sends one result.
 //!
 //! **No peer is counted twice.** A partial result lists the IDs of the peers that it counts, so
 //! overlaps are detected. This allows a simple recovery when the path to the root breaks: a peer
@@ -75,7 +75,7 @@ pub trait Local {
     fn known(&self, each: &mut dyn FnMut(HostId));
 }
 
-/// An event for the owner of the node.
+/// An event for the application that embeds the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A query that this peer started has finished.
@@ -271,7 +271,8 @@ impl Queries {
         match children.iter().position(|child| child.host == host) {
             Some(at) if children[at].standing == ChildState::Answered => {}
             Some(at) => children[at] = Child { host, link, standing: ChildState::Waiting },
-            // Links can change during a query, but this many changes indicate an attack.
+            // Ignore additional children. Links can change during a query, but this many changes
+            // indicate an attack.
             None if children.len() >= 4 * LINKS_MAX => {}
             None => children.push(Child { host, link, standing: ChildState::Waiting }),
         }
@@ -284,8 +285,8 @@ impl Queries {
             if run.up == Up::Parent(neighbour) {
                 run.up = Up::Orphan;
                 if run.answered {
-                    // This peer cannot know whether the parent forwarded the result. The initiator
-                    // detects duplicates.
+                    // Resend the result directly to the initiator, because the parent may not have
+                    // forwarded it. The initiator discards duplicates.
                     run.send_up(&mut self.counters, cx);
                     continue;
                 }
@@ -367,7 +368,8 @@ impl Queries {
         self.counters.partials_in += 1;
         let full = run.partial.peers.len() + partial.peers.len() > PEERS_MAX && run.up != Up::Asker;
         if run.answered || full {
-            // Too late or too large for this peer's result, so it goes directly to the initiator.
+            // The child's result is too late or too large to merge into this peer's result, so
+            // forward it directly to the initiator.
             let bytes = QueryMessage::Stray { id, body }.encode();
             let asker = run.asked.asker;
             self.counters.sent(&bytes, true);

@@ -1,11 +1,11 @@
 //! Encoding and decoding of messages. Decoding is total: any input yields a message or a
 //! [`DecodeError`]. Allocations are bounded by the number of bytes received.
 //!
-//! A message is `| tag: u8 | fields |`; the upper half of the tag names the component it belongs
-//! to. Integers are little-endian base-128 varints unless a layout says otherwise. The transport
-//! frames messages, so their length is known from outside. [`VERSION`] covers the whole set of
-//! messages; the transport exchanges it in its handshake, once per connection
-//! (`cell/src/peer/gossip.rs`). `tests/gossip/wire_form.rs` has one message of each kind as bytes.
+//! A message is `| tag: u8 | fields |`, where the upper four bits of the tag identify the
+//! component. Integers are little-endian base-128 varints unless otherwise specified. Messages have
+//! no length field, because the transport frames them. [`VERSION`] applies to all message types,
+//! and is exchanged once per connection in the transport handshake (`cell/src/peer/gossip.rs`).
+//! `tests/gossip/wire_form.rs` contains an encoded example of each message type.
 
 mod frame;
 

@@ -31,11 +31,11 @@
 //! its own tokens (JWTs), whose `roles` claim refers to roles in the access list. Each peer reads
 //! the issuer's public keys from a local file.
 //!
-//! `T` is a table, a table and a prefix, or `*` for all tables. The keys under `/catalog` are a
-//! table named `catalog`.
+//! In the grammar, `T` stands for a table, a table with a key prefix, or `*` for all tables. The
+//! keys under `/catalog` are treated as a table named `catalog`.
 //!
-//! [`AccessList`] is the parsed text, [`AccessState`] what the cell stores, and [`Principal`] what
-//! each request carries.
+//! [`AccessList`] is the parsed form of the text. [`AccessState`] is the state that the cell
+//! stores, and [`Principal`] is the identity attached to each request.
 
 mod bound;
 mod error;
@@ -68,7 +68,7 @@ pub use token::{AccessToken, Secret, SecretHash, TokenError, TokenId, TokenIdErr
 pub struct AccessList {
     /// The permissions of each role.
     pub roles: BTreeMap<String, BTreeSet<Permission>>,
-    /// The users.
+    /// The user definitions, keyed by user name.
     pub users: BTreeMap<String, UserRules>,
     /// The external identity providers.
     pub issuers: BTreeMap<String, IssuerRules>,
@@ -77,7 +77,7 @@ pub struct AccessList {
 /// One user's definition in the access list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct UserRules {
-    /// The roles, all of which are in [`AccessList::roles`].
+    /// The roles assigned to the user. Each role is defined in [`AccessList::roles`].
     pub roles: BTreeSet<String>,
     /// Permissions granted directly, in addition to role permissions.
     pub rights: BTreeSet<Permission>,
@@ -153,7 +153,7 @@ impl fmt::Display for AccessList {
 /// resulting list is invalid.
 pub fn with_user(text: &str, name: &str, rules: &str) -> Result<String, AccessError> {
     let mut cursor = Cursor::new(name)?;
-    // A multi-word name could inject additional users.
+    // Require a single word, because a multi-word name could inject additional user definitions.
     if cursor.word() != name {
         cursor.fault_here(AccessFault::Name);
     }
@@ -161,7 +161,7 @@ pub fn with_user(text: &str, name: &str, rules: &str) -> Result<String, AccessEr
     let mut cursor = Cursor::new(rules)?;
     let mut is_open = false;
     while cursor.token != Token::End {
-        // A brace could close this user's definition and begin another.
+        // Reject braces, which could close this user's definition and inject another.
         if matches!(cursor.token, Token::Mark(b'{' | b'}')) {
             cursor.fault_here(AccessFault::Field);
         }

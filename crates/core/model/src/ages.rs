@@ -1,17 +1,18 @@
 //! Tracks the age of timestamps on a monotonic clock, to determine how much history must remain
 //! readable.
 //!
-//! A wrong clock must not erase history, so retention uses two kinds of evidence:
+//! An incorrect wall clock must not cause history to be deleted, so retention measures time in two
+//! ways:
 //! * *Age*, for writes made since this process started: the process uptime that has elapsed since
 //!   the write. This does not depend on the wall clock.
-//! * *The clock*, for older writes: a time on which the clocks have agreed for an hour
-//!   (`cell/src/peer/clocks.rs`). By this clock, even the last write before startup may be outside
-//!   the table's retention period, either because the server was down for a long time or because
-//!   the clock is ahead. The two cases are indistinguishable, so the interval between the last
-//!   write and startup is then not counted.
+//! * *Wall-clock time*, for older writes. It is trusted only after the peers' clocks have agreed
+//!   for an hour (`cell/src/peer/clocks.rs`). By this measure, even the last write before startup
+//!   may be outside the table's retention period, either because the server was down for a long
+//!   time or because the clock is ahead. The two cases are indistinguishable, so the interval
+//!   between the last write and startup then does not count towards retention.
 //!
-//! If a cohort's clock was ahead, its timestamps stay ahead for a long time. Its history is still
-//! removed by age.
+//! After a cohort's clock has run ahead, its timestamps remain in the future for a long time. Its
+//! history still expires on schedule, because age does not depend on the wall clock.
 
 use crate::{Retain, TxClock};
 use serde::{Deserialize, Serialize};
@@ -22,8 +23,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Ages have a relative precision of `1 / PRECISION` and a resolution of one second.
 const PRECISION: u32 = 16;
 
-/// Samples when a cohort's clock passed particular timestamps. A write at or before a sampled
-/// timestamp is at least as old as the sample.
+/// A series of samples, each recording when a cohort's clock passed a timestamp. A write at or
+/// before a sampled timestamp is at least as old as the sample.
 ///
 /// All `now` arguments must come from the same monotonic clock, whose origin is arbitrary.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -38,7 +39,7 @@ impl Ages {
             return;
         }
         self.passed.push_back((now, time));
-        // Older entries are kept at larger intervals.
+        // Thin out the samples: the older they are, the further apart they may be.
         let mut at = 1;
         while at + 1 < self.passed.len() {
             let gap = self.passed[at + 1].0 - self.passed[at - 1].0;
@@ -51,14 +52,15 @@ impl Ages {
         }
     }
 
-    /// The latest timestamp that had passed `age` ago. Zero if none is known.
+    /// Returns the latest timestamp that is known to be at least `age` old, or zero if there is
+    /// none.
     pub fn before(&self, age: Duration, now: Duration) -> TxClock {
         let older = self.passed.partition_point(|(at, _)| *at + age <= now);
         older.checked_sub(1).map_or(TxClock::ZERO, |last| self.passed[last].1)
     }
 
-    /// The oldest timestamp at which a table must be readable. `clock` is the time on which the
-    /// clocks have agreed for a long period, if there is one.
+    /// The oldest timestamp at which a table must be readable. `clock` is the trusted wall-clock
+    /// time, or `None` if the peers' clocks have not agreed for long enough.
     pub fn oldest_readable(&self, retain: Retain, clock: Option<TxClock>, now: Duration) -> TxClock {
         let by_clock = clock.map_or(TxClock::ZERO, |clock| retain.oldest_readable(clock));
         let length = match (retain, clock) {
@@ -69,7 +71,8 @@ impl Ages {
         };
         let by_age = self.before(length, now);
         let Some((began, first)) = self.passed.front().copied() else { return TxClock::ZERO };
-        // Allows for the limited precision of ages.
+        // Shorten the retention period slightly for this comparison, because sampled ages are
+        // approximate.
         let nearly = length - length / (PRECISION / 2) - Duration::from_secs(2).min(length / 2);
         if by_clock <= first || by_clock <= self.before(nearly, now) {
             return by_clock.max(by_age);
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    /// An arbitrary midnight.
+    /// The start time for the tests: midnight on an arbitrary day.
     const EPOCH: u64 = 1_767_225_600_000_000;
 
     fn micros(length: Duration) -> u64 {
@@ -166,7 +169,8 @@ mod tests {
         world.ahead = micros(10 * DAY);
         world.run(20 * HOUR, Duration::from_secs(60));
         assert!(world.oldest(Retain::default(), Some(world.truth + world.ahead)) < EPOCH);
-        // If the server had been down for ten days, the earlier history would be removed now.
+        // Once the process has run for the whole retention period, the history from before the jump
+        // expires, as it would after ten days of real downtime.
         world.run(30 * HOUR, Duration::from_secs(60));
         assert!(EPOCH < world.oldest(Retain::default(), Some(world.truth + world.ahead)));
     }
@@ -177,7 +181,7 @@ mod tests {
         let behind = micros(30 * DAY);
         world.run(2 * HOUR, Duration::from_secs(60));
         let written = world.truth;
-        // The clock is set forward, and has been right for an hour.
+        // Correct the slow clock by setting it forward, then run for an hour.
         world.ahead = behind;
         world.run(HOUR, Duration::from_secs(60));
         let oldest = world.oldest(Retain::default(), Some(world.truth + behind));

@@ -1,10 +1,10 @@
 //! Chooses the anchor of a transaction: the cohort that stores its transaction record. A hash of
 //! the transaction's ID picks the cohort in the same way as a row's hash does.
 //!
-//! The hash is MurmurHash3_x86_32 (A. Appleby, public domain) over the ID in 32-bit words,
-//! big-endian, without leading zero words but with at least one word. Its steps are invertible, so
-//! the server can generate an ID whose hash equals that of a row. Transaction and row then belong
-//! to the same cohort, however many cohorts there are.
+//! The hash is MurmurHash3_x86_32 (A. Appleby, public domain). Its input is the ID as big-endian
+//! 32-bit words, with leading zero words removed but at least one word kept. Each step of the hash
+//! is invertible, so the server can generate an ID that has the same hash as a given row. The
+//! transaction and the row then belong to the same cohort, regardless of the number of cohorts.
 
 use crate::{TableId, TxId};
 use bytes::Bytes;
@@ -56,13 +56,14 @@ fn unfinish(mut h: u32, bytes: u32) -> u32 {
     h ^ bytes
 }
 
-/// The hash of all words but the last, the last word, and the length of all words in bytes.
+/// Splits an ID into 32-bit words. Returns the hash of all words except the last, the last word
+/// itself, and the total length in bytes.
 fn split(id: &TxId) -> (u32, u32, u32) {
     let bytes = id.as_be_bytes();
     let words = bytes.len().div_ceil(4).max(1);
     let word = |at: usize| {
         let mut word = [0; 4];
-        // Right-aligned: the first word may be short.
+        // Words are aligned to the end of the ID, so the first word may have fewer than four bytes.
         let end = bytes.len().saturating_sub(4 * (words - 1 - at));
         let start = end.saturating_sub(4);
         word[4 - (end - start)..].copy_from_slice(&bytes[start..end]);

@@ -30,7 +30,7 @@ pub struct QueueId(pub u32);
 /// An app's declared handlers and settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The table that call keys refer to.
+    /// The table in which the key passed to a call identifies a row.
     pub table: Option<String>,
     /// The handlers by name.
     pub handlers: BTreeMap<String, Handler>,
@@ -69,7 +69,8 @@ pub struct AppLimits {
     pub worker_seconds: u32,
     /// The maximum number of events in one run.
     pub run_events: u32,
-    /// Clients cannot add events for a handler while this many are queued in the cohort.
+    /// The queue length limit per handler and cohort. Clients cannot add events to a queue that has
+    /// reached it.
     pub waiting_events: u32,
 }
 
@@ -150,7 +151,7 @@ pub struct Trigger {
 pub struct AppState {
     /// Incremented on every change. Zero if the cell has never had an app.
     pub version: u32,
-    /// The version whose triggers and schedules the cohorts have installed.
+    /// The latest state version whose triggers and schedules have been installed by the cohorts.
     pub settled: u32,
     /// The apps by name.
     pub apps: BTreeMap<String, Arc<App>>,
@@ -162,7 +163,8 @@ pub struct AppState {
 /// A change to the [`AppState`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppChange {
-    /// Activates a version, if its number follows that of the active version.
+    /// Activates a new version of an app, provided that its number directly follows the active
+    /// version's number.
     Put(String, AppVersion),
     /// Removes an app. Its events are dropped when they are due.
     Remove(String),
@@ -180,7 +182,8 @@ impl AppState {
         self.apps.values().find_map(|app| Some((app, &app.queues.iter().find(|it| *it.1 == queue)?.0[..])))
     }
 
-    /// The operations that propagate unsettled triggers to the cohorts that own `slices`.
+    /// Returns the operations that install pending trigger changes in the cohorts that own
+    /// `slices`.
     pub fn markers(&self, slices: &[Slice]) -> Vec<RowOp> {
         let triggers = self.triggers.iter().filter(|it| self.settled < it.since);
         let markers = triggers.flat_map(|it| slices.iter().map(move |slice| Marker::of_trigger(it, *slice)));
@@ -191,7 +194,8 @@ impl AppState {
     ///
     /// # Errors
     ///
-    /// Returns a message for the user. The state must then be discarded.
+    /// Returns a user-facing message if the change is rejected. The state may have been partly
+    /// modified, so the caller must discard it.
     pub fn change(&mut self, change: &AppChange, schema: &Schema) -> Result<(), String> {
         match change {
             AppChange::Put(name, version) => self.put(name, version, schema)?,
@@ -271,7 +275,7 @@ impl AppState {
         Ok(())
     }
 
-    /// Returns whether any trigger has changed.
+    /// Binds the triggers to the tables in `schema`, and returns whether any trigger has changed.
     fn bind_triggers(&mut self, schema: &Schema, since: u32) -> bool {
         let mut wanted = BTreeSet::new();
         for app in self.apps.values() {

@@ -1,11 +1,11 @@
 //! The atlas (shard map), which assigns slices of rows to peers, and its state transitions.
 //!
 //! The atlas is an array of cohorts whose length is a power of two. The cohort at index `row_hash &
-//! (length - 1)` owns the row. An administrator submits the target cohorts, and [`Atlas::next`]
-//! turns them into states. A cohort that must change goes from *settled* to *issuing* (its peers
-//! receive the new atlas), to *moving* (its rows are copied), to *settled* again. When a move is
-//! cancelled, the cohort is *returning* until it is certain that the move's target neither holds
-//! rows nor votes.
+//! (length - 1)` owns the row. An administrator submits the target placement, and [`Atlas::next`]
+//! derives the next state of each cohort. A cohort whose peers change goes from *settled* to
+//! *issuing* (its peers receive the new atlas), to *moving* (its rows are copied), and back to
+//! *settled*. When a move is cancelled, the cohort is *returning* until the former target peers are
+//! known to hold no rows and to be no longer voters.
 
 mod json;
 pub mod spread;
@@ -31,8 +31,8 @@ pub enum Cohort {
         /// The member peers. The count is odd.
         hosts: BTreeSet<HostId>,
     },
-    /// The origin holds the rows, and they are about to move. The peers are receiving the new
-    /// atlas.
+    /// The rows are still on the origin peers. The move starts after the new atlas has been
+    /// distributed to the peers.
     Issuing {
         /// The peers that hold the rows. The count is odd.
         origin: BTreeSet<HostId>,
@@ -176,15 +176,16 @@ impl Cohort {
     /// Returns the cohort's next state for a new `target`.
     fn toward(&self, target: &BTreeSet<HostId>) -> Cohort {
         if let Cohort::Empty = self {
-            // There are no rows to move yet.
+            // An empty cohort has no rows to move, so it is settled immediately.
             return Cohort::Settled { hosts: target.clone() };
         }
         if self.target() == target {
             return self.clone();
         }
         if self.origin() == target {
-            // The origin has every row. Only the cohort leader knows which other peers have already
-            // become voters.
+            // The move is cancelled. The origin still has every row, but the cohort cannot be
+            // settled yet: some target peers may already be voters, and only the cohort leader
+            // knows which.
             return Cohort::Returning { hosts: target.clone(), from: self.target().clone() };
         }
         Cohort::Issuing { origin: self.origin().clone(), target: target.clone() }
@@ -245,21 +246,22 @@ impl Atlas {
     /// nothing changes or the cohorts are invalid; [`Atlas::parse_targets`] reports validation
     /// errors.
     ///
-    /// The first atlas is taken as submitted. After that only the targets of the submitted cohorts
-    /// matter. Each cohort then continues (the target is unchanged), returns (the target is the
-    /// origin, which cancels the move) or starts a move from where its rows are.
+    /// The first atlas is accepted as submitted. In later submissions, only each cohort's target
+    /// peers are used. A cohort keeps its state if the target is unchanged, cancels its move if the
+    /// target equals the origin, and otherwise starts a move from the peers that currently hold its
+    /// rows.
     ///
-    /// If the number of cohorts changes, the array has the larger of the two lengths until
-    /// everything is settled, with the shorter side repeated to fill it. Then [`Atlas::shrunk_to`]
-    /// truncates it to the submitted number; this happens here if no rows have to move. An `Atlas`
-    /// does not store that number: its owner keeps `submitted.len()` beside it, even if the result
-    /// is `None`.
+    /// If the number of cohorts changes, the shorter of the old and new arrays is repeated to match
+    /// the longer one, and the atlas keeps that length until all cohorts are settled.
+    /// [`Atlas::shrunk_to`] then truncates it to the submitted length; this method does so
+    /// immediately if no rows need to move. An `Atlas` does not store the submitted length, so the
+    /// caller must save `submitted.len()` separately, even if the result is `None`.
     ///
-    /// This differs from the original design in two ways. First, in the original a cancelled move
-    /// is settled at once, although peers that are no longer in the atlas may still have votes.
-    /// Second, in the original cohorts that become equal are merged. Here several cohorts on the
-    /// same peers are useful, because each is its own sequence of writes, so the number stays as
-    /// submitted.
+    /// This differs from TreodeDB's design in two ways. First, TreodeDB settles a cancelled move
+    /// immediately, whereas here peers that have left the atlas may still be voters. Second,
+    /// TreodeDB merges cohorts that become identical. Skein keeps the submitted number, because
+    /// each cohort orders its writes independently, which makes several cohorts on the same peers
+    /// useful.
     pub fn next(&self, submitted: &[Cohort]) -> Option<Atlas> {
         if check_targets(submitted).is_err() {
             return None;
@@ -275,8 +277,8 @@ impl Atlas {
         (next.cohorts != self.cohorts).then_some(next)
     }
 
-    /// Truncates the atlas to `count` cohorts, if it has more, is settled, and repeats itself with
-    /// that period. This is the end of a change to fewer cohorts. Otherwise returns the atlas
+    /// Completes a reduction in the number of cohorts. Truncates the atlas to `count` cohorts if it
+    /// is settled and consists of copies of its first `count` cohorts, and otherwise returns it
     /// unchanged. The version does not change.
     pub fn shrunk_to(mut self, count: usize) -> Atlas {
         if count.is_power_of_two()

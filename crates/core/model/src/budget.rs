@@ -1,9 +1,9 @@
 //! Per-transaction metering of CPU work and memory.
 //!
-//! The size of a request says little about its cost: a patch of a few bytes can rewrite a large
-//! value, or double it in each step. The code therefore charges a [`Budget`] before it parses,
-//! copies or allocates, and stops when the budget is exhausted. Costs are counted, not timed, so
-//! they are the same on every machine.
+//! The size of a request is a poor predictor of its cost: a patch of a few bytes can rewrite a
+//! large value, or double its size in each step. The code therefore charges a [`Budget`] before it
+//! parses, copies or allocates, and stops when the budget is exhausted. Costs are measured in
+//! abstract units rather than time, so they are the same on every machine.
 
 /// An amount of work and memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -18,8 +18,8 @@ impl Cost {
     /// The limit for work that may run on a runtime thread or in the sequencer: about a
     /// millisecond.
     pub const INLINE: Cost = Cost { work: 512 << 10, bytes: 256 << 10 };
-    /// The limit for one transaction: a few tenths of a second, and three values of the maximum
-    /// size.
+    /// The limit for one transaction: a few tenths of a second of CPU time, and enough memory for
+    /// three maximum-size values.
     pub const TRANSACTION: Cost = Cost { work: 128 << 20, bytes: 48 << 20 };
     /// No limit.
     pub const UNLIMITED: Cost = Cost { work: usize::MAX, bytes: usize::MAX };
@@ -58,7 +58,7 @@ impl Budget {
         Budget { used: Cost::default(), limit }
     }
 
-    /// The total so far.
+    /// The total cost charged so far.
     pub fn used(&self) -> Cost {
         self.used
     }
@@ -78,7 +78,8 @@ impl Budget {
         self.charge(Cost { work: 0, bytes })
     }
 
-    /// Runs code that frees all the memory that it charges. Its work remains charged.
+    /// Runs a closure that makes only temporary allocations. The memory that it charges is refunded
+    /// afterwards, but the work is not.
     pub fn temporarily<T>(&mut self, run: impl FnOnce(&mut Budget) -> T) -> T {
         let before = self.used.bytes;
         let result = run(self);

@@ -1,8 +1,9 @@
 //! Range tombstones for TTL repair.
 //!
-//! A bulk deletion writes no version for a row that has already expired. If the row expired only
-//! because a clock was ahead, TTL repair needs this record to avoid resurrecting it. Each table has
-//! one row in [`BULK_DELETIONS`], whose version history holds the table's records.
+//! A bulk deletion writes no tombstone for a row that has already expired. TTL repair restores rows
+//! that expired only because a clock was ahead, so it needs a record of bulk deletions to avoid
+//! resurrecting deleted rows. Each table has one row in [`BULK_DELETIONS`], with one version for
+//! each record.
 
 use crate::system_tables::BULK_DELETIONS;
 use crate::{ContentType, KeyRange, RowOp, TableId, TxClock, Value, WriteOp};
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub struct BulkDeletion {
     /// The key ranges to which the deletion applied.
     pub ranges: Vec<KeyRange>,
-    /// The deletion kept the versions up to this timestamp. Zero unless it was a rewind.
+    /// For a rewind, the timestamp up to which versions were kept. Zero for other deletions.
     pub kept_until: TxClock,
 }
 

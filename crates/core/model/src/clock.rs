@@ -56,8 +56,8 @@ impl FromStr for TxClock {
     }
 }
 
-/// Fractions of a microsecond are dropped. In a query string, the `+` of an offset arrives as a
-/// space.
+/// Parses an RFC 3339 timestamp, truncated to microseconds. A space is accepted for the `+` in an
+/// offset, because query strings decode `+` as a space.
 fn parse_rfc3339(text: &str) -> Option<TxClock> {
     let text = text.to_ascii_uppercase();
     let (local, offset) = match text.strip_suffix('Z') {
@@ -87,18 +87,19 @@ pub struct FutureTime {
 }
 
 impl FutureTime {
-    /// The latest timestamp for which a request would have waited.
+    /// The latest timestamp that would have been accepted. Up to this limit, a request waits for
+    /// the clock to catch up instead of failing.
     pub fn latest(self) -> TxClock {
         TxClock(self.now.0.saturating_add(FUTURE_MAX_MICROS))
     }
 }
 
-/// A clock that never issues the same timestamp twice, and never issues one at or before a promised
-/// timestamp, regardless of the wall clock.
+/// A hybrid logical clock. Even if the wall clock goes backwards, it never issues the same
+/// timestamp twice, and never issues a timestamp at or before one that was passed to `promise`.
 ///
-/// It reads no clock itself: `wall` is always the caller's reading, in microseconds since the
-/// epoch. Source: Kulkarni et al., "Logical Physical Clocks" (2014), with the logical part folded
-/// into the microseconds.
+/// The caller supplies the wall-clock time as `wall`, in microseconds since the Unix epoch. The
+/// algorithm follows Kulkarni et al., "Logical Physical Clocks" (2014), except that it increments
+/// the microseconds instead of keeping a separate logical counter.
 #[derive(Debug, Clone)]
 pub struct HybridClock {
     last: TxClock,
@@ -204,7 +205,7 @@ mod tests {
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
-        // A small range, so that equal and decreasing readings are common.
+        // Use a small range, so that repeated and decreasing wall-clock readings are common.
         let step = prop_oneof![
             (0..50u64, 0..50u64).prop_map(|(wall, after)| Step::Issue { wall, after }),
             (0..50u64).prop_map(|read| Step::Promise { read }),

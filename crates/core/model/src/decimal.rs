@@ -5,9 +5,10 @@
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Decimal {
     pub(crate) is_negative: bool,
-    /// Saturates at the limits of its type.
+    /// The decimal exponent, clamped to the range of `i64`.
     pub(crate) exponent: i64,
-    /// If `exponent` is at a limit, the digits of its exact magnitude. Empty otherwise.
+    /// The digits of the exponent's exact magnitude if `exponent` has saturated, and otherwise
+    /// empty.
     pub(crate) exponent_digits: Vec<u8>,
     /// The significant digits, without leading or trailing zeros. Empty for zero.
     pub(crate) digits: String,
@@ -47,7 +48,8 @@ impl Decimal {
     }
 }
 
-/// The digits of a sum, without leading zeros. The magnitude of `addend` must be below `number`.
+/// Adds `addend` to a decimal string, and returns the digits without leading zeros. The magnitude
+/// of `addend` must be less than `number`.
 fn add(number: &str, addend: i64) -> Vec<u8> {
     let (mut digits, mut carry) = ([b"0", number.as_bytes()].concat(), addend);
     for digit in digits.iter_mut().rev() {

@@ -18,7 +18,8 @@ pub enum DurationError {
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
     let (mut sum, mut rest) = (Duration::ZERO, text.trim());
     loop {
-        // One component at a time, because `humantime` panics on some sums that overflow.
+        // Parse one component at a time, because `humantime` can panic if the sum of the components
+        // overflows.
         let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start();
         if unit.starts_with(['.', 'M', 'y']) || unit.starts_with("mo") {
             return Err(DurationError::Malformed);

@@ -23,17 +23,17 @@ named! {
         Informed = "coordinators lost after all cohorts were notified",
         /// A leader has started a voter change.
         VotersChanging = "leaders lost while voters were changing",
-        /// The rows to import are frozen at their old cohort, and not yet open at the new one.
+        /// The rows being imported are frozen in their old cohort, but the new cohort is not
+        /// serving them yet.
         Frozen = "leaders lost between freezing and opening a slice",
-        /// The rows are open at the new cohort, but the catalog has not been updated.
+        /// The new cohort is serving the imported rows, but the catalog has not been updated.
         Opened = "leaders lost after a slice was opened",
         /// A replica's rows have been copied to a second drive, and the replica is still running.
         RowsCopied = "peers lost after rows were copied to another drive",
-        /// The replica has stopped and the copy is complete. The table still points to the old
-        /// drive.
+        /// The replica has stopped and the copy is complete, but the replica is still assigned to
+        /// the old drive.
         LogCopied = "peers lost after a log was copied to another drive",
-        /// The table points to the new drive, but the replica has not been removed from the old
-        /// drive.
+        /// The replica is assigned to the new drive, but has not been removed from the old drive.
         DriveSwitched = "peers lost after a replica had switched drives",
     }
 }
@@ -84,7 +84,8 @@ mod set {
         stops
     }
 
-    /// Marks a step of a task on this host. Never returns if the failpoint is set to this step.
+    /// Called when a task on `host` reaches `step`. Never returns if the failpoint is armed for
+    /// that step.
     pub async fn pass(host: HostId, step: Step) {
         if stops(host, step) {
             std::future::pending::<()>().await;

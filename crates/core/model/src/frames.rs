@@ -1,10 +1,10 @@
 //! Request multiplexing on a shared connection: numbered, length-prefixed frames, each with a whole
 //! HTTP/1.1 message.
 //!
-//! HTTP/1.1 responds to requests in order, so a client with many concurrent requests needs as many
-//! connections, and each message costs both sides a system call. Frames are batched, and responses
-//! arrive in the order in which they are ready. `docs/http/connections.md` describes how a client
-//! switches a connection to frames.
+//! HTTP/1.1 returns responses in request order, so a client needs one connection per concurrent
+//! request, and each message costs both sides a system call. With frames, messages are batched, and
+//! each response is sent as soon as it is ready. `docs/http/connections.md` describes how a client
+//! upgrades a connection to frames.
 //!
 //! ```text
 //! | length of the message u32 | number of the request u32 | message … |        little-endian
@@ -14,17 +14,18 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The value of the `Upgrade` header that switches a connection to frames.
 pub const PROTOCOL: &str = "skein-shared";
-/// A header set on the error response that replaces a streamed response.
+/// An error response header indicating that the request needs a dedicated connection, because its
+/// response would be streamed.
 pub const OWN_CONNECTION: &str = "own-connection";
 /// The maximum size of a framed request, in bytes. Larger requests need a dedicated connection.
 pub const REQUEST_BYTES_MAX: usize = 128 << 10;
-/// Sent instead of a request number, with an empty message: the server accepts no more requests,
-/// but still responds to those that it has accepted.
+/// A reserved request number, sent with an empty message. It signals that the server accepts no new
+/// requests, but will still respond to requests already accepted.
 pub const CLOSING: u32 = u32::MAX;
 /// Length of a frame's header in bytes.
 const HEAD_BYTES: usize = 8;
 
-/// A frame announces a message that is too long. The connection is unusable afterwards.
+/// The length in a frame header exceeds the limit. The connection is unusable afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a message has {length} bytes; the limit is {max}")]
 pub struct TooLong {
@@ -34,8 +35,8 @@ pub struct TooLong {
     pub max: usize,
 }
 
-/// Begins a frame; the caller then appends the message to `out`. Returns the argument `at` for
-/// [`end`].
+/// Begins a frame, after which the caller appends the message to `out`. Returns the frame's offset,
+/// to be passed to [`end`].
 #[must_use]
 pub fn begin(out: &mut BytesMut, number: u32) -> usize {
     let at = out.len();

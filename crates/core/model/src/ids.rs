@@ -59,7 +59,7 @@ macro_rules! text_in_json {
 text_in_json!(CellId, HostId, StoreId, ReplicaId, SiteId, TableId);
 
 id!(
-    /// Identifies a strongly consistent database. All its peers share the ID.
+    /// Identifies a cell (a strongly consistent cluster). All peers in the cell share the ID.
     CellId
 );
 id!(

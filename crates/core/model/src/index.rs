@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 /// The maximum number of indexes per table.
 pub const INDEXES_MAX: usize = 16;
-/// The first byte of an index key.
+/// The type tags, one of which is the first byte of every index key.
 const BOOLEAN: u8 = 1;
 const NUMBER: u8 = 2;
 const STRING: u8 = 3;
@@ -44,8 +44,8 @@ impl Index {
         self.rows.0.wrapping_sub(FIRST_INDEX.0) as u32
     }
 
-    /// Whether the index is unique and would contain a key for the value if the value's media type
-    /// were JSON.
+    /// Whether the value would bypass a unique index: it contains the indexed field, but its media
+    /// type is not JSON.
     pub fn misses(&self, value: &Value, budget: &mut Budget) -> Result<bool, OverBudget> {
         let text = value.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&value.bytes);
         let begins_like_json = matches!(text.trim_ascii_start().first(), Some(b'{' | b'['));
@@ -144,8 +144,8 @@ impl IndexKey {
         IndexKey(out.into())
     }
 
-    /// `| 02 | sign | exponent i64 | significant digits |`, for 0.digits × 10^exponent. A saturated
-    /// exponent is followed by the length and the digits of its magnitude.
+    /// Encodes the number 0.digits × 10^exponent as `| 02 | sign | exponent i64 | significant
+    /// digits |`. A saturated exponent is followed by the length and the digits of its magnitude.
     fn of_number(Decimal { is_negative, exponent, exponent_digits, digits }: Decimal) -> IndexKey {
         if digits.is_empty() {
             return IndexKey(Bytes::from_static(&[NUMBER, 1]));

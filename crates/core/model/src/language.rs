@@ -15,7 +15,7 @@ pub use statements::statements;
 
 /// A language's error kinds, and the language-specific constants used by the shared parser code.
 pub trait LanguageFault: std::fmt::Display + Sized {
-    /// How error messages refer to the text at the start of a sentence, such as `The schema`.
+    /// The name of the input as it appears at the start of an error message, such as `The schema`.
     const SUBJECT: &'static str;
     /// The maximum input length, in bytes.
     const BYTES_MAX: usize;
@@ -29,6 +29,7 @@ pub trait LanguageFault: std::fmt::Display + Sized {
     const SEMICOLON: Self;
     /// A quoted string is unterminated at the end of the line.
     const UNCLOSED: Self;
-    /// The whole text is one line, and a comment in it hides a definition.
+    /// The input has no line breaks, so a comment extends to the end of the input and hides a
+    /// definition.
     const HIDDEN_DEFINITION: Self;
 }

@@ -17,7 +17,8 @@ pub const LARGE_BYTES_MAX: u64 = 16 << 30;
 pub const TABLE_IDS_END: u64 = 1 << 30;
 
 impl TableId {
-    /// The hidden table with the chunks of this table's large values, if it can have any.
+    /// The hidden table that stores the chunks of this table's large values, or `None` if this
+    /// table cannot store large values.
     pub fn chunks(self) -> Option<TableId> {
         (self.0 < TABLE_IDS_END).then(|| TableId(FIRST_CHUNKS.0 + self.0))
     }
@@ -28,7 +29,8 @@ impl TableId {
     }
 }
 
-/// Identifies the chunks that were written together. It begins with a timestamp.
+/// Identifies an upload: a sequence of chunks that were written together. The high bits are a
+/// timestamp.
 pub type UploadId = u128;
 
 /// A contiguous byte range within an upload.

@@ -36,7 +36,7 @@ pub const USERS_MAX: usize = 4_096;
 /// The maximum number of user numbers that a cell ever assigns, including those of users who are no
 /// longer in its access list.
 pub const USER_NUMBERS_MAX: usize = 1 << 16;
-/// The maximum total size of the names of all numbered users, in bytes.
+/// The maximum total size of all user names that have been assigned a user number, in bytes.
 pub const USER_NAMES_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of tokens per user.
 pub const TOKENS_PER_USER_MAX: usize = 8;

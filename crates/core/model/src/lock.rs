@@ -1,10 +1,10 @@
-//! Lock helpers that ignore poisoning: they take a lock even if an earlier holder panicked. They
-//! are for locks whose state is valid after every step.
+//! Lock helpers that ignore poisoning. Use them only where a panic cannot leave the protected data
+//! in an inconsistent state.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Locks a mutex even if an earlier holder panicked. Use it only where every single step leaves the
-/// state valid.
+/// Locks a mutex, ignoring poisoning. Use this only where a panic cannot leave the protected data
+/// in an inconsistent state.
 pub fn locked<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,24 +5,26 @@
 //! Responses may use at most half of the budget, so that slow readers and watchers cannot prevent
 //! writes.
 //!
-//! Each user reserves through a share of the budget. Shares have dynamic thresholds (Choudhury and
-//! Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998): a share grows
-//! only while it leaves a quarter of its own size free. A single user can therefore use most of the
-//! budget, and the next user still finds room.
+//! Each user's reservations are tracked in a *share* of the budget. Shares have dynamic thresholds
+//! (Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches",
+//! 1998): a share may grow only if the remaining free memory is at least a quarter of the share's
+//! size. A single user can therefore use most of the budget, while some memory remains available
+//! for other users.
 //!
-//! A valid response can be larger than a small budget allows. A few such responses at a time may
-//! overdraw the budget, so that a retry always has a chance. Each share can have only one of them,
-//! so a slow reader blocks neither the next user nor an administrator.
+//! If the budget is small, a valid response may never fit in it. A few responses at a time are
+//! therefore allowed to exceed the budget (an *overdraft*), so that a retry can eventually succeed.
+//! Each share is limited to one overdraft, so a slow reader cannot block another user or an
+//! administrator.
 
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// How many responses may overdraw the budget at the same time: for administrators, and for other
-/// users.
+/// The maximum number of concurrent responses that may exceed the budget. The first element applies
+/// to administrators, and the second to other users.
 const OVERDRAFTS_MAX: [usize; 2] = [1, 2];
 
-/// A shared budget of bytes. Clones share it.
+/// A memory budget in bytes. Clones refer to the same budget.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget {
     shared: Arc<BudgetState>,
@@ -36,7 +38,7 @@ pub enum ShareKind {
     Unauthenticated,
     /// One user, who gets at most 70 % of the budget.
     User,
-    /// One administrator. Unlike other users, it may use the last eighth of the budget.
+    /// One administrator. The last eighth of the budget is reserved for administrators.
     Administrator,
 }
 
@@ -65,12 +67,12 @@ impl ShareState {
 #[derive(Debug)]
 struct BudgetState {
     used: AtomicUsize,
-    /// The part that is reserved for responses.
+    /// The number of bytes currently reserved for responses.
     answers: AtomicUsize,
     limit: AtomicUsize,
-    /// Whether a permit without a share has an overdraft.
+    /// Whether a permit that belongs to no share is currently exceeding the budget.
     is_overdrawn: AtomicBool,
-    /// The permits that have an overdraft; see [`OVERDRAFTS_MAX`].
+    /// The number of permits currently exceeding the budget, indexed like [`OVERDRAFTS_MAX`].
     overdrafts: [AtomicUsize; 2],
 }
 
@@ -184,9 +186,9 @@ impl Permit {
         true
     }
 
-    /// Grows or shrinks the permit of a response to `bytes` in total. Returns `false`, and changes
-    /// nothing, if they do not fit. A response that could not succeed otherwise gets an overdraft
-    /// instead, if one is free.
+    /// Resizes a response's permit to `bytes`. Returns `false`, and changes nothing, if the new
+    /// size does not fit. A response that could not otherwise succeed may exceed the budget, if an
+    /// overdraft slot is available.
     pub fn try_cover(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             self.release(self.bytes - bytes);
@@ -198,8 +200,9 @@ impl Permit {
         true
     }
 
-    /// Whether a response of `bytes` is for an administrator, takes a quarter of the budget, or is
-    /// large and lacks room only because of other users.
+    /// Whether a response of this size may exceed the budget. It may if it is for an administrator,
+    /// needs at least a quarter of the budget, or is large and would fit if other users were not
+    /// holding memory.
     fn may_overdraw(&self, bytes: usize) -> bool {
         let limit = self.budget.limit();
         let is_crowded_out = self.budget.share.as_ref().is_some_and(|share| {

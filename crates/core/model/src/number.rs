@@ -34,7 +34,7 @@ pub fn parse_u64(text: &str) -> Result<u64, NumberError> {
     if digits.is_empty() {
         return Err(NumberError::Empty);
     }
-    // `from_str_radix` would accept a second sign.
+    // Validate the digits first, because `from_str_radix` would accept a second `+` sign.
     if !digits.bytes().all(|b| (b as char).is_digit(radix)) {
         return Err(NumberError::Malformed);
     }

@@ -45,7 +45,7 @@ impl Origin {
     }
 }
 
-/// `TIME@SITE`
+/// Formats the origin as `TIME@SITE`.
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.time, self.site)
@@ -69,8 +69,8 @@ impl FromStr for Origin {
 /// the origin of the write. On a tie, a deletion wins over a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Precedes {
-    /// The site to assume for a version that has none, if the version has the same timestamp as the
-    /// write.
+    /// The site to use as a tie-breaker when the current version has the same timestamp as the
+    /// write but no recorded site.
     pub home: SiteId,
     /// Whether to record a [`Conflict`] if the write loses to a local one.
     pub lists_conflict: bool,
@@ -79,7 +79,7 @@ pub struct Precedes {
     pub needs_history: bool,
 }
 
-/// Two cells wrote a row before either had received the other's write.
+/// A write conflict: two cells wrote the same row before either had received the other's write.
 ///
 /// ```text
 /// key:   | winner's time u64 be | table u64 be | loser's site u64 be | row hash u32 be | placement |

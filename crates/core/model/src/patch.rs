@@ -4,7 +4,8 @@
 //! Parts of the value that a patch does not touch are preserved byte for byte, including white
 //! space, escapes and duplicate field names. If a name is duplicated, the last occurrence is used.
 //!
-//! Every pass over JSON text and every allocation that depends on it is charged to a [`Budget`].
+//! Every pass over JSON text, and every allocation whose size depends on the text, is charged to a
+//! [`Budget`].
 
 pub(crate) mod reader;
 
@@ -21,8 +22,8 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-/// How deeply arrays and objects may nest. Common parsers accept this depth when they read a value
-/// back.
+/// The maximum nesting depth of arrays and objects. It is low enough for common JSON parsers to
+/// read the stored values.
 pub const JSON_DEPTH_MAX: usize = 128;
 
 /// A modification to a value.
@@ -73,7 +74,7 @@ pub enum PatchFault {
     /// A JSON Patch `test` operation failed.
     #[error("a test operation in the patch failed")]
     TestFailed,
-    /// The result exceeds the limits on values.
+    /// The patched value would exceed the size or nesting limit.
     #[error("the result would be too large or too deeply nested")]
     TooLarge,
     /// The [`Budget`] is exhausted. This rejects the whole transaction, even if the operation may
@@ -110,7 +111,7 @@ impl PatchFault {
         }
     }
 
-    /// All faults in the order of their codes, which is part of the stored format.
+    /// All error kinds, ordered by error code. The order is part of the storage format.
     fn all(index: u32) -> [PatchFault; 12] {
         [
             PatchFault::NotJson,
@@ -190,7 +191,8 @@ impl Patch {
         if VALUE_BYTES_MAX < new.len() {
             return Err(PatchFault::TooLarge);
         }
-        // Other patch types cannot produce deeper nesting than their inputs.
+        // Only a JSON Patch needs a depth check, because other patch types cannot produce deeper
+        // nesting than their inputs.
         if let Patch::Json(_) = self {
             budget.work(new.len())?;
             if too_deep_at(new.as_bytes()).is_some() {
@@ -248,8 +250,8 @@ pub fn member<'a>(json: &'a str, pointer: &str) -> Option<&'a str> {
 
 /// The byte offset at which JSON nests more deeply than [`JSON_DEPTH_MAX`], if it does.
 pub fn too_deep_at(json: &[u8]) -> Option<usize> {
-    // With this few opening brackets, even counting those inside strings, the value cannot exceed
-    // the depth limit.
+    // Fast path: the depth cannot exceed the limit unless the total number of opening brackets
+    // does, counting those inside strings.
     json.iter().filter(|byte| matches!(byte, b'[' | b'{')).nth(JSON_DEPTH_MAX)?;
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
     for (offset, byte) in json.iter().enumerate() {
@@ -339,7 +341,8 @@ fn merge_into(
     }
     budget.temporarily(|budget| {
         let changes = UniqueFields::parse(patch, budget)?;
-        // For each change, the position of the last old field with its name.
+        // For each field in the patch, `targets` holds the position of the last existing field with
+        // the same name.
         let (mut fields, mut targets) = (Vec::new(), vec![None; changes.list.len()]);
         let old = old.filter(|old| shape(old) == Shape::Object).unwrap_or("{}");
         let [opening, closing] = for_each_field(old, budget, |field, budget| {
@@ -378,7 +381,8 @@ fn merge_into(
     })
 }
 
-/// A [lead](Child::lead) in two pieces, with a comma unless its child is now the first one.
+/// Adjusts the [text before a child](Child::lead) so that it has a separating comma unless the
+/// child is now first. Returns two strings to concatenate.
 fn separated(lead: &str, is_first: bool) -> [&str; 2] {
     match (lead.trim_start_matches(WHITE_SPACE).strip_prefix(','), is_first) {
         (Some(after_comma), true) => ["", after_comma],
@@ -433,7 +437,8 @@ impl<'a> Step<'a> {
         const NAMES: [&str; 4] = ["op", "path", "from", "value"];
         let (mut fields, mut is_ambiguous) = ([None; NAMES.len()], false);
         let position = |name: &[u8]| NAMES.iter().position(|it| it.as_bytes() == name);
-        // The caller has charged for the whole step.
+        // Use an unlimited budget, because the caller has already charged for parsing this
+        // operation.
         let parsed = for_each_field(step, &mut Budget::new(Cost::UNLIMITED), |field, _| {
             if let Some(position) = position(&field.name) {
                 is_ambiguous |= fields[position].replace(field.value).is_some();
@@ -528,14 +533,16 @@ struct Node<'a> {
 const NODE_BYTES: usize = 2 * size_of::<Node<'_>>();
 
 impl<'a> Level<'a> {
-    /// Parses one level. `keep` converts the pieces of text, which borrow from `json`.
+    /// Parses one nesting level. `keep` converts each slice of `json` into the form that the tree
+    /// stores.
     fn parse<'b>(
         json: &'b str,
         keep: impl Fn(&'b str) -> Cow<'a, str>,
         budget: &mut Budget,
     ) -> Result<Level<'a>, PatchFault> {
         let mut nodes = Vec::new();
-        // A vector's initial capacity is four nodes.
+        // Charge for one extra node, because a vector's first allocation has room for four
+        // elements.
         budget.allocate(size_of::<Level<'_>>() + NODE_BYTES)?;
         let brackets = for_each_child(json, shape(json), budget, &mut |child, budget| {
             budget.allocate(NODE_BYTES + child.name.len())?;
@@ -572,7 +579,7 @@ impl<'a> Tree<'a> {
     }
 
     fn at(&mut self, path: &[String], budget: &mut Budget) -> Result<&mut Tree<'a>, PatchFault> {
-        // Printing the tree recurses once per level.
+        // Limit the depth, because serialising the tree recurses once per level.
         if JSON_DEPTH_MAX < path.len() {
             return Err(PatchFault::TooLarge);
         }
@@ -608,7 +615,8 @@ impl<'a> Tree<'a> {
                 );
             }
             Edit::Add(value) | Edit::Set(value) if *is_object && position == nodes.len() => {
-                // An escape takes six bytes.
+                // Charge for the worst case, in which each byte of the name becomes a six-byte JSON
+                // escape.
                 budget.allocate(NODE_BYTES + 13 * token.len())?;
                 // Serialising a string cannot fail.
                 let lead = (serde_json::to_string(token).unwrap_or_default() + ":").into();

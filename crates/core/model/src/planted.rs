@@ -5,7 +5,8 @@
 named! {
     /// A planted bug.
     Bug {
-        /// The leader does not promise a read's timestamp, so a later write may get that timestamp.
+        /// The leader does not advance its clock to a read's timestamp, so a later write may be
+        /// assigned that timestamp.
         ForgottenPromise = "forgotten-promise",
         /// Entries count as durable before they are synced.
         AckBeforeSync = "ack-before-sync",
@@ -13,12 +14,13 @@ named! {
         LostDirectory = "lost-directory",
         /// Preconditions on rows are not checked.
         IgnoredCondition = "ignored-condition",
-        /// A held row is not checked for changes.
+        /// A `hold` operation does not check whether its row has changed.
         IgnoredHold = "ignored-hold",
         /// A multi-cohort transaction writes a row with its own cohort's timestamp instead of the
         /// maximum across all cohorts.
         WrongTime = "wrong-time",
-        /// A new leader starts its clock at its own wall clock instead of the old leader's ceiling.
+        /// A new leader initialises its clock from the wall clock, ignoring the old leader's
+        /// timestamp ceiling.
         LostCeiling = "lost-ceiling",
         /// The leader serves reads of the latest version without checking its lease.
         SkippedLease = "skipped-lease",
@@ -34,8 +36,8 @@ named! {
         TornScan = "torn-scan",
         /// A bounded-staleness read returns rows older than its maximum age.
         StaleShown = "stale-shown",
-        /// A watcher is told that a timestamp is closed when only one of several cohorts has closed
-        /// it.
+        /// A timestamp is reported to a watcher as closed when only one of several cohorts has
+        /// closed it.
         HastyClose = "hasty-close",
         /// A patch is applied to the value that was read, ignoring a newer proposed value.
         LostChange = "lost-change",
@@ -49,17 +51,18 @@ named! {
         SurvivingRow = "surviving-row",
         /// A cohort that takes over rows misses the truncation of their table.
         LostTableEvent = "lost-table-event",
-        /// A scan of recent changes skips entries that it needs.
+        /// A scan for recent changes skips entries that it should return.
         SkippedChanges = "skipped-changes",
         /// An incremental backup omits deletions.
         ForgottenDeletion = "forgotten-deletion",
         /// Each peer trusts its own wall clock, even for retention.
         TrustedClock = "trusted-clock",
-        /// A replica that moves to another drive leaves its newest entries behind.
+        /// A replica loses its newest log entries when it moves to another drive.
         LostLogTail = "lost-log-tail",
         /// A write replicated from another cell gets a timestamp that may precede its origin.
         ClockNotRaised = "clock-not-raised",
-        /// A link stores its watermark before the rows.
+        /// A replication link saves its watermark before it has stored the rows that the watermark
+        /// covers.
         EarlyWatermark = "early-watermark",
         /// Tombstones are removed, and replication continues, although another cell has not seen
         /// them.
@@ -68,19 +71,24 @@ named! {
         UnnoticedRollback = "unnoticed-rollback",
         /// A cell reapplies its own writes when it receives them back from other cells.
         OwnWritesAgain = "own-writes-again",
-        /// A link applies an interval in two transactions.
+        /// A replication link applies an interval (a batch of changes) in two transactions instead
+        /// of atomically.
         TornInterval = "torn-interval",
-        /// An interval ends at the timestamp of the slowest leader instead of a consistent cut.
+        /// A replication interval (a batch of changes) ends at the slowest leader's timestamp
+        /// instead of a consistent snapshot timestamp.
         IntervalWithoutCut = "interval-without-cut",
-        /// Cohorts accept writes that were fenced off by a writer change.
+        /// Cohorts accept writes that should be fenced off because another cell has become the
+        /// writer.
         IgnoredFence = "ignored-fence",
-        /// A handler's transaction does not hold the rows that it only reads.
+        /// A handler's transaction does not check for changes to rows that it read but did not
+        /// write.
         LostHold = "lost-hold",
         /// A handler's transaction does not check that its event is still queued.
         EventTwice = "event-twice",
         /// A call that hit a conflict returns the reply of the failed attempt.
         StaleReply = "stale-reply",
-        /// An undelayed event is ordered by the receiving peer's clock.
+        /// An undelayed event is ordered by the receiving peer's clock instead of its commit
+        /// timestamp.
         PeerDueTime = "peer-due-time",
         /// A multi-cohort transaction does not fire triggers.
         LostTrigger = "lost-trigger",
@@ -148,9 +156,9 @@ pub const VARIABLE: &str = "SKEIN_PLANTED";
 /// The environment variable that selects the bug to target in a guided simulation; see [`guide`].
 pub const GUIDE_VARIABLE: &str = "SKEIN_GUIDE";
 
-/// The bug that this process should provoke with suitable faults and requests, whether or not it is
-/// planted. The simulator calls only this function, and never [`is`], so a search without a guide
-/// is blind.
+/// The bug that the simulator should try to trigger with suitable faults and requests, whether or
+/// not the bug is planted. The simulator never calls [`is`], so an unguided search has no knowledge
+/// of which bug is planted.
 pub fn guide() -> Option<Bug> {
     static GUIDE: std::sync::OnceLock<Option<Bug>> = std::sync::OnceLock::new();
     *GUIDE.get_or_init(|| Bug::by_name(&std::env::var(GUIDE_VARIABLE).ok()?))

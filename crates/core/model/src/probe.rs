@@ -21,7 +21,8 @@ named! {
         LeadershipResumed = "a leader lost an entry and resumed leadership",
         /// A transaction timed out while it waited for locked rows.
         LockedOut = "a transaction waited too long for locked rows",
-        /// A write was rejected because earlier writes were waiting for space in the store.
+        /// A write was rejected because the store was full and earlier writes were already waiting
+        /// for space.
         StoreFull = "a write was rejected because the store was full",
         /// A crash during a checkpoint left a store ahead of its recorded position in the log.
         Replayed = "a version was applied a second time",
@@ -30,23 +31,23 @@ named! {
         /// A read of the latest version waited for an undecided write, because a scan may have
         /// returned it.
         ReadWaited = "a read waited for an undecided write that a scan may have returned",
-        /// The change log at an old cohort overflowed while its rows were copied.
+        /// A source cohort's change log overflowed while its rows were being copied.
         ChangeLogLost = "an old cohort's change log overflowed",
-        /// A new cohort requested the same chunk of rows twice.
+        /// An importing cohort requested the same chunk of rows twice.
         ChunkAgain = "a new cohort asked for a chunk of rows twice",
         /// An attempt to import a slice continued from the progress of an earlier attempt.
         ImportResumed = "a slice import resumed from an earlier attempt",
-        /// A slice was frozen for the cohort that imports it.
+        /// A slice was frozen so that another cohort could finish importing it.
         SliceFrozen = "a slice was frozen",
-        /// A slice was frozen, and could not be opened in time.
+        /// A slice was frozen, but the importing cohort could not start serving it in time.
         FreezeUndone = "a frozen slice could not be opened in time",
-        /// A resharding was aborted when a slice was already open at its new cohort.
+        /// Resharding was aborted after a new cohort had already started serving a slice.
         OpenedAfterAll = "a slice was already open when resharding was cancelled",
         /// A transaction's rows moved to other cohorts while it was running.
         PlannedAnew = "a multi-cohort transaction was replanned",
         /// A transaction was submitted twice, and another coordinator was already running it.
         Followed = "a coordinator waited for another coordinator of the same transaction",
-        /// A coordinator took over a transaction after its other coordinator gave up.
+        /// A coordinator took over a transaction that another coordinator had abandoned.
         TakenOver = "a coordinator took over a transaction from another coordinator",
         /// Recovery found that an orphaned transaction had committed.
         FoundCommitted = "an orphaned transaction was found to be committed",
@@ -60,15 +61,16 @@ named! {
         ScanAlone = "a scan continued on a follower while there was no leader",
         /// Two peers tried to bootstrap the cell at the same time.
         BootstrapsMet = "two peers tried to bootstrap the cell at the same time",
-        /// The process that bootstrapped the cell crashed, and the next one resumed.
+        /// A process crashed while bootstrapping the cell, and the bootstrap resumed after the
+        /// restart.
         BootstrapResumed = "a bootstrap resumed after a crash",
         /// A watcher fell behind the retained changes.
         WatcherBehind = "a watcher fell behind the retained changes",
-        /// After a crash, complete records followed the first missing one in the log.
+        /// Crash recovery found a torn log tail, with complete records after a missing record.
         TornTail = "a torn tail was cut off a log",
         /// A crash interrupted a write to the control file.
         HalfControl = "half of a log's control file was damaged",
-        /// A snapshot was postponed because the last one did not fit.
+        /// A snapshot was postponed because the previous snapshot ran out of space.
         CopyPutOff = "a snapshot was postponed for lack of space",
     }
 }

@@ -3,12 +3,12 @@
 use crate::TableId;
 use serde::{Deserialize, Serialize};
 
-/// MurmurHash3_x86_32 with seed 0 over table ID (8 bytes little-endian), key length (4 bytes
-/// little-endian) and key.
+/// Hashes a row with MurmurHash3_x86_32 and seed 0. The input is the table ID (8 bytes,
+/// little-endian), the key length (4 bytes, little-endian) and the key.
 ///
-/// Its low bits pick the row's cohort and slice. Source: A. Appleby's public-domain MurmurHash3;
-/// vectors in the tests. This implementation hashes the three parts without first copying them into
-/// one buffer.
+/// The low bits of the hash select the row's cohort and slice. The algorithm is A. Appleby's
+/// public-domain MurmurHash3, and the tests contain reference vectors. This implementation hashes
+/// the three parts without first copying them into one buffer.
 pub fn row_hash(table: TableId, key: &[u8]) -> u32 {
     let mut h = 0u32;
     let table = table.0;
@@ -117,7 +117,7 @@ impl Slice {
 
 impl TryFrom<(u32, u32)> for Slice {
     type Error = SliceError;
-    /// Slice number and number of slices.
+    /// Creates a slice from its number and the total number of slices.
     fn try_from((slice, nslices): (u32, u32)) -> Result<Slice, SliceError> {
         Slice::new(slice.into(), nslices.into())
     }
@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn rows_fall_into_the_published_slices() {
-        // Table, key, and the row's slice out of 2, 4, 8 and 16.
+        // Each case has a table, a key, and the expected slice number when there are 2, 4, 8 and 16
+        // slices.
         let rows: [(u64, &str, [i64; 4]); 9] = [
             (1, "apple", [1, 1, 1, 9]),
             (1, "banana", [0, 0, 4, 12]),
@@ -236,7 +237,7 @@ mod tests {
         }
     }
 
-    /// MurmurHash3_x86_32 with seed 0, written byte by byte for comparison.
+    /// A simple byte-by-byte reference implementation of MurmurHash3_x86_32 with seed 0.
     fn murmur3_32(bytes: &[u8]) -> u32 {
         let mut h = 0u32;
         for block in bytes.chunks(4) {

@@ -61,8 +61,8 @@ impl From<TimeOfDay> for String {
     }
 }
 
-/// How long backups are kept. Only days, weeks and months that have backups count, so neither a
-/// pause nor a wrong clock can expire all backups.
+/// The backup retention policy. Only days, weeks and months that contain a backup are counted, so
+/// neither a gap in backups nor an incorrect clock can cause all backups to expire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Keep {

@@ -53,12 +53,12 @@ const DAY_MICROS: u64 = 86_400_000_000;
 /// How long superseded versions of a table stay readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 pub enum Retain {
-    /// Back to 00:00 UTC of the previous day.
+    /// History is retained back to 00:00 UTC on the previous day.
     #[default]
     SinceYesterday,
     /// A fixed period, in microseconds.
     Micros(u64),
-    /// Forever.
+    /// History is retained indefinitely.
     Forever,
 }
 
@@ -73,7 +73,8 @@ impl Retain {
         }
     }
 
-    /// When a version that was superseded at this timestamp stops being readable; `None` for never.
+    /// Returns the time at which a version superseded at `superseded_at` becomes unreadable, or
+    /// `None` if it is retained indefinitely.
     pub fn readable_until(self, superseded_at: TxClock) -> Option<TxClock> {
         match self {
             Retain::SinceYesterday => Some(TxClock((superseded_at.0.div_ceil(DAY_MICROS) + 1) * DAY_MICROS)),
@@ -82,9 +83,9 @@ impl Retain {
         }
     }
 
-    /// The smallest step, in microseconds, by which to raise the oldest readable timestamp: a
-    /// hundredth of the duration, between a second and an hour. Larger steps keep the cost of an
-    /// idle table low.
+    /// The minimum step by which the oldest readable timestamp advances, in microseconds. It is 1%
+    /// of the retention period, clamped to between one second and one hour. Advancing in large
+    /// steps keeps the overhead of an idle table low.
     pub fn step_micros(self) -> u64 {
         match self {
             Retain::SinceYesterday | Retain::Forever => 1,
@@ -99,7 +100,8 @@ const NAME_BYTES_MAX: usize = 200;
 /// Whether `name` is a valid table name. It must consist of letters, digits, `_` and `$`, must not
 /// start with a digit, and must not be in [`RESERVED_NAMES`].
 pub fn is_table_name(name: &str) -> bool {
-    // A name that is more than one word could inject additional clauses.
+    // Require a single word, because a multi-word name could inject additional clauses into the
+    // schema.
     name.len() <= NAME_BYTES_MAX
         && Schema::parse(&clause(name, TableId(1)))
             .is_ok_and(|schema| schema.by_name.len() == 1 && schema.by_name.contains_key(name))
@@ -134,8 +136,8 @@ pub struct Schema {
     text: String,
     by_name: HashMap<String, TableSchema>,
     by_id: HashMap<TableId, TableSchema>,
-    /// The tables with settings that affect individual requests. Usually there are none, and then a
-    /// look-up costs nothing.
+    /// The tables with settings that must be checked on each request. The map is usually empty,
+    /// which makes the check very cheap.
     special: BTreeMap<TableId, TableSchema>,
     /// The tables with indexes or compression.
     configs: BTreeMap<TableId, TableConfig>,

@@ -3,8 +3,8 @@
 
 const GAMMA: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// A bijection in which each output bit depends on all input bits. Stored IDs and gossip messages
-/// depend on its results.
+/// A bijective mixing function in which each output bit depends on all input bits. It must not
+/// change, because stored IDs and gossip messages depend on its results.
 #[inline]
 pub fn mix(value: u64) -> u64 {
     let z = value.wrapping_add(GAMMA);

@@ -26,15 +26,15 @@ system_tables! {
     MARKERS = 0,
     /// The name and settings of each dropped table, keyed by table ID.
     DROPPED_TABLES = 1,
-    /// The backups that the cell wrote, and the state of each target.
+    /// The backups that the cell has taken, and the state of each backup target.
     BACKUPS = 2,
     /// User-defined catalog keys. They are represented as rows only in backups.
     CATALOG_KEYS = 3,
-    /// The recorded outcomes of transactions, for scans only. A scan is ascending, and ignores its
-    /// slice.
+    /// A virtual table of transaction outcomes, which can only be scanned. Scans are always
+    /// ascending, and ignore the requested slice.
     OUTCOMES = 4,
-    /// The index of versions by origin, for scans only. The storage crate's `IndexEntry` describes
-    /// its rows.
+    /// A virtual table that indexes versions by origin, and can only be scanned. See `IndexEntry`
+    /// in the storage crate for the row format.
     ORIGINS = 5,
     /// The writes that have lost a [conflict](crate::Conflict) to a write in this cell.
     CONFLICTS = 6,
@@ -42,12 +42,12 @@ system_tables! {
     GEO_PROGRESS = 7,
     /// The divergent writes that full syncs have replaced.
     DIVERGENT_WRITES = 8,
-    // 9 is unused.
-    /// The schedule for balancing the atlas, and its last outcome.
+    // Offset 9 is unused.
+    /// The atlas rebalancing schedule, and the outcome of the last run.
     BALANCE_SCHEDULE = 10,
     /// Queued events, keyed by [`EventKey`](crate::apps::EventKey).
     APP_EVENTS = 11,
-    /// Run records, including their replies.
+    /// The records of app runs, including their replies.
     APP_RUNS = 12,
     /// The events that have failed permanently.
     DEAD_LETTERS = 13,

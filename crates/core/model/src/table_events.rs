@@ -29,7 +29,8 @@ named! {
         Fenced = "fenced",
         /// A trigger on the table is added or removed.
         Triggered = "triggered",
-        /// The table gets the [`TableConfig`] in the marker's value.
+        /// The table's configuration is replaced with the [`TableConfig`] stored in the marker's
+        /// value.
         Configured = "configured",
     }
 }
@@ -54,7 +55,7 @@ impl TableConfig {
     }
 }
 
-/// An event for the cohort that owns a slice.
+/// A write that delivers a table event to the cohort that owns a slice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Marker {
     /// The affected table.
@@ -63,13 +64,14 @@ pub struct Marker {
     pub event: TableEvent,
     /// A cohort accepts the marker only if it owns this whole slice.
     pub slice: Slice,
-    /// The new [fence](TableState::fence) of [`TableEvent::Fenced`]. For
-    /// [`TableEvent::Triggered`]: `| queue u32 | version u31 | on u1 |`. Otherwise zero.
+    /// The event's argument. For [`TableEvent::Fenced`], this is the new
+    /// [fence](TableState::fence). For [`TableEvent::Triggered`], it packs `| queue u32 | version
+    /// u31 | on u1 |`. For other events, it is zero.
     pub fence: u64,
 }
 
 impl Marker {
-    /// A marker without a fence.
+    /// Creates a marker with `fence` set to zero.
     pub fn new(table: TableId, event: TableEvent, slice: Slice) -> Marker {
         Marker { table, event, slice, fence: 0 }
     }
@@ -81,7 +83,8 @@ impl Marker {
         Marker { table: trigger.table, event: TableEvent::Triggered, slice, fence }
     }
 
-    /// The key in [`MARKERS`]. Its placement is chosen so that the key falls into the slice.
+    /// The marker's row key in [`MARKERS`]. The placement suffix is chosen so that the key hashes
+    /// into the marker's slice.
     ///
     /// `| table u64 be | event u8 | slice u32 be | slices u32 be | fence u64 be | placement |`
     pub fn key(self) -> Bytes {
@@ -122,7 +125,8 @@ pub struct TableState {
     /// When the table was emptied or purged, in ascending order.
     emptied: Vec<TxClock>,
     fence: u64,
-    /// For each queue, the maximum of the low 32 bits of `fence` across its trigger markers.
+    /// The latest trigger state (version and enabled bit) for each queue: the highest value seen in
+    /// the low 32 bits of a trigger marker's `fence`.
     triggers: BTreeMap<u32, u32>,
     /// The latest configuration, and its timestamp.
     config: (TxClock, TableConfig),
@@ -244,7 +248,7 @@ impl TableState {
         1 < passed
     }
 
-    /// `| { event u8 | time or fence u64 le | optional configuration } … |`
+    /// Encodes the state as `| { event u8 | time or fence u64 le | optional configuration } … |`.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         for (marker, time) in self.markers(MARKERS) {

@@ -68,7 +68,8 @@ impl Ttl {
         }
     }
 
-    /// The same duration, counted from the version's timestamp again.
+    /// Returns this TTL without its explicit deadline, so that it is measured from the version's
+    /// timestamp.
     pub fn restarted(self) -> Ttl {
         Ttl { deadline: TxClock::ZERO, ..self }
     }
@@ -89,7 +90,8 @@ impl Ttl {
         TxClock(if self.sliding { self.deadline.0.saturating_sub(self.period_micros()) } else { 0 })
     }
 
-    /// The stored form without the deadline: the seconds, and the highest bit for `sliding`.
+    /// Encodes the TTL for storage, excluding the deadline. The highest bit holds `sliding`, and
+    /// the other bits hold `seconds`.
     pub fn to_bits(self) -> u32 {
         self.seconds | u32::from(self.sliding) << 31
     }
@@ -100,7 +102,7 @@ impl Ttl {
     }
 }
 
-/// The form that [`TtlRule::parse`] accepts.
+/// Formats the TTL in the syntax that [`TtlRule::parse`] accepts.
 impl fmt::Display for Ttl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Ttl { seconds, sliding, deadline } = self;
@@ -127,8 +129,8 @@ impl TtlRule {
     pub const FORMS: &str = "a positive number of seconds, 30m, 30m idle, 30m if-new, keep, never, or until followed by a \
          timestamp in RFC 3339 format or in microseconds";
 
-    /// September 2001. An earlier deadline is probably in seconds or milliseconds, and would delete
-    /// the row at once.
+    /// The earliest accepted deadline (September 2001). A smaller value was probably given in
+    /// seconds or milliseconds by mistake, and would expire the row immediately.
     const DEADLINE_MIN: TxClock = TxClock(1_000_000_000_000_000);
 
     /// Parses a rule. `default` is the table's default TTL, which `keep` uses for a new row.

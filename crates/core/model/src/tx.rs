@@ -60,11 +60,12 @@ pub struct VersionInfo {
 }
 
 impl VersionInfo {
-    /// When a version that was written at `time` expires, if ever. A replicated version expires
-    /// together with its original, or on arrival.
+    /// The expiry time of a version written at `time`, if it has a TTL. A replicated version
+    /// expires at the same time as the original, or on arrival if that time has already passed.
     pub fn ends(&self, time: TxClock) -> Option<TxClock> {
         let written = || Origin::of(self.origin, time, |_| Default::default()).time;
-        // A deadline may have passed during the commit. The writer can still read its result.
+        // An explicit deadline may have passed during the commit. Expire the value just after the
+        // commit timestamp in that case, so that the writer can still read its result.
         let earliest = |ttl: Ttl| if ttl.deadline == TxClock::ZERO { time } else { time.next() };
         self.ttl.map(|ttl| ttl.end(written()).max(earliest(ttl)))
     }
@@ -98,8 +99,9 @@ impl WriteOp {
     }
 }
 
-/// A precondition on one row, in addition to the transaction's condition timestamp. If it fails,
-/// the transaction is stale. The `If-…` headers of HTTP map to these.
+/// A precondition on one row, checked in addition to the transaction's condition timestamp. If it
+/// fails, the transaction is rejected as stale. HTTP `If-…` headers are translated into these
+/// preconditions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expect {
     /// The row has a value.
@@ -112,20 +114,22 @@ pub enum Expect {
     VersionNotIn(Vec<TxClock>),
     /// The row's latest version, value or tombstone, is at or before this timestamp.
     NotAfter(TxClock),
-    /// The row's latest version is this one, and its value has expired.
+    /// The row's latest version has this timestamp, and its value has expired.
     Expired(TxClock),
-    /// The row's latest version loses to the [origin](RowOp::origin) of the operation.
+    /// The operation's [origin](RowOp::origin) wins over the row's latest version under
+    /// last-writer-wins.
     Precedes(Precedes),
-    /// Always holds. The server adds it, so that the operation may add an index key to a unique
-    /// index.
+    /// Always satisfied. The server uses this variant to attach a reservation, which allows the
+    /// operation to add a key to a unique index.
     Reserved(Box<UniqueReservation>),
-    /// Always holds. On the first operation, it carries the digest of a request whose operations
-    /// may differ between retries. Transactions with the same ID are compared by this digest alone.
+    /// Always satisfied. When attached to the first operation, it carries the digest of a request
+    /// whose operations may differ between retries. Only this digest then determines whether a
+    /// transaction with the same ID is a retry.
     StandsFor(u64),
-    /// The row's latest version, value or tombstone, is at or after this timestamp. The server adds
-    /// it.
+    /// The row's latest version (value or tombstone) is at or after this timestamp. This
+    /// precondition is added by the server.
     NotBefore(TxClock),
-    /// Always holds. The operation repairs a row, and fires no trigger.
+    /// Always satisfied. Marks the operation as a repair, which does not fire triggers.
     NoTriggers,
 }
 
@@ -147,7 +151,8 @@ impl Expect {
             Expect::NotAfter(limit) => time <= *limit,
             Expect::NotBefore(limit) => *limit <= time,
             Expect::Reserved(_) | Expect::StandsFor(_) | Expect::NoTriggers => true,
-            // Only the caller knows the value's expiry time and origin.
+            // The caller must evaluate these preconditions, because they depend on the value's
+            // expiry time and origin.
             Expect::Expired(_) | Expect::Precedes(_) => false,
         }
     }
@@ -168,7 +173,8 @@ pub struct RowOp {
     pub or_skip: bool,
     /// The TTL of the new value.
     pub ttl: Option<Ttl>,
-    /// Whether the new value inherits the TTL of the old one instead, if the row has a value.
+    /// Whether to keep the TTL of the row's existing value, if there is one, instead of applying
+    /// `ttl`.
     pub keeps_ttl: bool,
     /// The [origin](VersionInfo::origin) of the new version.
     pub origin: Option<Origin>,
@@ -262,7 +268,8 @@ pub enum Refusal {
         /// The index in [`Transaction::ops`] of the first failing operation.
         op: u32,
     },
-    /// A row changed after the condition timestamp or failed an [`Expect`]: 412.
+    /// A row changed after the condition timestamp, or an [`Expect`] precondition failed (HTTP
+    /// 412).
     Stale {
         /// The index in [`Transaction::ops`] of the first failing operation.
         op: u32,
@@ -307,7 +314,7 @@ pub enum TxIdError {
     TooLong,
 }
 
-/// The bytes that [`TxId::of_user`] adds.
+/// The number of bytes that [`TxId::of_user`] appends to an ID.
 const OF_USER_BYTES: usize = 8;
 
 /// A transaction's ID: one large hexadecimal number. Letter case and leading zeros do not matter.
@@ -329,9 +336,9 @@ impl TxId {
         TxId::from_be_bytes(&bytes)
     }
 
-    /// When [`TxId::draw`] generated the ID, to the millisecond; `None` if the ID does not look
-    /// generated, or the clock was before 2020. One in half a million other IDs of that length
-    /// looks generated, too.
+    /// The time at which [`TxId::draw`] generated the ID, with millisecond precision. Returns
+    /// `None` if the ID does not appear to be server-generated, or dates from before 2020. For
+    /// other IDs of the same length, the false positive rate is one in half a million.
     pub fn drawn_at(&self) -> Option<TxClock> {
         const BEGINNING_OF_2020_MILLIS: u64 = 1_577_836_800_000;
         const END_OF_2099_MILLIS: u64 = 4_102_444_800_000;
@@ -346,7 +353,7 @@ impl TxId {
     pub fn of_user(&self, user: u32) -> Result<TxId, TxIdError> {
         let mut bytes = self.0.to_vec();
         bytes.extend_from_slice(&user.to_be_bytes());
-        // Determined by the anchor.
+        // Append a placeholder, which `with_anchor` overwrites to preserve the anchor.
         bytes.extend_from_slice(&[0; 4]);
         TxId::try_from(Bytes::from(bytes)).map(|id| id.with_anchor(self.anchor()))
     }
@@ -501,8 +508,8 @@ mod tests {
         let never = (zero, false);
         let live = (five, true);
         let deleted = (five, false);
-        // Each precondition, and whether it holds for a row never written, live since 5, or deleted
-        // at 5.
+        // Each case lists a precondition and its expected result for three rows: never written,
+        // written at timestamp 5, and deleted at timestamp 5.
         let cases = [
             (Expect::Live, [false, true, false]),
             (Expect::Absent, [true, false, true]),

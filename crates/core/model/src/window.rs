@@ -62,8 +62,9 @@ pub struct Window {
 }
 
 impl Window {
-    /// Whether the scan continues from an earlier one, so that every version and deletion since
-    /// then must still be stored. A scan from timestamp zero only returns what exists.
+    /// Whether the scan is incremental, and therefore requires every version and tombstone after
+    /// `since` to be retained. A scan from timestamp zero has no such requirement: it returns
+    /// whatever is still stored.
     pub fn needs_all(&self) -> bool {
         matches!(self.pick, Pick::Between | Pick::Through | Pick::Incremental) && self.since != TxClock::ZERO
     }

@@ -339,8 +339,8 @@ pub fn as_received(place: Bytes) -> Result<Bytes, MachineError> {
     Ok(encode_place(&Place { origin: Origin::Received, ..place }))
 }
 
-/// The applied state of a state machine that claims to include all entries up to `index`, which
-/// lies beyond its log. When the replica is opened, its log continues after that index.
+/// Returns an applied state that marks all entries up to `index` as applied, where `index` is
+/// beyond the end of the log. When the replica is opened, its log continues after that index.
 ///
 /// # Errors
 ///
@@ -357,9 +357,9 @@ pub fn place_after(index: u64, term: u64, node: u64) -> Bytes {
     encode_place(&Place { origin: Origin::Applied, last, ..Place::default() })
 }
 
-/// The last entry that a group's log must have held for its state machine to reach this applied
-/// state. `None` if the state came from a received snapshot: the log may end before the snapshot
-/// until Raft has opened the log or appended to it.
+/// The last applied entry, which the group's log must therefore have reached. Returns `None` if the
+/// state came from a received snapshot, because the log may end before the snapshot until Raft has
+/// opened the log or appended to it.
 ///
 /// # Errors
 ///

@@ -8,10 +8,10 @@
 //! from the first entry the log ever had.
 //!
 //! Messages may be lost, delayed or duplicated, and no sender waits for a particular response. A
-//! follower's report of its own state is true regardless of the message that it responds to, and
-//! each heartbeat makes the follower repeat it. The report also returns the highest *stamp*
-//! received from the leader, which is the time at which the leader sent that message. The leader's
-//! lease and its confirmations for readers are based on these stamps.
+//! follower's response describes its current state, so it is valid regardless of which message
+//! prompted it, and every heartbeat prompts another response. The response also echoes the highest
+//! *stamp* (send time) received from the leader. The leader uses these stamps to renew its lease
+//! and to confirm leadership for reads.
 //!
 //! Suggested reading order: [`log_ids`] (log metadata), `election`, `follower`, `leader`,
 //! [`progress`] (the leader's per-follower state), [`heartbeats`] (timing).
@@ -129,7 +129,8 @@ pub(crate) struct Recovered {
     pub(crate) committed: u64,
     /// The last committed membership, followed by any later memberships in the log.
     pub(crate) members: Vec<StoredMembership>,
-    /// Whether the replica may have made a promise to a leader before it stopped.
+    /// Whether the replica may have promised a leader, before the restart, not to vote for another
+    /// candidate.
     pub(crate) bound: bool,
 }
 
@@ -151,7 +152,7 @@ enum Role {
     Leader(LeaderState),
 }
 
-/// See the module documentation.
+/// The Raft state machine for one replica; see the module documentation.
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(crate) struct Core {
     me: Member,
@@ -186,10 +187,11 @@ pub(crate) struct Core {
     /// When the last message from a leader arrived, and when this replica last granted a vote.
     heard_leader: Option<Instant>,
     heard_candidate: Option<Instant>,
-    /// Promises made before a restart may hold until this moment.
+    /// The replica withholds its vote until this time, to honour any lease that it granted before a
+    /// restart.
     bound_until: Option<Instant>,
     campaigned: Option<Instant>,
-    /// Randomised for each election to avoid repeated split votes.
+    /// The election timeout, randomised for each election to avoid repeated split votes.
     election_timeout: Duration,
     effects: VecDeque<Effect>,
     news: bool,
@@ -279,7 +281,8 @@ impl Core {
                 let term = self.vote.term;
                 self.send(from, Message::AppendAccepted { term, stamp: 0, end: 0, received: 0 });
             }
-            // A term has one leader, so this message cannot come from another leader of the term.
+            // Ignore the message: this replica is the leader, and a term cannot have a second
+            // leader.
             Message::Append { .. } | Message::Heartbeat { .. } if matches!(self.role, Role::Leader(_)) => {}
             Message::Append { stamp, committed, previous, entries, .. } => {
                 self.heard_from_leader(from, stamp, now);
@@ -290,7 +293,8 @@ impl Core {
                 if self.has_forgotten(committed) {
                     return;
                 }
-                // `committed` covers only entries that this replica has reported as durable.
+                // The logs match up to `committed`, because the leader limits that value to entries
+                // that this replica has reported as durable.
                 self.matched = self.matched.max(committed);
                 self.leader_committed = self.leader_committed.max(committed);
                 self.commit_known();
@@ -343,11 +347,13 @@ impl Core {
     /// Reports that the log rejected all entries starting at `from`.
     pub(crate) fn not_written(&mut self, from: u64) {
         probe::reached(Probe::LogFull);
-        // Earlier writes are still in flight, so the epoch is unchanged.
+        // Preserve the epoch, so that completions of earlier writes that are still in flight are
+        // not ignored.
         let epoch = self.epoch;
         self.cut(from);
         self.epoch = epoch;
-        // A leader needs an entry from its own term.
+        // Step down if the term's first entry was rejected, because a leader needs an entry from
+        // its own term.
         if let Role::Leader(leading) = &self.role
             && from <= leading.first
         {
@@ -400,8 +406,8 @@ impl Core {
     /// Handles the installation of a snapshot that covers the committed state up to `last`. The
     /// owner replaces the state machine's contents and resets the log to start after `last`. Once
     /// the reset is durable, the owner calls [`Core::written`] with the returned epoch and the
-    /// snapshot's end position. Only then is this replica considered to have the entries, because
-    /// the log is what detects a replaced directory.
+    /// snapshot's end position. The replica acknowledges the entries only then, because only the
+    /// log detects that the data directory has been replaced.
     pub(crate) fn installed(&mut self, last: LogId, membership: StoredMembership) -> Installed {
         let end = last.index + 1;
         let conflicts = self.ids.get(last.index).is_some_and(|id| id != last);
@@ -410,7 +416,8 @@ impl Core {
             self.cut(last.index.max(self.ids.start()));
         }
         if self.ids.end() < end {
-            // The entries before `end` are not written, and no later effect asks for them.
+            // The log skips ahead to `end`, and the skipped entries will never be written, so start
+            // a new write epoch.
             self.epoch += 1;
         }
         self.ids.purge(last);

@@ -227,8 +227,9 @@ impl<M: Machine> Group<M> {
     }
 
     /// Bootstraps the group with `members`. It is safe to call this on every member with the same
-    /// set. The call is a no-op if the replica already has a membership, or if it is not the first
-    /// replica in its store, because a later replica does not know what the first one promised.
+    /// set. The call is a no-op if the replica already has a membership. It is also a no-op if the
+    /// replica replaces an earlier one in the same store, because it does not know what its
+    /// predecessor promised to the group.
     pub async fn initialise(&self, members: &BTreeSet<ReplicaAddr>) -> Result<(), GroupError> {
         if self.inner.replica_id != ReplicaId::of_store(self.inner.me.store) {
             return Ok(());
@@ -348,16 +349,15 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Stops the replica. The log and the state machine stay open, and their owner closes them
-    /// afterwards. A checkpoint before that makes the next start faster. A second call does
-    /// nothing.
+    /// Stops the replica. The log and the state machine stay open until their owner closes them.
+    /// Taking a checkpoint before closing them speeds up the next start. This method is idempotent.
     pub async fn close(&self) {
         self.inner.engine.fail(Failure::Closed);
         self.inner.inbound.stop();
         let tasks = std::mem::take(&mut *locked(&self.inner.tasks));
         for task in tasks {
             task.abort();
-            // The task was aborted, as intended.
+            // Ignore the join error, which is expected from an aborted task.
             let _ = task.await;
         }
     }

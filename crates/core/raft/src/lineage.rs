@@ -1,10 +1,10 @@
 //! Detection of diverged replicas by comparing the leaders of committed entries, like the failover
 //! log of Couchbase or the timeline history of PostgreSQL.
 //!
-//! Raft assumes that a disk never loses data. If a replica is restored from a snapshot of its
-//! machine, it can form a majority with stale replicas, and commit other entries at indexes that
-//! were committed before. A replica that kept the original entries must then not be overwritten,
-//! even when both logs have been purged and only a snapshot is sent.
+//! Raft assumes that a disk never loses data. A replica that is restored from a machine snapshot
+//! can form a majority with stale replicas, and commit different entries at indexes that were
+//! already committed. A replica that still has the original entries must not be overwritten in that
+//! case, even when both logs have been purged and only a snapshot is sent.
 
 use crate::types::{LeaderId, LogId};
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 //!
 //! A state machine applies entries in log order. With each entry it stores the group's applied
 //! state, called its *place*: opaque bytes that record the position in the log. After a crash, the
-//! place must be the one that was stored with exactly the recovered state. The group replays the
-//! entries that follow.
+//! recovered place must correspond exactly to the recovered data, because the group replays the
+//! entries that follow it.
 
 use bytes::Bytes;
 use std::future::Future;
@@ -30,7 +30,8 @@ pub enum MachineError {
     Refused(String),
 }
 
-/// An entry that the group's log must have held for the state machine to reach its applied state.
+/// The last entry that a state machine has applied, which the group's log must therefore have
+/// reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestsOn {
     /// The entry's index.
@@ -47,7 +48,8 @@ pub struct CommittedEntry {
     pub index: u64,
     /// The term in which the entry was appended.
     pub term: u64,
-    /// The state machine stores this atomically with the entry's changes.
+    /// The applied state after this entry. The state machine stores it atomically with the entry's
+    /// changes.
     pub place: Bytes,
     /// The proposed command; `None` for an internal Raft entry, for which only `place` matters.
     pub command: Option<Bytes>,
@@ -153,7 +155,7 @@ pub trait View: Send + Sync + 'static {
 pub struct Chunk {
     /// The state machine's own encoding. The group adds a checksum for the transfer.
     pub bytes: Bytes,
-    /// The start position of the next chunk, at most 64 KiB.
+    /// The encoded start position of the next chunk. At most 64 KiB long.
     pub next: Bytes,
 }
 

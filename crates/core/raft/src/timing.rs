@@ -10,8 +10,8 @@ pub struct Timing {
     /// How long a follower that has received a message from its leader will not vote for another
     /// replica. The leader may rely on this time minus `lease_margin`.
     pub lease: Duration,
-    /// Subtracted from the leader's lease. It covers the time by which the leader's clock may lag
-    /// behind a follower's within one lease.
+    /// The safety margin subtracted from the leader's lease. It covers clock drift between the
+    /// leader and a follower during one lease period.
     pub lease_margin: Duration,
     /// A follower starts an election at a random moment within this time after the lease has
     /// expired.

@@ -40,29 +40,30 @@ where
 /// The CPU priority of background work relative to requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// Requests will soon have to wait for this work. It gets a third of a normal thread's share of
-    /// a CPU.
+    /// Requests will soon block on this work. It gets one third of the CPU share of a normal
+    /// thread.
     Soon,
-    /// The work is not urgent. It gets a fourteenth of a normal thread's share.
+    /// The work is not urgent. It gets one fourteenth of the CPU share of a normal thread.
     Whenever,
 }
 
 /// Like [`blocking`], but for long-running work that no request is waiting for. The work runs at
 /// low priority, so it mostly uses idle CPU time.
 ///
-/// If a request does end up waiting for this work, the wait itself frees CPU time for it.
+/// If requests do block on this work, they stop competing for the CPU, so the work speeds up.
 pub async fn in_background<T, F>(urgency: Urgency, work: F) -> Result<T, Unfinished>
 where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    // The pool thread only waits, so that the runtime can track the work. It must not run the work
-    // itself, because only root can restore a lowered thread priority.
+    // Run the work on a dedicated thread, while a pool thread waits for it so that the runtime can
+    // track it. The pool thread must not lower its own priority, because only root could restore
+    // it.
     let done = blocking(move || on_thread_of_its_own(urgency, work)).await?;
     done.map_err(|error| Unfinished { detail: error.to_string() })
 }
 
-/// Whether the runtime is single-threaded, and must stay so.
+/// Whether the runtime is single-threaded, in which case work must not be moved to other threads.
 fn is_alone() -> bool {
     Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread
 }
@@ -88,13 +89,14 @@ pub(crate) fn at_low_priority<T: Send>(urgency: Urgency, work: impl FnOnce() -> 
 /// The thread may be preempted at any time, so it must not hold a lock that requests wait for,
 /// except very briefly.
 fn throttle(urgency: Urgency) {
-    /// The lowest possible priority.
+    /// The nice value for the lowest scheduling priority.
     const LOWEST: i32 = 19;
     let more = match urgency {
         Urgency::Soon => 5,
         Urgency::Whenever => 12,
     };
-    // On other systems, the priority applies to the whole process.
+    // Only Linux has per-thread nice values. On other systems, this call would slow down the whole
+    // process.
     if cfg!(target_os = "linux") {
         let lowered = rustix::process::getpriority_process(None)
             .and_then(|nice| rustix::process::setpriority_process(None, (nice + more).min(LOWEST)));
@@ -104,13 +106,13 @@ fn throttle(urgency: Urgency) {
     }
 }
 
-/// Yields the CPU periodically in a long loop. Even a scheduler with priorities may leave a thread
-/// on its CPU for milliseconds, and a request passes through several threads.
+/// Yields the CPU periodically during a long loop. The scheduler may let even a low-priority thread
+/// run for milliseconds, and a request can incur that delay on each of the threads that handle it.
 #[derive(Default)]
 pub(crate) struct Pauses(u32);
 
 impl Pauses {
-    /// Steps between two yields: a fraction of a millisecond.
+    /// The number of loop steps between yields, which amounts to a fraction of a millisecond.
     const STEPS: u32 = 128;
 
     /// Call after each step of the loop.
@@ -123,8 +125,8 @@ impl Pauses {
     }
 }
 
-/// Like [`blocking`], for work that cannot leave this task. On a multi-threaded runtime, the
-/// thread's other tasks move to another thread.
+/// Like [`blocking`], but runs the work on the current thread. On a multi-threaded runtime, the
+/// thread's other tasks are moved to another thread.
 ///
 /// Panics when called from within a [`tokio::task::LocalSet`] on a multi-threaded runtime.
 pub(crate) fn blocking_here<T>(work: impl FnOnce() -> T) -> T {

@@ -37,7 +37,7 @@ pub trait Disk: Send + Sync + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
     /// Bytes that an unprivileged process could still allocate here.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// The file's path, for messages.
+    /// The path to show for the named file in messages.
     fn describe(&self, name: &str) -> String;
 }
 
@@ -59,8 +59,8 @@ pub trait DiskFile: Send + Sync {
     /// durability is unknown, even if a later sync succeeds.
     fn sync_data(&self) -> io::Result<()>;
     /// Whether the file's original path still resolves to it. If not, the file or its directory was
-    /// removed, renamed or replaced, and the file will not be found after a restart. An error is
-    /// inconclusive.
+    /// removed, renamed or replaced, and the file will not be found after a restart. An error means
+    /// that the check failed, not that the file has moved.
     fn is_in_place(&self) -> io::Result<bool>;
 }
 
@@ -101,7 +101,8 @@ impl RealDisk {
         let flags = rustix::fs::FallocateFlags::empty();
         match rustix::fs::fallocate(file, flags, 0, bytes) {
             Ok(()) => {}
-            // The filesystem cannot preallocate. Writing zeros claims the space just as well.
+            // The file system does not support preallocation, so allocate the space by writing
+            // zeros.
             Err(rustix::io::Errno::OPNOTSUPP) => {
                 let zeros = vec![0; 1 << 20];
                 let mut at = 0;
@@ -142,7 +143,8 @@ impl Disk for RealDisk {
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         if let Err(error) = self.allocate(&file, bytes) {
-            // Best effort: the allocation's own error is the one worth reporting.
+            // Clean up on a best-effort basis, and report the allocation error even if the removal
+            // fails.
             let _ = std::fs::remove_file(&path);
             return Err(error);
         }

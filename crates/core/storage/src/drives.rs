@@ -118,9 +118,9 @@ pub trait Drives: Send + Sync + 'static {
     /// The combined statistics of all open stores. Also updates the metrics.
     fn stats(&self) -> EngineStats;
 
-    /// Sets the combined memory limits of all stores, in bytes, for caches and for write buffers.
-    /// The caches cannot grow beyond the size that they were opened with. While their limit is
-    /// below that size, the caller must repeat this call ten times a second.
+    /// Sets the total cache size and write buffer size for all stores, in bytes. The caches cannot
+    /// grow beyond their initial size. To keep them below that size, the caller must repeat this
+    /// call ten times a second.
     fn set_memory(&self, cache_bytes: u64, write_buffer_bytes: u64);
 
     /// Checks that the open stores would still be found after a restart. The error reports what is

@@ -20,9 +20,9 @@ use std::ops::Bound;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Keys and values returned by an engine share their block's memory. A value of this size is always
-/// the last in its block, but a shorter value may be followed by a 16 MiB value, which it would pin
-/// in memory.
+/// The maximum target block size. A key or value returned by an engine pins its whole block in
+/// memory. A value of at least this size always ends its block, but a shorter value may share a
+/// block with a following 16 MiB value.
 pub(crate) const BLOCK_BYTES_MAX: usize = 16 << 10;
 
 /// Returns an equal value that pins at most [`BLOCK_BYTES_MAX`] additional bytes in memory.
@@ -78,8 +78,8 @@ impl fmt::Display for Keyspace {
     }
 }
 
-/// Keys of [`Keyspace::Meta`] that start with this byte belong to the engine itself. Exports leave
-/// them out and imports reject them.
+/// The prefix of the keys in [`Keyspace::Meta`] that are reserved for the engine's internal use.
+/// Exports omit these keys, and imports reject them.
 pub const ENGINE_KEY: u8 = 0;
 
 /// Puts and deletes that become visible together.
@@ -124,28 +124,29 @@ impl WriteBatch {
     }
 }
 
-/// Whether compaction may drop an entry permanently; called with key and value.
+/// A predicate that receives an entry's key and value, and returns whether compaction may drop the
+/// entry permanently.
 pub type DropFilter = Arc<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
-/// Creates the [`DropFilter`] for one compaction of a keyspace, given the engine's durable position
-/// at its start.
+/// Creates the [`DropFilter`] for one compaction, given the keyspace and the engine's durable
+/// position when the compaction starts.
 ///
-/// Entries that a compaction drops are gone immediately, even after a crash, while the horizon that
-/// allowed it may still be in memory only. The filter may therefore depend only on state written at
-/// or below that position.
+/// The filter may depend only on state written at or below that position. Dropping an entry is
+/// permanent, so a crash must not be able to roll back the horizon (garbage collection threshold)
+/// that allowed the entry to be dropped.
 pub type DropRule = Arc<dyn Fn(Keyspace, u64) -> DropFilter + Send + Sync>;
 
-/// See [`Engine::room`].
+/// A future that delays a writer while flushes catch up; see [`Engine::room`].
 pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Four ordered maps with atomic batches, consistent views and checkpoints.
 pub trait Engine: Send + Sync + 'static {
     /// Applies the batch atomically: a view sees all or none of it.
     ///
-    /// Calls must not be concurrent. `position` strictly increases from write to write, and is the
-    /// unit of [`Engine::durable_position`]. Never syncs. May block, for a bounded time, until
-    /// flushes catch up; an async task awaits [`Engine::room`] first, which waits without occupying
-    /// a thread.
+    /// Calls must not be concurrent. `position` must strictly increase from write to write, and is
+    /// the value that [`Engine::durable_position`] reports once the write is durable. This method
+    /// never syncs, but may block for a bounded time until flushes catch up. To avoid blocking a
+    /// thread, an async task should await [`Engine::room`] first.
     fn write(&self, batch: WriteBatch, position: u64) -> Result<(), EngineError>;
 
     /// A future to await before the next write, if flushes are far behind.
@@ -153,14 +154,13 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
-    /// The newest value of a key. It may be newer than what a view taken at the same moment sees.
-    /// A value that the drop rule allows to be dropped may be returned at any time, even after a
-    /// compaction has dropped it.
+    /// Returns the newest value of a key, which may not be visible to views yet. A value that is
+    /// eligible under the drop rule may still be returned, even after a compaction has dropped it.
     fn get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
     /// Whether a short range read through a view currently costs about as much as a few point
-    /// lookups. This holds if no required lock is held across a disk sync and there is little to
-    /// sort or skip.
+    /// lookups. This is true if the read would not wait for a lock held across a disk sync, and
+    /// would have few entries to sort or skip.
     fn ranges_are_quick(&self) -> bool {
         true
     }
@@ -171,8 +171,9 @@ pub trait Engine: Send + Sync + 'static {
         self.view_from(0)
     }
 
-    /// A sequence number that is above those of all earlier writes, and at or below those of all
-    /// later writes. Valid until the engine is closed.
+    /// Returns a sequence number that separates past and future writes: all earlier writes have
+    /// lower numbers, and later writes have this number or higher. It is valid until the engine is
+    /// closed.
     fn sequence(&self) -> u64;
 
     /// A view whose ranges contain the entries written at or after this [`Engine::sequence`].
@@ -184,7 +185,7 @@ pub trait Engine: Send + Sync + 'static {
     /// After an error everything written is still readable, and the call may be retried.
     fn checkpoint(&self) -> Result<u64, EngineError>;
 
-    /// The position that the store would have after a crash now; 0 for an empty store.
+    /// The position to which the store would revert if it crashed now, or 0 for an empty store.
     fn durable_position(&self) -> u64;
 
     /// Sets the rule that compactions use to drop entries. By default, no entries are dropped.
@@ -197,7 +198,7 @@ pub trait Engine: Send + Sync + 'static {
     /// Deletes the files in which all keys have this prefix and all entries are `dead`. Unlike a
     /// compaction it needs no space for copies. Blocks while it reads these files.
     ///
-    /// Older values of the same keys may reappear, so they must be dead, too.
+    /// Deleting a file may expose older values for its keys, so those values must also be dead.
     fn delete_dead_files(&self, _: Keyspace, _prefix: &[u8], _dead: DropFilter) -> Result<(), EngineError> {
         Ok(())
     }
@@ -213,7 +214,7 @@ pub trait Engine: Send + Sync + 'static {
     /// must be reopened before it is read. Any subset of an unfinished load may survive a crash.
     fn load_more(&self) -> Result<Box<dyn Load>, EngineError>;
 
-    /// Sizes and counters.
+    /// Returns the engine's size statistics and counters.
     fn stats(&self) -> EngineStats;
 
     /// The files of a keyspace. Empty if there are none yet, or if the engine has no files.
@@ -297,7 +298,7 @@ pub struct EngineStats {
     pub l0_runs: [usize; 4],
     /// Bytes written but not yet in durable tables.
     pub memtable_bytes: u64,
-    /// Blocks and rows held in the caches.
+    /// The size of the cached blocks and rows, in bytes.
     pub cache_bytes: u64,
     /// The capacity of the caches, in bytes.
     pub cache_bytes_max: u64,
@@ -307,9 +308,9 @@ pub struct EngineStats {
     pub versions_reclaimed: u64,
     /// Checkpoints completed since the engine was opened.
     pub checkpoints: u64,
-    /// Views in use.
+    /// The number of open views.
     pub views: usize,
-    /// Writes are waiting for flushes or compactions.
+    /// Whether writes are stalled, waiting for flushes or compactions.
     pub stalled: bool,
     /// Why the last checkpoint or compaction failed; cleared by the next success.
     pub trouble: Option<String>,
@@ -363,9 +364,9 @@ pub struct Damage {
 /// The result of [`Engine::verify`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// Files read.
+    /// The number of files read.
     pub files: usize,
-    /// Bytes read.
+    /// The number of bytes read.
     pub bytes: u64,
     /// Every corrupt file.
     pub damaged: Vec<Damage>,
@@ -375,8 +376,8 @@ pub struct VerifyReport {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EngineError {
-    /// There is no space on the drive and none left in memory. This call changed nothing.
-    /// Everything written before is readable, and writes succeed again once there is space.
+    /// The drive and the in-memory write buffer are both full. This call changed nothing. Existing
+    /// data remains readable, and writes succeed again once space is freed.
     #[error("no space left for {what}")]
     Full {
         /// The directory or keyspace that needs space.
@@ -391,7 +392,7 @@ pub enum EngineError {
         /// A description of the corruption.
         detail: String,
     },
-    /// Bulk loads are for new stores only. Nothing was changed.
+    /// A bulk load was attempted on a store that is not empty. Nothing was changed.
     #[error("{what} is not empty; bulk loads need an empty store")]
     NotEmpty {
         /// The directory.
@@ -415,7 +416,7 @@ pub enum EngineError {
         /// The newest format that this version reads.
         supported: u32,
     },
-    /// Positions must increase. Nothing was written.
+    /// The write's position is not greater than the previous position. Nothing was written.
     #[error("position {given} was written after position {last}")]
     OutOfOrder {
         /// The position given.

@@ -1,17 +1,20 @@
-//! A write-ahead log with group commit: one per drive, shared by all Raft groups on it, and the
-//! source of truth for what was acknowledged.
+//! A write-ahead log with group commit. Each drive has one log, which is shared by all Raft groups
+//! on the drive and is the source of truth for acknowledged writes.
 //!
 //! Callers append entries, votes, truncations and purges through a [`GroupLog`]. A callback reports
-//! when each is on stable storage. One writer thread takes everything that has arrived, writes it
-//! with one write and one sync, and then runs the callbacks; what arrives meanwhile goes into the
-//! next round. A lone append does not wait for others.
+//! when each operation is on stable storage. In each *round*, a single writer thread drains the
+//! queue, persists the operations with one write and one sync, and runs their callbacks. Operations
+//! that arrive in the meantime go into the next round. The writer never delays an append to build a
+//! larger batch.
 //!
-//! On disk the log is a series of preallocated segment files and a small control file. A second
+//! On disk, the log is a series of preallocated segment files and a small control file. A second
 //! thread, the segment recycler, prepares the next segment before it is needed, and reuses or
-//! deletes segments whose entries have all been purged. `docs/format/index.md` has the diagrams. In
-//! reading order: [`mod@error`], `record`, `segment`, `control` (bytes), `recover` (what a stopped
-//! log holds), `group`, `placement`, `sync_times` (memory), `shared`, `writer`, `segment_recycler`,
-//! `open`, `read` (the running log), `inline_write`, `manual_driver` (without threads),
+//! deletes segments whose entries have all been purged. See `docs/format/index.md` for diagrams.
+//!
+//! To read the code, start with [`mod@error`] and the on-disk format (`record`, `segment`,
+//! `control`). Continue with recovery (`recover`), in-memory state (`group`, `placement`,
+//! `sync_times`), and the running log (`shared`, `writer`, `segment_recycler`, `open`, `read`).
+//! Finish with the alternatives to the writer thread (`inline_write`, `manual_driver`) and
 //! [`mod@report`].
 
 mod control;
@@ -75,8 +78,9 @@ pub struct LogOptions {
     pub segment_bytes: u64,
     /// The size of the cache for recent entry payloads, in bytes, shared by all groups.
     pub cache_bytes: usize,
-    /// After being idle for this long, the log records that everything is durable, without an extra
-    /// sync. Corruption in the last records can then be distinguished from a torn write.
+    /// The idle time after which the log writes a durability mark, without an extra sync. The mark
+    /// states that all earlier records are durable, so that recovery can distinguish corruption in
+    /// the last records from a torn write.
     pub idle_mark: Duration,
     /// The ID of the directory that contains the log, or 0 for none. A log created with a different
     /// ID is rejected.
@@ -187,7 +191,7 @@ struct Handle {
     /// Locked while a caller waits for the threads to exit.
     threads: Mutex<Vec<JoinHandle<()>>>,
     thread_ids: Mutex<Vec<ThreadId>>,
-    /// `None` for a log without threads. Locked during each round.
+    /// The writer, which is locked during each write round. `None` for a manually driven log.
     writer: Option<Arc<Mutex<Writer>>>,
     /// Set only for a manually driven log.
     turns: Option<Arc<Mutex<manual_driver::Turns>>>,
@@ -196,9 +200,8 @@ struct Handle {
 impl Log {
     /// Opens the log on `disk`, or creates one if there is none.
     ///
-    /// A torn tail is truncated. Anything else that differs from what was written is an error that
-    /// names the file and offset, and changes nothing. No other process may have the directory
-    /// open.
+    /// A torn tail is truncated. Any other corruption leaves the log unchanged, and causes an error
+    /// that reports the file and offset. No other process may have the directory open.
     pub fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<Log, LogError> {
         open::open(disk, options)
     }
@@ -268,8 +271,8 @@ impl Log {
         self.handle.close();
     }
 
-    /// Reads a stopped log without changing it, and reports its contents and what opening it would
-    /// truncate.
+    /// Inspects a stopped log without changing it. The report describes its contents and any tail
+    /// that would be truncated on opening.
     ///
     /// Returns the same errors as [`Log::open`].
     pub fn verify(disk: &dyn Disk) -> Result<LogReport, LogError> {
@@ -301,8 +304,9 @@ impl GroupLog {
     ///
     /// # Errors
     ///
-    /// [`LogError::Full`], until there is space again; [`LogError::TooLarge`],
-    /// [`LogError::Failed`].
+    /// Returns [`LogError::Full`] while the drive is out of space, [`LogError::TooLarge`] if the
+    /// request exceeds the size limit, and [`LogError::Failed`] if the log has stopped after an I/O
+    /// error.
     pub fn reserve(&self, bytes: u64) -> Result<(), LogError> {
         self.handle.shared.promise(bytes)
     }
@@ -320,7 +324,8 @@ impl GroupLog {
         let shared = &self.handle.shared;
         shared.held.fetch_add(bytes, Ordering::Relaxed);
         let reservation = Reservation { shared: shared.clone(), bytes };
-        // The held total already includes these bytes.
+        // Request zero additional bytes, because `bytes` has already been added to the reserved
+        // total.
         shared.promise(0)?;
         Ok(reservation)
     }
@@ -348,7 +353,7 @@ impl GroupLog {
         InlineWrite::of(&self.handle)
     }
 
-    /// Saves the group's vote, an opaque value of up to 512 bytes. Errors as for
+    /// Saves the group's vote, an opaque value of up to 512 bytes. Returns the same errors as
     /// [`GroupLog::append`].
     pub fn save_vote(&self, vote: Bytes, done: Done) -> Result<(), LogError> {
         check_blob(&vote)?;
@@ -361,10 +366,11 @@ impl GroupLog {
         self.submit(Work::Truncate(index), done)
     }
 
-    /// Declares that entries up to and including `index` are no longer needed; `index` may lie
-    /// beyond the last one. The next entry follows it. `log_id` is an opaque value of up to 512
-    /// bytes. Segments that hold nothing else are reused soon after `done`. A purge below an
-    /// earlier one changes nothing. Errors as for [`GroupLog::append`].
+    /// Discards the entries up to and including `index`. If `index` is beyond the last entry, the
+    /// next entry to be appended must have index `index + 1`. `log_id` is an opaque value of up to
+    /// 512 bytes. Segments that contain only purged entries are recycled soon after `done` is
+    /// called. Purging below an already purged index has no effect. Returns the same errors as
+    /// [`GroupLog::append`].
     pub fn purge(&self, index: u64, log_id: Bytes, done: Done) -> Result<(), LogError> {
         check_blob(&log_id)?;
         if index == u64::MAX {
@@ -373,13 +379,13 @@ impl GroupLog {
         self.submit(Work::Purge { index, log_id }, done)
     }
 
-    /// Deletes everything about the group: its entries, vote, purge and hint. Once this is durable,
-    /// the group keeps no segment in use and takes no space in new ones. Used for a replica that is
-    /// removed permanently. If the group comes back, it starts empty, even through this view.
-    /// Errors as for [`GroupLog::append`].
+    /// Deletes the group's entries, vote, purge position and commit hint, for a replica that is
+    /// removed permanently. Once this is durable, the group pins no segments and takes no space in
+    /// new segments. If the group is used again, even through this handle, it starts empty. Returns
+    /// the same errors as [`GroupLog::append`].
     pub fn forget(&self, done: Done) -> Result<(), LogError> {
         if !self.group.lock().counted {
-            // The group never wrote anything.
+            // The group has nothing in the log, so no record needs to be written.
             self.handle.shared.check()?;
             done(Ok(()));
             return Ok(());
@@ -491,7 +497,8 @@ impl Handle {
         }
         let mut threads = lock(&self.threads);
         for thread in threads.drain(..) {
-            // The thread has reported its own panic, and has stopped the log.
+            // Ignore the result. A thread that panicked has already reported the panic and stopped
+            // the log.
             let _ = thread.join();
         }
     }

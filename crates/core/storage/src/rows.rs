@@ -1,9 +1,10 @@
 //! Multi-version (MVCC) row storage: rows and their history, built on an [`Engine`].
 //!
-//! The keyspace `Head` has the newest version of every row. `Past` has the superseded versions,
-//! each with the timestamp of its successor, so a read of the latest version never encounters dead
-//! versions, and an entry of `Past` alone determines whether it is still readable. `rows/codec.rs`
-//! and `docs/format/store.md` show the layout of keys and values.
+//! The `Head` keyspace holds the newest version of every row, so reading the latest version never
+//! encounters dead versions. `Past` holds the superseded versions. Each is stored with its
+//! successor's timestamp, so compaction can determine whether it is still readable without looking
+//! at other entries. See `rows/codec.rs` and `docs/format/store.md` for the layout of keys and
+//! values.
 //!
 //! A row's versions form a set, so applying them is idempotent and order-independent. The log can
 //! therefore be replayed onto a store that has already applied part of it.
@@ -202,7 +203,8 @@ struct Inner {
     has_states: AtomicBool,
     /// The tables whose state is newer in `meta` than in the engine.
     unwritten_states: Mutex<BTreeSet<TableId>>,
-    /// The floors up to which [`Rows::delete_dead_files`] has examined tables.
+    /// For each table, the floor (the latest truncation that the horizon has passed) at which
+    /// [`Rows::delete_dead_files`] last examined it.
     examined_floors: Mutex<BTreeMap<TableId, TxClock>>,
     /// The hidden tables that have had chunks since the store was opened.
     chunks_tables: Mutex<BTreeSet<TableId>>,
@@ -231,7 +233,8 @@ impl Rows {
         let retention = Arc::new(Retention::new(meta.horizons.clone()));
         let rule = retention.clone();
         engine.set_drop_rule(Arc::new(move |keyspace, position| rule.rule(keyspace, position)));
-        // Versions above the ceiling belong to log entries that are about to be replayed.
+        // Use the ceiling as the upper bound on stored timestamps. Any later versions belong to log
+        // entries that are about to be replayed.
         let latest = if empty || meta.ceiling != TxClock::ZERO { meta.ceiling } else { TxClock::MAX };
         let inner = Inner {
             time_index: Mutex::new(time_index::TimeIndex::new(latest)),
@@ -305,7 +308,8 @@ impl Rows {
         let view = self.engine().view().inspect_err(|_| self.inner.ends.store(true, Ordering::Release))?;
         let (first, last) = ([codec::ENDS], [codec::ENDS + 1]);
         let any = view.range(Keyspace::Tx, Bound::Included(&first), Bound::Excluded(&last)).next().is_some();
-        // Another expiring value may have been written since.
+        // Use `fetch_or`, because a concurrent write of an expiring value may have set the flag
+        // again.
         self.inner.ends.fetch_or(any, Ordering::AcqRel);
         let from = from.map_or(Bytes::from_static(&[codec::ENDS]), |it| {
             codec::end_key(it.end, &codec::head_key(it.table, &it.key))
@@ -324,8 +328,9 @@ impl Rows {
 
     /// The newest version at or before `at`, if there is one; its value shares the engine's memory.
     ///
-    /// A deletion that the horizon has passed reads as if the row had never been written. Fails
-    /// with [`RowsError::Gone`] if retention no longer covers `at`.
+    /// If the row was deleted at or before the horizon (the oldest readable timestamp), it appears
+    /// never to have been written. Fails with [`RowsError::Gone`] if `at` is outside the retention
+    /// window.
     pub fn read(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
         let state = self.usable_table(table, at)?;
         let found = self
@@ -359,8 +364,8 @@ impl Rows {
         }
     }
 
-    /// The record of an undecided transaction, as of the last [`Rows::apply`], even while a log is
-    /// replayed.
+    /// The record of an undecided transaction. It reflects exactly the state after the last
+    /// [`Rows::apply`], even during log replay.
     pub fn undecided(&self, id: &TxId) -> Result<Option<Bytes>, RowsError> {
         Ok(self.engine().get(Keyspace::Meta, &meta::undecided_key(id))?)
     }
@@ -472,8 +477,8 @@ impl Rows {
         let inner = &*self.inner;
         let _one_at_a_time = lock(&inner.reclaiming);
         for keyspace in keyspaces {
-            // Begins before the checkpoint, so that the compaction sees every entry that is to be
-            // recounted.
+            // Start the garbage recount before the checkpoint, so that every entry to be recounted
+            // is flushed and visible to the compaction.
             let recount = Arc::new(Mutex::new(lock(&inner.garbage).begin(*keyspace)));
             inner.retention.count_with(Some(recount.clone()));
             let done = inner.engine.checkpoint().and_then(|_| inner.engine.compact(*keyspace));
@@ -526,7 +531,7 @@ fn table_ids(view: &dyn View, ids: RangeInclusive<u64>) -> Result<Vec<TableId>, 
     Ok(tables)
 }
 
-/// The version that a head holds, unless it is later than `at`.
+/// Decodes the version in a `Head` entry. Returns `None` if it is later than `at`.
 fn head_at(head_key: &[u8], head: &Bytes, at: TxClock) -> Result<Option<Version>, RowsError> {
     let entry = decode_head(head).map_err(|e| RowsError::undecodable(Keyspace::Head, head_key, e))?;
     let time = entry.stamp;
@@ -554,8 +559,9 @@ fn version_at(
     Ok(version)
 }
 
-/// The newest superseded version at or before `at`. `None` if its successor was written at or
-/// before `at` too: that successor was a tombstone which is already reclaimed.
+/// The newest superseded version at or before `at`. Returns `None` if the version had already been
+/// superseded by `at`, which means that its successor was a tombstone that has since been
+/// garbage-collected.
 fn past_at(view: &dyn View, prefix: &[u8], at: TxClock) -> Result<Option<Version>, RowsError> {
     let (from, to) = (codec::past_key(prefix, at), codec::past_key(prefix, TxClock::ZERO));
     let newest = view.range(Keyspace::Past, Bound::Included(&from), Bound::Included(&to)).next();

@@ -36,7 +36,7 @@ impl Handshakes {
 }
 
 /// Accepts connections until the transport stops. Dropping `_ended` signals that the address is
-/// free. Arguments are dropped in reverse order, so the listener goes first.
+/// free. Arguments are dropped in reverse order, so the listener is closed before that signal.
 pub(crate) async fn listen(
     board: Arc<Connections>,
     _ended: watch::Sender<()>,

@@ -177,12 +177,13 @@ pub trait Handler: Send + Sync + 'static {
         0
     }
 
-    /// The newest mark on this peer's disk, for the other end to remember.
+    /// The newest mark on this peer's disk. The remote peer records it, so that a stale copy of the
+    /// disk can be detected later.
     fn mark(&self) -> Option<Mark> {
         None
     }
 
-    /// The last mark that this peer remembers for another peer.
+    /// The latest disk mark that this peer has recorded for the given host.
     fn known_mark(&self, _of: HostId) -> Option<Mark> {
         None
     }

@@ -162,7 +162,7 @@ impl Arrivals {
                 if let Some(serving) = queues.serving(id) {
                     serving.credit = serving.credit.saturating_add(i64::from(bytes));
                     if let Some(waits) = serving.waits.take() {
-                        // The stream may have ended.
+                        // Ignore a send error, which means that the stream has already ended.
                         let _ = waits.send(());
                     }
                 }
@@ -241,7 +241,7 @@ impl Arrivals {
             self.calls.insert(id, Partial::new(kind, total, chunk));
             return Ok(());
         };
-        // One-way messages may be lost.
+        // Drop a rejected one-way message without replying, because its delivery is not guaranteed.
         if !matches!(kind, CallKind::OneWay { .. }) {
             self.conn.with(|queues| queues.reply(id, Status::NotTaken, no.into_bytes().into()));
         }
@@ -298,7 +298,8 @@ impl Arrivals {
         if limits.body_bytes_max < bytes
             || limits.inbound_bytes_max < self.partial_bytes.saturating_add(bytes)
         {
-            // The remaining chunks will not match any call. A stream's callee must also stop.
+            // Fail the call, so that its remaining chunks are ignored. Also send `Cancel`, so that
+            // the remote end stops producing a stream.
             self.conn.with(|queues| {
                 queues.control(Control::Cancel(id));
                 queues.settle(id, Answer::TooLarge { bytes: total });

@@ -94,7 +94,8 @@ async fn start(
             Ok(permit) => permit,
             Err(_) => match timeout_at(deadline, conn.permits.clone().acquire_owned()).await {
                 Ok(Ok(permit)) => permit,
-                // The connection has ended in the meantime; there may be another one.
+                // The connection closed in the meantime. Retry, because another connection may be
+                // available.
                 Ok(Err(_)) => continue,
                 Err(_) => {
                     let max = board.options.limits.calls_max;

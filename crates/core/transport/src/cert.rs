@@ -51,7 +51,8 @@ pub fn make_ca() -> Result<Pem, CertError> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate().map_err(CertError::Make)?;
-    // Clients trust two CAs during a rotation, and OpenSSL tells them apart by their names.
+    // Give each CA a distinct name. Clients trust two CAs during a rotation, and OpenSSL
+    // distinguishes them by name.
     let suffix: String =
         key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
     params.distinguished_name.push(DnType::CommonName, format!("Skein peers {suffix}"));
@@ -65,7 +66,7 @@ pub fn make_peer(ca: &Pem, host: HostId, names: &[String]) -> Result<Pem, CertEr
     let ca_key = KeyPair::from_pem(&ca.key).map_err(CertError::Ca)?;
     let issuer = Issuer::from_ca_cert_pem(&ca.certificate, ca_key).map_err(CertError::Ca)?;
     let own = host_name(host);
-    // With another host's name, this host could impersonate that host.
+    // Reject names reserved for cell hosts, which would let this host impersonate another.
     if let Some(name) = names.iter().find(|name| is_reserved(name)) {
         return Err(CertError::Reserved { name: name.clone() });
     }

@@ -44,7 +44,7 @@ impl Origin {
 
 /// A shared handle to a connection.
 pub(crate) struct Conn {
-    /// Unique within this process.
+    /// The connection ID, unique within this process.
     pub(crate) id: u64,
     pub(crate) peer: PeerInfo,
     /// Identifies the incarnation of the peer's process.
@@ -61,7 +61,7 @@ pub(crate) struct Conn {
     pub(crate) since: Instant,
     /// One permit for each outgoing call.
     pub(crate) permits: Arc<Semaphore>,
-    /// Whether the owner sends ordered messages to the peer, or the peer to the owner.
+    /// Whether the connection is used for ordered messages in either direction.
     pub(crate) reports_loss: AtomicBool,
     queues: Mutex<SendQueues>,
     /// Wakes the writer.
@@ -79,7 +79,7 @@ pub(crate) struct Conn {
 /// The reason why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum End {
-    /// Both ends had agreed to close it.
+    /// Both ends agreed to close the connection.
     #[error("the connection was closed cleanly")]
     Retired,
     /// The transport is closing.
@@ -190,7 +190,8 @@ impl Conn {
         let end = tokio::select! {
             biased;
             () = self.kill.notified() => End::Closed,
-            // Polled before the reader, so that a flood of frames cannot starve it.
+            // Poll the revocation check before the reader, so that a flood of frames cannot starve
+            // the check.
             end = self.guard(&**handler, board) => end,
             end = self.read(read, handler, board) => end,
             Err(error) = self.write(write, first, board) => End::Io(error),
@@ -323,8 +324,8 @@ impl Conn {
                 self.hurry.store(false, Ordering::Relaxed);
             }
             heard = now;
-            // The first tick after `hurry` may have followed the ping immediately, so it does not
-            // count.
+            // Do not count the first tick after `hurry` towards the timeout, because it may have
+            // occurred immediately after the ping was sent.
             if self.timeouts.dead <= tick * silent || self.timeouts.ping < tick * hurried {
                 return End::Silent;
             }

@@ -74,7 +74,8 @@ pub(crate) struct State {
 
 /// A peer with at least one connection.
 pub(crate) struct Peer {
-    /// The connections. New calls and ordered messages use the last one that accepts them.
+    /// The connections to the peer. New calls and ordered messages use the last connection in the
+    /// list that still accepts them.
     conns: Vec<Arc<Conn>>,
     /// The addresses to report as unreachable when the last connection ends.
     wanted: BTreeSet<SocketAddr>,
@@ -280,7 +281,8 @@ impl Connections {
         }
         self.changed();
         if self.closing() {
-            // The connection may have been registered too late for the general shutdown.
+            // Close the connection here, because it may have been registered after shutdown closed
+            // the others.
             conn.with(|queues| queues.retire());
             if *self.stopped.borrow() {
                 conn.kill();
@@ -311,7 +313,7 @@ impl Connections {
         self.changed();
     }
 
-    /// Queues a report to the handler that an address is unreachable. It is not sent from here,
+    /// Queues a notification that an address is unreachable. The handler is not called directly,
     /// because the caller may hold locks that the handler needs.
     pub(crate) fn unreached(&self, addr: SocketAddr, why: Unreachable) {
         if *self.stopped.borrow() {
@@ -325,7 +327,8 @@ impl Connections {
         std::mem::take(&mut locked(&self.unreached))
     }
 
-    /// Sends an ordered message over an existing connection. Returns the message if there is none.
+    /// Sends an ordered message over an existing connection. If there is no connection, returns the
+    /// message to the caller.
     pub(crate) fn send_ordered_now(
         &self,
         state: &mut State,
@@ -400,13 +403,14 @@ impl State {
         }
         self.hosts.retain(|_, known| *known != host);
         self.hosts.insert(addr, host);
-        // Failures at the old address do not count for the new one.
+        // Reset the backoff, because failures at the old address must not delay connecting to the
+        // new address.
         if self.dials.get(&addr).is_some_and(|dial| !dial.running) {
             self.dials.remove(&addr);
         }
     }
 
-    /// Returns whether the peer had no connection before.
+    /// Adds the connection, and returns whether it is the peer's only connection.
     fn register(&mut self, conn: &Arc<Conn>, ordered_queue_bytes_max: usize) -> bool {
         let host = conn.peer.identity.host;
         let advertised = conn.peer.addr;
@@ -435,8 +439,8 @@ impl State {
         match peer.current().cloned() {
             Some(other) if other.origin.outlives(&conn.origin) => {
                 conn.with(|queues| queues.retire());
-                // The other end would not have opened a second connection if the first one worked,
-                // so check whether it is alive.
+                // The remote end would not have opened a second connection if the first were
+                // working, so check whether the first is still alive.
                 other.hurry();
                 peer.conns.insert(0, conn.clone());
             }
@@ -454,14 +458,16 @@ impl State {
                 peer.want(wanted);
             }
             for message in waited.ordered {
-                // A connection is available, and the queued messages were within the limit.
+                // The result can be ignored, because a connection is available and the queued
+                // messages were within the size limit.
                 let _ = peer.send_ordered(message, ordered_queue_bytes_max.saturating_mul(2));
             }
         }
         new
     }
 
-    /// Removes the connection. If it was the peer's last one, returns the addresses to report.
+    /// Removes the connection. If it was the peer's last connection, returns the addresses to
+    /// report as unreachable.
     fn unregister(&mut self, conn: &Arc<Conn>) -> Option<BTreeSet<SocketAddr>> {
         let host = conn.peer.identity.host;
         self.conns -= 1;

@@ -31,7 +31,7 @@ pub(crate) struct Dial {
     pub(crate) hung_up: bool,
     ordered: VecDeque<Bytes>,
     ordered_bytes: usize,
-    /// Whether there were any ordered messages.
+    /// Whether any ordered messages were queued for this address.
     has_ordered: bool,
     failed: Option<Failed>,
 }
@@ -234,7 +234,8 @@ impl Connections {
     fn start(self: &Arc<Connections>, dial: &mut Dial, to: SocketAddr, expected: Option<HostId>) {
         if !std::mem::replace(&mut dial.running, true) {
             let board = self.clone();
-            // The calling thread may not belong to the runtime.
+            // Spawn through the stored handle, because the calling thread may not belong to the
+            // runtime.
             self.runtime.spawn(async move { board.dial(to, expected).await });
         }
     }
@@ -336,7 +337,8 @@ impl Connections {
         if let Some(failed) = &mut state.dial(to).failed {
             (failed.why, failed.is_oneself) = (why, is_oneself);
         }
-        // The remote peer may have connected to this peer in the meantime.
+        // Try to deliver the queued messages anyway, because the remote peer may have connected to
+        // this peer in the meantime.
         let mut lost = !connected && waited.wanted.is_some();
         for message in waited.ordered {
             lost |= self.send_ordered_now(state, to, message).is_err() && waited.wanted.is_some();
@@ -350,8 +352,8 @@ impl Connections {
 }
 
 impl State {
-    /// Records that an attempt or a connection failed after `before` earlier failures, and delays
-    /// the next attempt. Does nothing if one is already running.
+    /// Records a failed attempt or connection, and schedules the backoff. `before` is the number of
+    /// earlier failures. Does nothing if another attempt is already in progress.
     fn blame(&mut self, to: SocketAddr, before: u32, text: String, timeouts: &Timeouts) {
         let times = before.saturating_add(1);
         let wait = backoff(times, timeouts.backoff_min, timeouts.backoff_max, &mut self.rng_state);

@@ -188,7 +188,8 @@ async fn connect_tls(
 }
 
 /// Fetches the listener's revocation list, without admitting the listener as a peer. Fails if the
-/// handler would reject the listener, so a host that is known to be revoked cannot accuse others.
+/// handler would reject the listener, so a host that is known to be revoked cannot report other
+/// hosts as revoked.
 pub(crate) async fn list_revocations(
     board: &Connections,
     io: Box<dyn Io>,
@@ -447,7 +448,8 @@ fn known_mark(board: &Connections, peer: &PeerInfo) -> Option<Mark> {
     board.handler().and_then(|handler| handler.known_mark(peer.identity.host))
 }
 
-/// Checks that this peer's disk contains the mark that the other end remembers.
+/// Checks that this peer's disk contains the mark that the remote end has recorded for it. A
+/// missing mark indicates a stale copy of the disk.
 fn check_mark(board: &Connections, peer: &PeerInfo, known: Option<Mark>) -> Result<(), Refused> {
     let (Some(known), Some(handler)) = (known, board.handler()) else { return Ok(()) };
     handler.check_mark(peer, known).map_err(|text| Refused::us(Reason::Admission, text))

@@ -312,7 +312,8 @@ impl HelloFields<'_> {
         Ok(*field)
     }
 
-    /// `None` if the field is empty, or missing because the sender is an older release.
+    /// Reads a disk mark. Returns `None` if the field is empty, or is missing because the sender
+    /// runs an older release.
     fn mark(&mut self) -> Option<Mark> {
         let mut number = || self.take("mark").map(u64::from_le_bytes).ok();
         let mark = Mark { store: StoreId(number()?), number: number()?, id: number()? };

@@ -225,7 +225,8 @@ mod tests {
                 let connecting = connector.connect("db1.example".try_into().unwrap(), near);
                 let (client, server) = tokio::join!(connecting, https.accept(far));
                 let (mut client, (mut server, _)) = (client.unwrap(), server.unwrap());
-                // Session tickets arrive before this byte.
+                // Send one byte. Once the client has read it, the client has also received any
+                // session tickets.
                 server.write_u8(1).await.unwrap();
                 server.flush().await.unwrap();
                 client.read_u8().await.unwrap();

@@ -20,14 +20,15 @@ const PIPE_BYTES: usize = 256 << 10;
 #[derive(Clone, Default)]
 pub struct MemoryNetwork {
     state: Arc<Mutex<MemoryState>>,
-    /// The plug ID, or 0 for a handle that cannot be unplugged.
+    /// The ID by which a test disconnects this handle (see `plug`), or 0 if the handle cannot be
+    /// disconnected.
     plug: u64,
 }
 
 /// The listener's end of a connection, and the address of the connector.
 type Arrived = (Box<dyn Io>, SocketAddr);
 
-/// A listener and its plug ID.
+/// A listener, and the ID of the network handle that created it.
 type Listening = (mpsc::UnboundedSender<Arrived>, u64);
 
 #[derive(Default)]
@@ -40,8 +41,8 @@ struct MemoryState {
     silent: BTreeSet<SocketAddr>,
     /// Tasks to wake when the network state changes.
     waiting: Vec<Waker>,
-    /// The number of cuts so far. A connection to an address in `cut` is broken if it is older than
-    /// that cut.
+    /// The number of calls to `cut` so far. A connection is broken if it was opened before the most
+    /// recent cut of its address.
     cuts: u64,
     cut: BTreeMap<SocketAddr, u64>,
 }
@@ -60,8 +61,8 @@ impl MemoryNetwork {
         MemoryNetwork { state: self.state.clone(), plug: state.last_plug }
     }
 
-    /// Permanently breaks all connections that this plug opened or accepted. Anything that its
-    /// owner sends afterwards is lost.
+    /// Permanently breaks all connections that were opened or accepted through this handle.
+    /// Anything sent through it afterwards is lost.
     pub fn pull(&self) {
         let mut state = self.state();
         state.pulled.insert(self.plug);
@@ -176,9 +177,9 @@ struct Pipe {
     network: MemoryNetwork,
     /// The address that the connection was made to.
     to: SocketAddr,
-    /// The plugs of both ends.
+    /// The IDs of the network handles at both ends.
     plugs: [u64; 2],
-    /// The number of cuts when the connection was made.
+    /// The value of the network's `cuts` counter when the connection was opened.
     since: u64,
     io: DuplexStream,
 }

@@ -130,7 +130,8 @@ impl Refusals {
             }
             _ => {}
         }
-        // A seed name (`--hail`) often resolves to the peer's own address, among others.
+        // Connecting to self is expected, because a seed hostname (`--hail`) often resolves to this
+        // peer's own address, among others.
         if reason == Reason::Oneself {
             return;
         }

@@ -1,11 +1,12 @@
 //! Online revocation checks, similar to fetching a certificate revocation list.
 //!
-//! An admitted peer is fully trusted, and can replace this peer's catalog. A peer that is new, or
-//! that was offline, therefore cannot wait for the catalog to tell it which hosts are revoked.
-//! Before it admits its first peer, it fetches the lists of all peers that it knows.
+//! An admitted peer is fully trusted, and can replace this peer's catalog. A peer that is new or
+//! has been offline therefore cannot wait to learn of revocations from the catalog. Before
+//! admitting its first peer, it fetches the revocation lists from all known peers.
 //!
-//! One list is enough to reject a host, so a stolen host cannot gain access by lying. Unreachable
-//! peers are skipped, because a cell must be able to start while some of its peers are down.
+//! A host is rejected if it appears in any list, so a compromised host cannot gain access by
+//! omitting itself from its own list. Unreachable peers are skipped, because a cell must be able to
+//! start while some of its peers are down.
 
 use crate::api::{PeerInfo, Revocation};
 use crate::connections::Connections;
@@ -27,17 +28,19 @@ pub(crate) struct RevocationLists {
 }
 
 impl Connections {
-    /// Returns a host whose revocation list contains the peer. If there are no connections, through
-    /// which a revocation could have arrived, the lists are fetched first.
+    /// Returns a host whose revocation list contains the peer. If this process has no connections,
+    /// it may have missed a revocation, so it fetches the lists first.
     pub(crate) async fn revoked_according_to(&self, peer: &PeerInfo) -> Option<HostId> {
-        // Without TLS, a revoked host could simply claim another ID.
+        // Skip the check without TLS, because a revoked host could simply claim another ID.
         self.options.tls.as_ref()?;
         let arrived = Instant::now();
         let mut lists = self.revocations.lock().await;
-        // Concurrent handshakes share one round.
+        // Skip the fetch if a concurrent handshake completed one while this task was waiting for
+        // the lock.
         if self.state().peers.is_empty() && lists.fetched.is_none_or(|fetched| fetched < arrived) {
             let sources = self.handler()?.revocation_sources().await;
-            // Both ends may run a round during the same handshake.
+            // Use less than half of the handshake timeout, because both ends may fetch the lists
+            // during the same handshake.
             let deadline = Instant::now() + self.options.timeouts.handshake * 2 / 5;
             let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
             lists.by_source.extend(join_all(fetches).await.into_iter().flatten());

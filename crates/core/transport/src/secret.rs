@@ -10,7 +10,8 @@ pub type Nonce = [u8; 16];
 /// An HMAC-SHA256 tag computed with the secret.
 pub type Proof = [u8; 32];
 
-/// Proofs are sent in cleartext, so an eavesdropper could brute-force a short secret.
+/// The minimum secret length, in bytes. HMAC tags are sent in cleartext, so an eavesdropper could
+/// brute-force a short secret.
 const BYTES_MIN: usize = 16;
 
 /// A secret that all peers of a cell share. It never leaves the process.

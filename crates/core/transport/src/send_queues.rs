@@ -439,7 +439,7 @@ impl SendQueues {
             self.gather_message(message, out, checksummed, now);
         }
         // To prevent starvation, every batch includes at least one chunk from a large body and one
-        // from a line, regardless of how many small messages are queued.
+        // from an ordered one-way queue (line), regardless of how many small messages are queued.
         loop {
             let (sent, message) = (self.gather_line(out, checksummed, now), self.bulk.pop_front());
             if !sent && message.is_none() {
@@ -460,8 +460,8 @@ impl SendQueues {
         }
     }
 
-    /// Appends a part from the next line in round-robin order. Returns false if all lines are
-    /// empty.
+    /// Appends a message part from the next ordered one-way queue (line), in round-robin order.
+    /// Returns false if all of these queues are empty.
     fn gather_line(&mut self, out: &mut BytesMut, checksummed: bool, now: Instant) -> bool {
         let Some(line) = self.turns.pop_front() else { return false };
         let mut waiting = self.lines.remove(&line).unwrap_or_default();
@@ -519,7 +519,8 @@ impl SendQueues {
                     self.starts -= 1;
                 }
                 let Some(call) = self.calls.get_mut(&id) else {
-                    // The call was cancelled. If a part had been sent, a `Cancel` frame is queued.
+                    // The call was cancelled, so drop the rest of the message. If part of it had
+                    // been sent, a `Cancel` frame is already queued.
                     self.starts -= usize::from(!last);
                     return None;
                 };
@@ -553,7 +554,7 @@ impl SendQueues {
             self.answer_bytes -= message.body.len();
         }
         if let Some(done) = message.done.take() {
-            // The stream may have ended.
+            // Ignore a send error, which means that the stream has already ended.
             let _ = done.send(());
         }
         None
@@ -585,7 +586,7 @@ impl SendQueues {
 
 impl Waiter {
     fn answer(self, answer: Answer) {
-        // The receiver may be gone.
+        // Ignore send errors, because the caller may have stopped waiting.
         match self {
             Waiter::Request(waiter) => drop(waiter.send(answer)),
             Waiter::Stream { arrivals, .. } => drop(arrivals.send(Arrival::End(answer))),

@@ -124,7 +124,7 @@ pub(crate) async fn stream(conn: Arc<Conn>, id: u64, mut chunks: Chunks<Failure>
             }
             Some(Err(failure)) => {
                 if let Some(last) = last_small.take() {
-                    // Send the failure in either case.
+                    // Send the failure whether or not the previous chunk was written.
                     let _ = last.await;
                 }
                 return finish(&conn, id, Err(failure));

@@ -64,7 +64,8 @@ pub enum TlsError {
     /// The certificate is not yet valid, or has expired.
     #[error("the certificate is expired or not valid yet, or this machine's clock is wrong")]
     OutOfDate,
-    /// The certificate is for a different name from the certificate that it would replace.
+    /// The new certificate does not cover the same hostname as the certificate that it would
+    /// replace.
     #[error("the certificate is not valid for {name}")]
     OtherName {
         /// The hostname that clients use to reach the server.

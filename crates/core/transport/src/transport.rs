@@ -215,7 +215,7 @@ impl Transport {
                 }
             }
         };
-        // Calls that are still in progress after the timeout are cut off.
+        // Calls that are still in progress after the grace period are aborted.
         let _ = timeout(grace, emptied).await;
         board.stop();
         // Wait for the address to be released, so that the owner can restart immediately. The

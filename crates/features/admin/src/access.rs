@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 /// The maximum size of a token request body, in bytes.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
-/// How long a user update waits for unreachable peers.
+/// How long a change to the users waits for unreachable peers to see it.
 const SEEN_WITHIN: Duration = Duration::from_secs(3);
 
 /// Handles GET: returns the access list.
@@ -134,7 +134,8 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> HttpResult<Acce
              with --open if you trust the network. Nothing changed.",
         ));
     }
-    // Adding the first administrator revokes the anonymous user's permissions.
+    // Obtain the admin handle first, because adding the first administrator revokes the anonymous
+    // user's permissions.
     let admin = view.cell()?.admin();
     add_first_admin(view).await?;
     let deadline = view.deadline().min(Instant::now() + SEEN_WITHIN);

@@ -36,7 +36,8 @@ pub(crate) async fn put(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mu
 pub(crate) async fn apply(view: &View<'_>, targets: Vec<Cohort>, if_version: Option<u64>) -> HttpResult<u64> {
     match view.cell()?.admin().put_atlas(targets, if_version, view.deadline()).await {
         Ok(version) => {
-            // On failure, the next change to the access list retries this step.
+            // A failure can be ignored, because the next change to the access list retries this
+            // step.
             let _ = add_first_admin(view).await;
             Ok(version)
         }

@@ -67,7 +67,8 @@ impl Job for BalanceAtlas {
     const NAME: &str = "balance-atlas";
 
     async fn step(&mut self, cell: &Cell, report: &JobReport) -> JobResult {
-        // A peer that has just started does not know the others' health yet.
+        // Do not rebalance on the first poll, because a peer that has just started does not yet
+        // know whether the other peers are healthy.
         let until_next = match self.is_due {
             None => None,
             Some(is_due) => Balancer { cell: cell.clone() }.balance_if_due().await.unwrap_or_else(|error| {
@@ -167,7 +168,8 @@ impl Balancer {
         let nothing = |why: &dyn std::fmt::Display| format!("nothing was moved, because {why}");
         self.cell.refresh(step_deadline()).await.map_err(|error| nothing(&error))?;
         let (mut status, patience) = (self.cell.monitor().status(step_deadline()).await, step_deadline());
-        // A cohort briefly reports no size during a leader change.
+        // Wait for all cohorts to report their size, which is briefly unavailable during a leader
+        // change.
         while status.cohorts.iter().any(|cohort| cohort.bytes.is_none()) && Instant::now() < patience {
             sleep(Duration::from_secs(1)).await;
             status = self.cell.monitor().status(step_deadline()).await;

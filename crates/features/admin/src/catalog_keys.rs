@@ -122,8 +122,9 @@ fn text(what: &str, raw: &str, place: Place) -> HttpResult<String> {
     Ok(text.to_owned())
 }
 
-/// Reports the read's consistency, and requires caches to revalidate the response. Unlike a row, a
-/// catalog key has no timestamp up to which its value is known to be valid.
+/// Sets the headers that report the consistency of the read and require caches to revalidate the
+/// response. Revalidation is needed because, unlike a row, a catalog key has no timestamp up to
+/// which its value is known to be valid.
 fn put_read(response: &mut Response<Body>, freshness: Freshness) {
     let headers = response.headers_mut();
     headers.insert(CATALOG_READ.clone(), said(freshness));
@@ -224,7 +225,8 @@ pub(crate) async fn put(
     body: &mut RequestBody,
 ) -> HttpResult {
     let key = key_in_path(segment)?;
-    // Checked again before the write. This early check avoids reading the body.
+    // Check the permission early, to avoid reading the body of an unauthorised request. The check
+    // is repeated before the write.
     view.check(&Action::Write(TableRef::Catalog, key.as_bytes()))?;
     let expect = expect(headers)?;
     let content_type = content_type(headers.content_type)?;

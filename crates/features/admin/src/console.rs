@@ -12,7 +12,8 @@ use skein_server::http::reply::{TEXT, empty, whole};
 use skein_server::route::Port;
 use skein_server::{ServerConfig, View};
 
-/// The page loads nothing from other hosts, runs no inline scripts, and cannot be framed.
+/// The Content Security Policy: the page loads nothing from other hosts, runs no inline scripts,
+/// and cannot be embedded in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; connect-src 'self'; style-src 'self'; \
      img-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -42,7 +43,8 @@ fn get(config: &ServerConfig, path: &str, known: &[&HeaderValue]) -> Option<Resp
         if is_known { empty(StatusCode::NOT_MODIFIED) } else { whole(media_type(name), *bytes) };
     let headers = response.headers_mut();
     headers.insert(ETAG, HeaderValue::try_from(tag).ok()?);
-    // After an upgrade, the browser must not mix modules from different releases.
+    // Require revalidation, so that the browser does not mix JavaScript modules from different
+    // releases after an upgrade.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -21,7 +21,7 @@ pub struct TableSpec {
     pub name: Option<String>,
     /// The settings to change.
     pub settings: TableSettings,
-    /// Whether the table must exist, or must not exist.
+    /// `Some(true)` requires that the table already exists, and `Some(false)` that it does not.
     pub exists: Option<bool>,
 }
 
@@ -51,7 +51,8 @@ impl Tables {
     ///
     /// # Errors
     ///
-    /// Nothing has changed, except possibly after [`CatalogError::Unknown`].
+    /// An error means that nothing was changed, except for [`CatalogError::Unknown`], after which
+    /// the outcome is unknown.
     pub fn put_table<'a>(
         &'a self,
         name: &'a str,
@@ -113,7 +114,8 @@ impl Tables {
         })
     }
 
-    /// Rejects an ID whose rows a new table would hide, or could not use.
+    /// Checks that a new table can use this ID. Fails if the ID belongs to a dropped table, or if
+    /// the new table is in-memory and would hide existing rows on disk.
     async fn check_id(&self, id: TableId, in_memory: bool, deadline: Instant) -> Result<(), TableError> {
         if self.dropped_table(id, deadline).await?.is_some() {
             return Err(TableError::IdInUse { id, by: "a dropped table; restore or purge that table first" });

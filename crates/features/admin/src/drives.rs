@@ -86,7 +86,8 @@ impl DrivesParser {
 
     fn object<'a>(&mut self, value: &'a Value, at: &str, known: &[&str]) -> Option<&'a Map<String, Value>> {
         let object = self.require(value.as_object(), format!("Expected JSON object at {at}"))?;
-        // Ignoring a typo such as `"drian"` would suggest that a drain had started.
+        // Reject unknown fields. If a typo such as `"drian"` were ignored, the operator would
+        // believe that a drain had started.
         let unknown = object.keys().filter(|name| !known.contains(&name.as_str()));
         self.errors.extend(
             unknown.map(|name| format!("Unknown field {}; expected one of {}", clip(name), known.join(", "))),

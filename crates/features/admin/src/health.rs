@@ -14,7 +14,8 @@ pub(crate) fn ping() -> Response<Body> {
     whole(TEXT, "pong")
 }
 
-/// Always succeeds: a restart would not repair a process that can still respond.
+/// Handles the liveness probe. It always succeeds, because a restart would not repair a process
+/// that can still respond.
 pub(crate) fn live() -> Response<Body> {
     whole(TEXT, "live\n")
 }

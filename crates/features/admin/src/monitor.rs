@@ -36,7 +36,8 @@ pub(crate) async fn log(view: &View<'_>, query: Option<&str>) -> HttpResult<Valu
     let [after, host] = parameters(query, ["after", "host"]);
     let after = after.map(|raw| params::time("after", raw)).transpose()?.map_or(0, |time| time.0);
     let host = relay::host_or_own(view, host)?;
-    // Like `/admin/audit`, audit log lines contain user names, addresses and keys.
+    // Audit log lines contain user names, addresses and keys, so they require the same permission
+    // as `/admin/audit`.
     let with_audit = view.user().allows(&Action::Access);
     let lines: Value = relay::ask(view, host, PeerRequest::Log { after, with_audit }).await?;
     Ok(json!({ "host": host, "lines": lines }))
@@ -102,7 +103,7 @@ impl Job for RecordSeries {
 
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         const STEP: u64 = history::STEP_SECONDS * 1_000_000;
-        /// Rates measured over a shorter window would be too noisy.
+        /// The minimum window length. Rates measured over a shorter window would be too noisy.
         const WINDOW_MICROS_MIN: u64 = 1_000_000;
         let Some(server) = self.server.upgrade() else { return Ok(Next::Done) };
         let user = Principal::internal("monitor");

@@ -33,7 +33,7 @@ pub(crate) async fn forget(view: &View<'_>, query: Option<&str>) -> HttpResult {
             "A peer cannot revoke itself. Send the request to another peer. Nothing changed.",
         ));
     }
-    // This also checks that the cohorts can tolerate losing the host.
+    // `forget` also checks that the cohorts can tolerate losing the host.
     let mut forgotten = cell.admin().forget(host, view.deadline()).await?;
     if revokes {
         forgotten |= cell.change_catalog(Command::Revoke(host), view.deadline()).await?.changed;

@@ -15,7 +15,8 @@ const LINES_MAX: usize = 1000;
 const TEXT_BYTES_MAX: usize = 1000;
 /// The tracing target for log lines that contain user names and keys.
 const AUDIT: &str = "audit";
-/// The field that holds a response's text, which is intended for one user and may contain keys.
+/// The log field that holds the text of a response, which is intended for one user and may contain
+/// keys. It is shown only to users who may read audit lines.
 const PRIVATE_FIELD: &str = "detail";
 
 /// One line of the log.
@@ -45,7 +46,8 @@ impl Visit for LogLine {
     }
 }
 
-/// Audited reads can be numerous, and must not evict the other lines.
+/// The buffered log lines. Audit lines are kept separately, because audited reads can be numerous
+/// and must not evict the other lines.
 #[derive(Debug, Default)]
 struct KeptLines {
     plain: VecDeque<LogLine>,

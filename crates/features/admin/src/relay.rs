@@ -147,8 +147,8 @@ async fn ask_until<T: DeserializeOwned>(
     if host == view.host() {
         return serde_json::from_value(request.run(view).await?).map_err(unreadable);
     }
-    // Read before the check, so that the version is never newer than the permissions that were
-    // checked.
+    // Read the access list version before checking permissions, so that it is never newer than the
+    // list used for the check.
     let access = view.catalog().access.version();
     if request.changes() {
         view.check(&Action::Operate)?;

@@ -131,7 +131,7 @@ pub(crate) async fn drop(view: &View<'_>, table: &str, query: Option<&str>) -> H
     let now = flag("now", parameter(query, "now"))?;
     let dropped = match table_names::newest_id(view, table).await {
         Ok(id) => for_deleting(view, id)?.drop_table(id, view.deadline()).await?,
-        // This may be a retry of an interrupted request.
+        // Look among the dropped tables, because this may be a retry of an interrupted drop.
         Err(unknown) if unknown.kind == Kind::TableNotFound => {
             find_dropped(view, table).await.or(Err(unknown))?
         }

@@ -40,7 +40,9 @@ fn expiring(access: &AccessState, now: TxClock) -> BTreeMap<String, String> {
         let Some(ends) = token.ends else { continue };
         let left_at = |time: TxClock| Duration::from_micros(ends.0.saturating_sub(time.0));
         let lifetime = left_at(token.created);
-        // A token issued before the warning may be in use by another client with the same user.
+        // Suppress the alert for a token that has a replacement. A token issued before the warning
+        // period is not assumed to be a replacement, because it may belong to another client with
+        // the same user.
         let is_successor = |other: &TokenRecord| {
             let is_later = other.user == token.user && other.ends.is_none_or(|other| ends < other);
             other.replaces == Some(id)

@@ -37,8 +37,8 @@ pub struct TopologyBody {
     pub cohorts: Vec<Led>,
     /// The peers' HTTP addresses. Peers that have not advertised an address are omitted.
     pub peers: Vec<Reach>,
-    /// Table IDs by name, for the tables on which the user has a permission. The hash of a row uses
-    /// the table's ID.
+    /// Table IDs by name, for the tables on which the user has any permission. Clients need the
+    /// table ID to compute a row's hash.
     pub tables: BTreeMap<String, TableId>,
 }
 

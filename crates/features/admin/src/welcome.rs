@@ -47,7 +47,8 @@ pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body
     };
     let mut list = String::new();
     for table in tables.iter().take(TABLES_MAX) {
-        // Table names contain only letters, digits, _ and $. Writing to a string cannot fail.
+        // Table names need no escaping, because they contain only letters, digits, _ and $. Writing
+        // to a string cannot fail.
         let _ = write!(list, "<li><a href=\"//{rows_at}/{table}?limit=20\">{table}</a></li>");
     }
     match tables.len().checked_sub(TABLES_MAX) {

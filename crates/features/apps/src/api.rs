@@ -26,7 +26,8 @@ const CALLED: &[(u16, &str)] = &[
     (204, "The run finished without a reply."),
 ];
 const SEE: Needs = Needs::OneOf(&[Observe]);
-/// An app runs as a user, so its code, log and events may expose any of that user's rows.
+/// Requires the `access` permission, because an app runs as a user, and its code, log and events
+/// may expose any row that this user can read.
 const ACCESS: Needs = Needs::OneOf(&[Access]);
 /// The permission is app-specific, so the handler checks it.
 const OF_APP: Needs = Needs::User;

@@ -35,7 +35,8 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(program: PathBuf, budget: u64) -> Machine {
-        // A worker spends half its time waiting for its peer to read rows and commit steps.
+        // Allow two workers per CPU, because a worker spends half its time waiting for the peer to
+        // read rows and commit steps.
         let workers_max = 2 * std::thread::available_parallelism().map_or(1, |cores| cores.get());
         Machine { program, reserved: Arc::default(), budget, workers_max, client: fetch::Fetcher::default() }
     }
@@ -44,8 +45,8 @@ impl Machine {
         let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
         ours.set_nonblocking(true)?;
         let (input, output) = (OwnedFd::from(theirs.try_clone()?), OwnedFd::from(theirs));
-        // The environment may contain secrets. A separate process group lets the worker survive
-        // Ctrl-C.
+        // The worker does not inherit the environment, which may contain secrets. It runs in its
+        // own process group, so that Ctrl-C does not kill it.
         let mut command = Command::new(&self.program);
         command.arg0("skein").arg("work").env_clear().current_dir("/").process_group(0).kill_on_drop(true);
         let child = command.stdin(input).stdout(output).stderr(Stdio::null()).spawn()?;
@@ -71,7 +72,8 @@ impl Platform for Machine {
                 self.start(limits.memory_bytes).map_err(|why| format!("cannot start a worker: {why}"))?;
             let settings = serde_json::json!({ "name": app, "memoryBytes": limits.memory_bytes, "cpuMillis": limits.cpu_millis });
             let loading = async {
-                // A worker that cannot run reports the reason and stops reading.
+                // Ignore send errors: a worker that cannot start stops reading, but still sends the
+                // reason, which is received below.
                 let _ = (process.send(settings.to_string().as_bytes()).await, process.send(&code).await);
                 process.receive().await
             };
@@ -157,7 +159,8 @@ impl Worker for Process {
     }
 
     fn is_usable(&mut self) -> bool {
-        // Surplus output from a worker would be mistaken for its response to the next call.
+        // A worker with unread output cannot be reused, because that output would be mistaken for
+        // its response to the next call.
         self.socket.buffer().is_empty()
     }
 }

@@ -255,7 +255,8 @@ impl Apps {
                         | PatchFault::TooManyIndexKeys),
                     ..
                 }) => {
-                    // The handler may have computed the value from rows that have changed since.
+                    // Report the violation only if the rows that the handler read are unchanged.
+                    // Otherwise, the rejected value may have been computed from stale data.
                     if holds.is_empty() || matches!(Box::pin(write(holds)).await?, TxOutcome::Committed(_)) {
                         let schema = self.0.catalog.borrow().schema.clone();
                         let name =

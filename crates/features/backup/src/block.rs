@@ -59,7 +59,8 @@ fn put(out: &mut BytesMut, row: &ScanRow) -> Digest {
     out.put_slice(&row.key);
     out.put_slice(value);
     if let Some(ttl) = row.info.ttl.filter(|ttl| ttl.sliding && *ttl != ttl.restarted()) {
-        // Reads advance this deadline, so it may differ between two backups of the same version.
+        // Exclude the deadline of a sliding TTL. Reads advance it, so it may differ between two
+        // backups of the same version.
         let info = VersionInfo { ttl: Some(ttl.restarted()), ..row.info };
         return put(&mut BytesMut::new(), &ScanRow { info, ..row.clone() });
     }

@@ -137,8 +137,8 @@ impl CellSource {
     async fn cut(&self) -> Result<Cut, RequestError> {
         let deadline = step_deadline();
         let time = self.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), deadline).await?.until();
-        // Reading the catalog afterwards ensures that it knows every table and author as of that
-        // timestamp.
+        // Read the catalog after choosing the timestamp, so that it includes every table and author
+        // that existed at that timestamp.
         let state = self.catalog().read_linearizable(deadline).await?;
         let stored = self.monitor().stored_tables(time, deadline).await?;
         let tables: BTreeSet<TableId> =
@@ -203,7 +203,8 @@ impl CellSource {
                 if rows.is_empty() {
                     return Ok(page);
                 }
-                // Each participant has a record. Readers ignore any remaining duplicates.
+                // Each cohort that took part in a transaction records its outcome, so remove
+                // adjacent duplicates. Readers ignore any duplicates that remain.
                 rows.dedup();
                 self.yield_to_writers(add_to(&mut page, rows).await?, urgent).await;
             }

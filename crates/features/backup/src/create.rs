@@ -64,8 +64,8 @@ impl Job<'_> {
                 Err(_) => _ = pin(PIN_LASTS).await,
             }
         };
-        // If the target has failed, the next job needs the history. The pin also expires
-        // automatically.
+        // Release the pin, unless the target failed, in which case the next job needs the history.
+        // A pin that is not released expires automatically.
         if !matches!(done, Err(BackupError::Target { .. })) {
             let _ = pin(Duration::ZERO).await;
         }
@@ -230,7 +230,8 @@ impl Job<'_> {
         if !is_news && !always {
             return Ok(None);
         }
-        // A clone of this cell may be extending the same backup chain.
+        // Check who wrote the most recent backups, because a clone of this cell may be extending
+        // the same backup chain.
         let repository = self.target.of(&cut.cell);
         let after = if parent.id.kind == Kind::Archive { parent.id.since } else { parent.id.until };
         for id in repository.ending_after(after).await? {
@@ -248,7 +249,7 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Writes the remaining runs of a backup.
+    /// Writes the remaining run files of a backup.
     async fn copy(&self, from: Checkpoint, parent: Option<&Manifest>) -> Result<Manifest, BackupError> {
         let (cut, kind, number) = (&from.cut.clone(), from.kind, from.number);
         let (until, since) = (cut.time, parent.map_or(cut.time, |parent| parent.id.until));
@@ -278,7 +279,8 @@ impl Job<'_> {
                 (saved.clone(), pick)
                 && since < dropped
             {
-                // The point just before a table was dropped is a likely recovery target.
+                // Back up a dropped table up to just before the drop, because that is a likely
+                // recovery point.
                 saved = runs.add(*table, Window { pick, since, until: dropped.prev() }).await;
                 saved = saved.map(|saved| TableBackup { dropped: Some(dropped), ..saved });
             }
@@ -311,7 +313,8 @@ impl Job<'_> {
         if kind != Kind::Archive {
             tables.push(runs.add(CATALOG_KEYS, latest).await?);
         }
-        // Outcomes are immutable, so any gap left by garbage-collected outcomes is harmless.
+        // Transaction outcomes never change, so it is harmless if some were garbage-collected
+        // before they could be backed up.
         let continues = !is_full && parent.is_some_and(|parent| parent.table(OUTCOMES).is_some());
         tables.push(runs.add(OUTCOMES, if continues { Window { since, ..latest } } else { latest }).await?);
         tables.sort_by_key(|table| table.id);
@@ -319,7 +322,8 @@ impl Job<'_> {
         let (kind, since) = if is_full { (Kind::Full, until) } else { (kind, since) };
         let id = BackupId { until, kind, since, coverage, number };
         if let Some(parent) = parent.filter(|_| !is_full) {
-            // The target may have been emptied or replaced.
+            // Check that the parent backup still exists, because the target may have been emptied
+            // or replaced.
             let file = runs.repository.manifest_file(parent.id);
             patiently(self.patience, || runs.repository.size(&file)).await?;
         }
@@ -339,7 +343,8 @@ impl Job<'_> {
         manifest.remembered =
             self.ask(Request::Remember(manifest.id.number, true)).await? == Response::Yes(true);
         if !manifest.runs.is_empty() {
-            // Pruning treats the runs of a job that has been inactive for a day as abandoned.
+            // Check that the first run file still exists, because pruning treats the files of a job
+            // that has been inactive for a day as abandoned.
             let first = repository.run(manifest.attempts.number_of(0, manifest.id.number), 0).file;
             patiently(self.patience, || repository.size(&first)).await?;
         }
@@ -352,7 +357,7 @@ impl Job<'_> {
     }
 }
 
-/// Treats a damaged backup as absent, so that a full backup follows.
+/// Treats a damaged backup as absent, so that the next backup is a full backup.
 fn unless_damaged<T: Default>(result: Result<T, BackupError>) -> Result<T, BackupError> {
     if let Err(BackupError::Damaged { .. }) = result { Ok(T::default()) } else { result }
 }
@@ -370,12 +375,12 @@ struct Checkpoint {
     /// The number that identifies this attempt.
     number: u64,
     attempts: Attempts,
-    /// The sizes of the runs in the target.
+    /// The sizes of the run files already written to the target, in bytes.
     sizes: Vec<u64>,
     tables: Vec<TableCopy>,
 }
 
-/// The progress of copying a window of a table's versions.
+/// The progress of copying a table's row versions within one time window.
 #[derive(Serialize, Deserialize)]
 struct TableCopy {
     window: Window,
@@ -397,13 +402,13 @@ impl Repository {
     }
 }
 
-/// The runs of a backup that is being written.
+/// The run files of a backup that is being written.
 struct Runs<'a> {
     job: Job<'a>,
     repository: Repository,
     open: Vec<u8>,
     state: Checkpoint,
-    /// The number of runs at the last checkpoint.
+    /// The number of run files that had been written at the last checkpoint.
     checkpointed: usize,
 }
 
@@ -452,7 +457,8 @@ impl Runs<'_> {
         Ok(self.state.tables[at].saved.clone())
     }
 
-    /// Writes the open run if it has reached `bytes` bytes, followed by a checkpoint if one is due.
+    /// Writes the current run file if it has reached `bytes` bytes, followed by a checkpoint if one
+    /// is due.
     async fn close_from(&mut self, bytes: usize) -> Result<(), BackupError> {
         if self.open.len() < bytes {
             return Ok(());
@@ -466,7 +472,8 @@ impl Runs<'_> {
         let runs = self.state.sizes.len();
         if self.state.kind != Kind::Archive && RUN_BYTES <= run.len() && self.checkpointed + runs / 16 <= runs
         {
-            // A clone of the cell must not resume this backup.
+            // Record that this cell is writing the backup, so that a clone of the cell does not
+            // resume it.
             self.job.ask(Request::Remember(number, true)).await?;
             let file = format!("{}/unfinished/{number:016x}-{runs}", self.repository.cell());
             patiently(self.job.patience, || self.repository.put_document(&file, &self.state)).await?;

@@ -50,7 +50,8 @@ pub enum BackupError {
          backups were deleted on purpose, start again with skein backup create {0} --full"
     )]
     Emptied(String),
-    /// Continuing another cell's backups would mix two histories.
+    /// The target contains a backup that this cell did not write. Extending it would mix the
+    /// histories of two cells.
     #[error(
         "this cell did not write the backup {0}: either this cell runs on a copied directory, or a copy \
          of this cell writes to the same target; use a separate target for each cell"

@@ -3,9 +3,9 @@
 //! describes how they work.
 //!
 //! Start with the I/O-free modules: [`block`], `frame`, `manifest` and `timeline`. Next, read
-//! `target` and [`source`], the two ends of a job, followed by the jobs themselves: `create`,
-//! `snapshot`, `verify` and `prune`. The remaining modules run on a cell: `cell_source`,
-//! `watchdog`, `scheduler`, `restore` and `api`.
+//! [`source`] and `target`, which a backup job reads from and writes to, followed by the jobs
+//! themselves: `create`, `snapshot`, `verify` and `prune`. The remaining modules run on a cell:
+//! `cell_source`, `watchdog`, `scheduler`, `restore` and `api`.
 #![forbid(unsafe_code)]
 
 mod api;

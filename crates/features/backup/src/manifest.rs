@@ -58,13 +58,13 @@ pub struct BackupId {
     pub since: TxClock,
     /// The points in time that the backup can restore.
     pub coverage: Coverage,
-    /// A random number, which also appears in the names of the backup's runs.
+    /// A random number, which also appears in the names of the backup's run files.
     pub number: u64,
 }
 
 impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Some file systems reject colons.
+        // Replace the colons, which some file systems do not allow in file names.
         let (until, micros) = (moment(self.until).replace(':', "-"), self.until.0 - self.since.0);
         write!(f, "{until}_{}_{micros}_{}_{:016x}", self.kind.name(), self.coverage.name(), self.number)
     }
@@ -110,7 +110,7 @@ pub struct Manifest {
     pub tables: Vec<TableBackup>,
     /// The size in bytes of each run (a file that contains the backup's blocks).
     pub runs: Vec<u64>,
-    /// The interrupted attempts that wrote the backup's first runs.
+    /// The interrupted attempts that wrote the backup's first run files.
     #[serde(default)]
     pub(crate) attempts: Attempts,
     /// Whether the cell has recorded that it wrote this backup. Recording fails if the disk is
@@ -148,7 +148,7 @@ pub struct TableBackup {
     pub(crate) segments: Vec<Segment>,
 }
 
-/// Consecutive frames of one run.
+/// Consecutive frames in one run file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Segment {
     pub(crate) run: usize,
@@ -157,7 +157,7 @@ pub(crate) struct Segment {
 }
 
 impl Manifest {
-    /// The total size of the backup's runs, in bytes.
+    /// The total size of the backup's run files, in bytes.
     pub fn stored_bytes(&self) -> u64 {
         self.runs.iter().sum()
     }
@@ -173,7 +173,8 @@ impl Manifest {
     }
 }
 
-/// `skein-backup FORMAT FINGERPRINT\n`, then one frame of compressed JSON.
+/// Encodes a document as the line `skein-backup FORMAT FINGERPRINT\n`, followed by one frame of
+/// compressed JSON.
 pub(crate) fn encode(document: &impl Serialize, file: &str, key: Option<&Key>) -> std::io::Result<Vec<u8>> {
     let mut out = format!("skein-backup {FORMAT} {}\n", fingerprint(key)).into_bytes();
     Framing::new(file.to_owned(), key)

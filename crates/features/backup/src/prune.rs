@@ -1,8 +1,9 @@
 //! Two-phase garbage collection of backups that are no longer needed, and of the files that failed
 //! jobs left behind.
 //!
-//! A prune only marks unneeded files. A prune a day later deletes the marked files that are still
-//! unneeded. Pruning therefore needs no lock against concurrent backups, restores or other prunes.
+//! Pruning first only marks unneeded files. When it runs again a day later, it deletes the marked
+//! files that are still unneeded. It can therefore run concurrently with backups, restores and
+//! other pruning jobs without a lock.
 
 use crate::manifest::Attempts;
 use crate::target::AT_ONCE;
@@ -87,7 +88,7 @@ impl Repository {
             Some((Repository::number_of_run(file)? & Attempts::SHARED_BITS, file, *size))
         });
         let unneeded: Vec<_> = unneeded.filter(|(number, ..)| !needed.contains(number)).collect();
-        // A job that has written a run within a day may still be running.
+        // A job that has written a run file within the last day may still be active.
         let running: BTreeSet<u64> =
             unneeded.iter().filter(|(_, file, _)| !due.contains(*file)).map(|run| run.0).collect();
         let mut going = Vec::new();
@@ -100,8 +101,8 @@ impl Repository {
             }
         }
         (pruned.deleted, pruned.waiting) = (gone.len() + going.len(), waiting.len());
-        // Keep an old note while any of its files is still waiting, or their grace period would
-        // restart.
+        // Keep an old list of marked files while any of them is still awaiting deletion. Otherwise
+        // their grace period would restart.
         if !waiting.iter().any(|file| due.contains(file)) {
             going.extend(old_notes);
         }
@@ -164,7 +165,7 @@ mod tests {
         for number in 1..=5 {
             write(&repository, Kind::Full, number, number).await;
         }
-        // One job has died, and one is slow.
+        // Simulate one backup job that has died, and another that is merely slow.
         run(98, 0).await;
         run(99, 0).await;
         assert_eq!((prune(5).await, prune(5).await), (Ok((0, 4)), Ok((0, 4))));

@@ -54,7 +54,7 @@ pub struct RestoreOptions {
     pub schedule: bool,
 }
 
-/// The progress of a restore. Everything that it covers is durable.
+/// The progress of a restore. All data loaded up to this checkpoint is durable.
 #[derive(Serialize, Deserialize)]
 struct Checkpoint {
     /// Identifies the directory, the snapshot, the users and the options.
@@ -64,7 +64,7 @@ struct Checkpoint {
     groups: Vec<RaftGroupId>,
     /// Whether the cell has triggers or unique indexes.
     needs_setup: bool,
-    /// The position of the current pass, and a key up to which it has loaded the rows.
+    /// The index of the current pass, and the key up to which that pass has loaded rows.
     pass: usize,
     key: Bytes,
     rows: u64,
@@ -88,7 +88,7 @@ impl Checkpoint {
         Ok(skein_files::replace(&path, CHECKPOINT_KIND, &postcard::to_stdvec(self)?)?)
     }
 
-    /// `None` for simulated drives.
+    /// The path of the checkpoint file, or `None` if the drives are simulated.
     fn path(options: &CellOptions) -> Option<std::path::PathBuf> {
         options.drives.is_none().then(|| options.dir.join(CHECKPOINT_FILE))
     }
@@ -196,7 +196,8 @@ async fn prepare(
     task: String,
 ) -> Result<(Arc<dyn Drives>, Checkpoint), RestoreError> {
     let cell = open(options.clone()).await?;
-    // The old cell's timestamps may have been this far ahead of the wall clock.
+    // Start the new cell's clock after any timestamp that the old cell could have issued. Those may
+    // have been up to `CEILING_LEAD_MICROS` ahead of the wall clock.
     let start = TxClock(cell.wall().0.max(snapshot.newest.0) + CEILING_LEAD_MICROS);
     let founded = found(&cell, snapshot, shape, start).await;
     let drives = cell.admin().directory();
@@ -333,7 +334,8 @@ fn horizons(snapshot: &Snapshot, history: bool, start: TxClock) -> Result<Horizo
     }
     let restored = snapshot.tables();
     let since = |id| if restored.contains(&id) { snapshot.history_since(Some(id)) } else { start };
-    // Retention raises a table's own horizon only if the schema has the table.
+    // Set per-table horizons only for tables in the schema, because retention would never advance
+    // the horizon of any other table.
     let tables = snapshot.schema()?.tables().map(|(_, table)| (table.id, since(table.id))).collect();
     Ok(Horizons { default: snapshot.history_since(None), tables, ..Horizons::default() })
 }
@@ -389,7 +391,7 @@ async fn found(
     if let Some(apps) = snapshot.apps().await? {
         cell.change_catalog(Command::Apps(AppChange::Restored(apps)), step_deadline()).await?;
     }
-    // Every cohort must elect a leader and apply an entry before it can serve this scan.
+    // Use a scan to wait until every cohort has elected a leader and applied a log entry.
     cell.scan(ScanRequest::keys(BACKUPS, Bytes::new(), None), step_deadline()).await?;
     Ok(cell.admin().checkpoint_stores().await?)
 }

@@ -30,7 +30,7 @@ const READ_EVERY: Duration = Duration::from_secs(7 * 86_400);
 const PIN_EVERY: Duration = Duration::from_secs(3600);
 /// The maximum pause before a failed backup is retried.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// The number of archive parts that the cell remembers having written.
+/// The number of recent archive parts for which the cell keeps a record that it wrote them.
 const REMEMBERED: usize = 64;
 /// The interval at which a peer looks for recorded damage, and tests whether the target responds.
 const INSPECT_EVERY: Duration = Duration::from_secs(10);
@@ -125,7 +125,9 @@ impl Scheduler<'_> {
             *locked(&self.status) = BackupStatus { host, running: false, yields: false, ..before };
         }
         let status = BackupStatus { reported: self.cell.now().0, ..locked(&self.status).clone() };
-        // A holder that is yielding keeps renewing its lease, which must not block its successor.
+        // Write unconditionally when taking over a lease that is still held. A peer that has
+        // offered to give up the lease keeps renewing it, which would make a conditional write
+        // fail.
         let condition = Some(read.read_time).filter(|_| !is_held);
         let has_lease =
             self.cell.note(key.clone(), WriteOp::Update(codec::to_value(&status)), condition).await?
@@ -163,7 +165,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Returns when another peer has the lease, or the target was forgotten.
+    /// Keeps renewing the lease. Returns when another peer has acquired it, or when an operator has
+    /// told the cell to forget the target.
     async fn hold_lease(&self) {
         let mut pinned = None::<(Option<u64>, Instant)>;
         while self.renew_lease(false).await != Ok(false) {
@@ -225,7 +228,8 @@ impl Scheduler<'_> {
         if let Some(written) = job.archive(newest, &cut, always).await? {
             counter!("skein_backup_bytes_total").increment(written.stored_bytes());
             remembered.push_back(written.id.number);
-            // A check may have found the chain broken meanwhile.
+            // Leave `newest` unset if verification has cleared it in the meantime because the chain
+            // is broken.
             if let Some(newest) = &mut *locked(&self.newest) {
                 *newest = written;
             }
@@ -259,7 +263,8 @@ impl Scheduler<'_> {
             {
                 locked(&self.status).running = true;
                 let done = self.back_up_once(newest).await;
-                // Checking an empty target is cheap, and its disk may be mounted soon.
+                // Retry soon if the target is unexpectedly empty: the check is cheap, and the disk
+                // may be about to be mounted.
                 let is_emptied = matches!(done, Err(BackupError::Emptied(_)));
                 let trouble = trouble("backup", done);
                 let mut status = locked(&self.status);
@@ -281,7 +286,8 @@ impl Scheduler<'_> {
             let checked = self.job.check_not_empty(self.repository.cell()).await;
             checked.inspect_err(|_| *locked(&self.newest) = None)?;
         }
-        // A backup that ends on an archive part boundary supersedes the earlier parts.
+        // End the backup at the same cut as the newest archive part, so that it supersedes all
+        // parts up to that cut.
         let cut = match newest {
             Some(newest) => newest.cut,
             None => {

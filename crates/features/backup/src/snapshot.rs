@@ -144,8 +144,8 @@ impl Snapshot {
 
     /// Reads a key range from a table, from [`CATALOG_KEYS`], or from the transaction outcomes.
     pub fn read(&self, table: TableId, range: KeyRange) -> TableReader {
-        // The keys have no history, so they come from the last backup up to the snapshot's
-        // timestamp.
+        // Catalog keys have no history, so they are read from the last backup at or before the
+        // snapshot's timestamp.
         let is_of_use = |backup: &&Manifest| {
             table != CATALOG_KEYS || backup.id.kind != Kind::Archive && backup.id.until <= self.at
         };
@@ -210,7 +210,8 @@ impl TableReader {
                 }
             }
             self.layers.retain(|(_, versions)| !versions.is_empty());
-            // Every layer has been read at least up to this version.
+            // Find the last version that all layers have reached. Versions can only be merged up to
+            // that point.
             let known = self.layers.iter().filter_map(|(_, versions)| versions.back()).map(place).min();
             let Some((key, time)) = known.map(|(key, time)| (key.clone(), time)) else { return Ok(None) };
             let mut rows = Vec::new();

@@ -331,12 +331,12 @@ impl Repository {
         format!("{}/backups/{id}", self.cell)
     }
 
-    /// The framing for one run of the backup with the given number.
+    /// Returns the frame encoder and decoder for one run file of the backup with the given number.
     pub(crate) fn run(&self, number: u64, run: usize) -> Framing {
         Framing::new(format!("{}/runs/{number:016x}-{run}", self.cell), self.target.key.as_ref())
     }
 
-    /// The number of the backup to which a run belongs.
+    /// Extracts the backup number from the name of a run file.
     pub(crate) fn number_of_run(file: &str) -> Option<u64> {
         u64::from_str_radix(file.rsplit('/').next()?.split_once('-')?.0, 16).ok()
     }
@@ -366,11 +366,12 @@ impl Repository {
 
     pub(crate) async fn put(&self, file: &str, bytes: Bytes) -> Result<(), BackupError> {
         let Target { address, device: opened_on, .. } = &self.target;
-        // The disk may have been mounted after the target was opened.
+        // Accept a different device if it holds this cell's backups, because the disk may have been
+        // mounted after the target was opened.
         let has_backups = || device(&format!("{address}/{}/backups", self.cell)).is_some();
         if opened_on.is_some() && *opened_on != device(address) && !has_backups() {
-            // Otherwise the directory would be recreated on whichever disk is under the mount
-            // point.
+            // Fail here, because writing would recreate the directory on whichever disk is under
+            // the mount point.
             let why =
                 "the directory is missing, or is now on a different disk; mount the original disk again"
                     .to_owned();

@@ -84,8 +84,8 @@ impl Timeline {
 
     /// All backups except archive parts that an incremental backup has superseded.
     pub(crate) fn in_use(&self) -> Vec<BackupId> {
-        // An incremental backup may have missed a table whose creation or removal was captured in
-        // the archive.
+        // Keep the archive for periods in which a table may have been created or dropped, because
+        // the incremental backup for that period may have missed the table.
         let eventful: Vec<_> =
             self.all.iter().filter(|id| id.kind == Kind::Archive && id.coverage != Coverage::Exact).collect();
         let is_calm =
@@ -174,7 +174,8 @@ mod tests {
         let kept = Timeline::of(daily).kept(Keep::default());
         assert!((492..500).all(|day| kept.contains(&id(Kind::Full, 0, 24 * day))));
         assert!((20..=23).contains(&kept.len()), "{kept:?}");
-        // A one-year clock jump counts as just one day, one week and one month.
+        // For retention, a backup taken after a one-year clock jump uses up only one daily, one
+        // weekly and one monthly slot.
         let leap = kept.iter().copied().chain([id(Kind::Full, 0, 24 * 865)]).collect();
         assert!(kept.len() - 2 <= Timeline::of(leap).kept(Keep::default()).len());
     }

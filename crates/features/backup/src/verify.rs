@@ -62,7 +62,8 @@ impl Repository {
             };
             match check.await {
                 Err(fault @ BackupError::Damaged { .. }) => _ = faults.insert(*id, fault),
-                // The key decrypts other backups, so this backup must be at fault.
+                // The key decrypts other backups, so the error means that this backup is damaged,
+                // not that the key is wrong.
                 Err(fault @ BackupError::Config(_)) if any_readable => _ = faults.insert(*id, fault),
                 checked => checked?,
             }

@@ -40,8 +40,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const BINARY: &str = "application/octet-stream";
 
 const SEE: Needs = Needs::OneOf(&[Observe, Operate]);
-/// A group document lets other machines read and write tables, which is equivalent to adding a
-/// user. Plans, checks and listings expose or modify rows in all of the group's tables.
+/// Requires the `access` permission. A group document lets other machines read and write tables,
+/// which is equivalent to adding a user. Plans, checks and listings expose or modify rows in all of
+/// the group's tables.
 const ACCESS: Needs = Needs::OneOf(&[Access]);
 
 const GROUP: Parameter = Parameter::path("group", "The group's name.");
@@ -244,7 +245,8 @@ async fn link(
     let answer = for_user(view)?.answer_link(name, request).await;
     // The user may have lost the permission while the request waited for changes.
     view.check(&Action::Copy(name))?;
-    // A transaction cannot be split across responses, so even the largest responses must fit.
+    // Cap the amount charged to the memory budget. A transaction cannot be split across responses,
+    // so even the largest response must be admitted.
     let counted = answer.len().min(memory.limit() / 4);
     if !permit.try_grow(counted.saturating_sub(LINK_RESERVED_BYTES)) {
         return Err(Problem::no_memory_for_answer());

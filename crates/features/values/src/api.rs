@@ -226,8 +226,8 @@ fn too_large() -> Box<Problem> {
     .closing()
 }
 
-/// Identifies the write by its request, that is, by this content and these options. Each request
-/// stores its own chunks, so a retry could not be recognised from its operations.
+/// Sets the options so that a retry is recognised by the request's content and options. The
+/// transaction's operations cannot be used for this, because each request stores its own chunks.
 fn standing_for(mut options: WriteOptions, row: &RowName, content: impl Serialize) -> WriteOptions {
     let request =
         (row.table, &row.key, options.condition, &options.expect, options.ttl, options.creates, content);
@@ -247,15 +247,17 @@ async fn repeated(
     if Box::pin(view.transaction_status(id)).await??.is_none() {
         return Ok(None);
     }
-    // This write can never be applied, so the cohort returns its recorded outcome.
+    // Submit a dummy write whose condition can never hold, to make the cohort return the outcome
+    // recorded for this ID.
     let (mut options, nothing) =
         (options.clone(), Value { content_type: ContentType::binary(), bytes: Bytes::new() });
     options.expect.push(Expect::VersionIn(Vec::new()));
     options.commit(view, headers, row, nothing, Vec::new()).await.map(Some)
 }
 
-/// Rejects a write whose conditions do not hold, before its body is sent. The commit checks them
-/// again. With a client-supplied ID the outcome must be recorded, so only the commit can decide it.
+/// Rejects a write whose conditions do not hold, before the client sends its body. The commit
+/// checks the conditions again. A write with a client-supplied transaction ID is never rejected
+/// here, because its outcome must be recorded by the commit.
 async fn check_early(options: &WriteOptions, view: &View<'_>, row: &RowName) -> HttpResult<()> {
     if options.id.is_some() || (options.expect.is_empty() && options.condition.is_none() && !options.creates)
     {

@@ -82,7 +82,8 @@ impl Values {
             let Some(value) = session.value else { return Ok(None) };
             let Some(id) = upload_of(&value) else { return Ok(Some((value, None))) };
             let upload = self.find_upload(row.clone(), id).await?;
-            // While the upload is open, the session and the upload record are updated together.
+            // While the upload is open, the session and the upload record are updated together, so
+            // differing versions mean that an update happened between the two reads.
             if upload.record.open_seconds == 0 {
                 let again = self.read_boxed(row.chunks, row.session_key(name), None, deadline).await?;
                 if again.time == session.time {
@@ -357,7 +358,7 @@ impl Drop for Upload {
             return;
         };
         let (cell, row, id) = (self.cell.clone(), self.row.clone(), self.id);
-        // If this fails, the upload expires.
+        // Close the upload on a best-effort basis. If this fails, the upload expires later.
         let close: BoxFuture<'static, Result<(), UploadError>> = Box::pin(async move {
             let mut upload = cell.find_upload(row, id).await?;
             if upload.record.open_seconds != 0 {

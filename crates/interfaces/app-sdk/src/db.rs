@@ -14,7 +14,7 @@ pub struct Db {
     time: u64,
     key: Option<Vec<u8>>,
     random: u128,
-    /// The lists buffered for the next report.
+    /// The handler's pending output, buffered until the next report is sent to the worker.
     report: Value,
 }
 
@@ -43,7 +43,7 @@ pub struct Scan<'a> {
 /// Options for [`Db::emit_with`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Emit<'a> {
-    /// Runs the event on the leader for this row key.
+    /// Runs the event's handler on the leader of the cohort that owns this row key.
     pub key: Option<&'a [u8]>,
     /// Delays the event by a duration such as `"10m"`.
     pub delay: Option<&'a str>,
@@ -63,7 +63,7 @@ impl Db {
         self.time
     }
 
-    /// The key of the call or event.
+    /// The row key that was supplied with the call or event, if any.
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()
     }

@@ -11,7 +11,7 @@ use crate::{Db, Pack, Refused, Unpack, imports, refuse};
 /// A handler that takes the call message and returns a packed result.
 pub type Handler = fn(&Value, &mut Db) -> Result<Value, Refused>;
 
-/// Reports the manifest.
+/// Sends the app's manifest, which lists its handlers and settings, to the worker.
 pub fn manifest(handlers: &[&str], settings: Value) {
     imports::finish(&describe(handlers, settings).unwrap_or_else(|error| json!({ "error": error })));
 }

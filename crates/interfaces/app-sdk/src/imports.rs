@@ -41,14 +41,14 @@ pub fn read(length: usize) -> Value {
     serde_json::from_slice(&message).expect("the message from the host is JSON of at most 128 levels")
 }
 
-/// Sends a report that contains a request, and returns the response.
+/// Sends the worker a report containing a request, and returns the worker's response.
 pub fn ask(report: &Value) -> Value {
     let report = report.to_string();
     // SAFETY: the worker only reads these bytes, and only during the call.
     read(unsafe { worker::ask(report.as_ptr(), report.len()) })
 }
 
-/// Sets the final report.
+/// Passes the call's final report to the worker.
 pub fn finish(report: &Value) {
     let report = report.to_string();
     // SAFETY: the worker only reads these bytes, and only during the call.

@@ -57,7 +57,7 @@ impl<T: DeserializeOwned> Unpack for T {
     }
 }
 
-/// A JSON value is returned as its text.
+/// If the value is JSON, the bytes contain its serialised text.
 impl Unpack for Bytes {
     fn unpack(message: &Value) -> Result<Bytes, Refused> {
         let (data, content_type) = match (message["base64"].as_str(), message.get("value")) {

@@ -26,7 +26,7 @@ struct Reason {
 }
 
 impl Complaints {
-    /// Adds a line.
+    /// Records an invalid line.
     pub fn add(&mut self, bad: BadLine) {
         self.add_all(Reason { reason: bad.reason, count: 1, lines: vec![bad.line] });
     }

@@ -16,7 +16,7 @@ pub enum LinesError {
         /// A description of the error.
         detail: String,
     },
-    /// A row has a large value.
+    /// A row holds a large value, which cannot be exported as a single line.
     #[error("row {row} has a large value, which does not fit on one line")]
     Large {
         /// The 1-based row number.
@@ -33,7 +33,7 @@ enum Place {
     /// Inside a row, at the given nesting depth.
     Row(usize),
     Text(usize),
-    /// After a backslash.
+    /// Inside a string, immediately after a backslash.
     Escape(usize),
     End,
 }
@@ -113,8 +113,8 @@ impl JsonLines {
         } else if row.encoded {
             return Ok(ExportedRow { text, value, exact: value });
         }
-        // Everything between the colon and the closing brace. The JSON parser drops the white space
-        // around the value.
+        // The JSON parser drops the whitespace around the value, so recover the exact text by
+        // taking everything between the colon and the closing brace.
         let before = &text[..value.as_ptr().addr() - text.as_ptr().addr()];
         let from = before.trim_ascii_end().len();
         Ok(ExportedRow { text, value, exact: &text[from..text.len() - 1] })

@@ -1,9 +1,10 @@
 //! The data path of `skein import` and `skein export`: everything that runs once per row. The
 //! commands themselves are in the `skein` crate, which the release profile does not optimise.
 //!
-//! For imports, read [`source`] (bytes to rows), [`plan`] (rows to batches), [`progress`] (which
-//! batches are written), [`resume`] (whether they are still there), then [`send`] (batches to the
-//! cell, through `skein-client`). [`export`] turns the response to a scan into JSON Lines.
+//! To follow an import, read the modules in this order: [`source`] parses bytes into rows, [`plan`]
+//! groups rows into batches, [`progress`] records the written batches, [`resume`] verifies that
+//! their rows still exist, and [`send`] writes batches to the cell through `skein-client`.
+//! [`export`] converts a scan response into JSON Lines.
 #![forbid(unsafe_code)]
 
 pub mod complaints;

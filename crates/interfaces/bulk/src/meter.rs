@@ -1,5 +1,5 @@
-//! Import state shared by the lanes, the reader and the display: the progress and the invalid
-//! lines.
+//! Tracks an import's progress and invalid lines. This state is shared by the file reader, the
+//! parallel senders (lanes) and the progress display.
 
 use crate::complaints::{BadLine, Complaints};
 use crate::plan::Batch;
@@ -38,7 +38,7 @@ pub struct BatchEnd {
     pub refused: Vec<BadLine>,
     /// Rows that replaced an earlier row.
     pub repeated: Vec<BadLine>,
-    /// One of the written rows.
+    /// One of the rows that the batch wrote, kept so that the write can be verified later.
     pub last: Option<Witness>,
 }
 
@@ -59,7 +59,7 @@ pub fn repeats(line: u64, key: &[u8]) -> BadLine {
 }
 
 impl Meter {
-    /// Continues from the progress of earlier runs.
+    /// Creates a meter that starts from the progress saved by earlier runs.
     pub fn new(reached: Reached) -> Meter {
         Meter { rows_before: reached.rows, reached: Mutex::new(reached), file: Mutex::default() }
     }
@@ -96,7 +96,7 @@ impl Meter {
         batch.number < locked(&self.reached).lanes[batch.lane].done
     }
 
-    /// The result so far.
+    /// Returns a summary of the import so far.
     pub fn summary(&self) -> Summary {
         let reached = locked(&self.reached);
         let (mut bad, repeated) = (locked(&self.file).clone(), reached.repeated.clone());

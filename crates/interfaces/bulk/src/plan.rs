@@ -151,9 +151,11 @@ impl RunId {
     pub fn transaction(self, deal: Deal, batch: &Batch, alone: Option<usize>, aborted: u8) -> TxId {
         let mut bytes = [0u8; 32];
         bytes[..16].copy_from_slice(&self.0.to_be_bytes());
-        // There are at most 256 lanes, and far fewer than 2^56 batches.
+        // The lane and batch numbers fit in one `u64`, because there are at most 256 lanes and far
+        // fewer than 2^56 batches.
         bytes[16..24].copy_from_slice(&(batch.number << 8 | batch.lane as u64).to_be_bytes());
-        // There are at most 10,000 rows. Zero means the whole batch.
+        // A batch has at most 10,000 rows, so the row number fits in three bytes. Zero denotes the
+        // whole batch.
         bytes[24..27].copy_from_slice(&alone.map_or(0, |row| row as u32 + 1).to_be_bytes()[1..]);
         bytes[27] = aborted;
         let first = &batch.rows[alone.unwrap_or(0)];

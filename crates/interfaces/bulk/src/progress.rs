@@ -12,7 +12,8 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The body is JSON. The size limit leaves room for the longest possible lists of invalid lines.
+/// The format of the progress file, whose body is JSON. The size limit leaves room for the longest
+/// possible lists of invalid lines.
 const PROGRESS_KIND: Kind = Kind { name: "skein-import", format: 2, bytes_max: 64 << 20 };
 /// The minimum time for which a cell remembers the outcome of a transaction.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
@@ -111,7 +112,7 @@ pub struct Progress {
     pub began: TxClock,
     /// When the progress was saved, in seconds since the Unix epoch.
     saved: u64,
-    /// The progress.
+    /// How far the import has progressed.
     pub reached: Reached,
 }
 

@@ -4,7 +4,7 @@
 
 use std::io::{self, Read};
 
-/// Passes the input through unchanged.
+/// A reader that validates CSV quoting while passing its input through unchanged.
 ///
 /// # Errors
 ///

@@ -3,14 +3,15 @@
 
 use std::hash::Hasher as _;
 
-/// Enough for about 30 million keys. Beyond that, the false positive rate increases.
+/// The maximum filter size, which is enough for about 30 million keys. Beyond that, the false
+/// positive rate increases.
 const BYTES_MAX: u64 = 64 << 20;
 const BYTES_MIN: u64 = 64 << 10;
 
 /// A Bloom filter that uses three bits of one word for each key.
 #[derive(Debug)]
 pub struct SeenKeys {
-    /// The length is a power of two.
+    /// The filter's bit array. Its length is a power of two.
     words: Vec<u64>,
 }
 
@@ -20,7 +21,8 @@ impl SeenKeys {
         // A row occupies roughly 32 bytes or more, and 16 bits per row keeps the false positive
         // rate low.
         let bytes = if file_bytes == 0 { BYTES_MAX } else { (file_bytes / 16).clamp(BYTES_MIN, BYTES_MAX) };
-        // The operating system allocates zeroed pages on first use.
+        // The operating system allocates zeroed pages lazily, so untouched parts of the filter use
+        // no memory.
         SeenKeys { words: vec![0; (bytes / 8).next_power_of_two() as usize] }
     }
 

@@ -26,8 +26,8 @@ use tokio::task::JoinSet;
 /// import's memory use.
 const WAITING_PER_LANE: usize = 2;
 
-/// Shortest outage after which the server may have been restored to an older state: a restart takes
-/// longer than this.
+/// After an outage of at least this duration, the server may have been restored to an older state.
+/// A shorter outage leaves no time for a restart.
 const OUTAGE: Duration = Duration::from_millis(50);
 
 /// Configuration shared by all lanes.
@@ -89,7 +89,7 @@ pub enum LaneError {
     /// The import was asked to stop.
     #[error("the import was interrupted")]
     Stopped,
-    /// A task of this process panicked.
+    /// One of the import's tasks panicked.
     #[error("internal error: {0}")]
     Internal(String),
 }
@@ -222,8 +222,8 @@ async fn check_is_there(run: &Run, row: &Witness) -> Result<(), LaneError> {
     }
 }
 
-/// Checks that a row has not been deleted since an earlier run wrote it without recording it in the
-/// saved progress.
+/// Checks that a row has not been deleted. Used for rows that an earlier run wrote but did not
+/// record in the saved progress.
 async fn check_is_kept(run: &Run, row: &Witness) -> Result<(), LaneError> {
     match resume::look(&run.client, &run.table, row).await {
         Ok(Found::There) => Ok(()),
@@ -241,8 +241,8 @@ async fn write_batch(run: &Run, batch: &Batch) -> Result<BatchEnd, LaneError> {
     let earlier = find_repeated(run, batch).await?;
     let (mut end, mut written) = (BatchEnd::default(), HashSet::new());
     let mut replaces = |row: &Row, time| {
-        // An earlier run may have written this batch without receiving the response. In that case,
-        // the timestamps are equal.
+        // An earlier run may have written this same batch without receiving the response. The
+        // stored timestamp then equals `time`, and the row does not count as a duplicate.
         let is_repeated = earlier.get(&row.key).is_some_and(|stored: &Option<TxClock>| {
             !written.insert(row.key.clone()) || stored.is_some_and(|stored| stored < time)
         });

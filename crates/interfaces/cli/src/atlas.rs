@@ -199,7 +199,8 @@ fn show(status: &CellStatus) -> String {
     text
 }
 
-/// Shows the current moves until all cohorts are settled. SIGINT ends the display, not the moves.
+/// Displays the progress of moves until all cohorts are settled. SIGINT stops the display but does
+/// not cancel the moves.
 async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliError> {
     let mut stops = Stops::listen();
     let mut display = ProgressDisplay::new(io::stderr().is_terminal());
@@ -245,7 +246,8 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
                     return Ok(Exit::Done);
                 }
             }
-            // The peer may be restarting. The move does not depend on it.
+            // Give up only after `SILENCE_MAX`: the peer may be restarting, and the move continues
+            // without it.
             Err(trouble) if SILENCE_MAX < answered.elapsed() => return Err(trouble),
             Err(_) => {}
         }
@@ -309,7 +311,8 @@ impl ProgressDisplay {
             catalog.iter().for_each(|line| self.say(line));
             self.catalog = catalog;
         }
-        // A merge ends with fewer cohorts than there were slices.
+        // Remove surplus progress bars. After a merge, there are fewer cohorts than there were
+        // slices.
         for (_, bar) in self.shown.split_off(&status.cohorts.len()) {
             bar.finish_and_clear();
         }
@@ -343,7 +346,7 @@ impl ProgressDisplay {
 
     fn say(&self, line: &str) {
         match &self.bars {
-            // An error means that the terminal is gone.
+            // Ignore errors, which mean that the terminal has been closed.
             Some(bars) => drop(bars.println(line)),
             None => output::out(line),
         }
@@ -351,7 +354,7 @@ impl ProgressDisplay {
 
     fn clear(&mut self) {
         if let Some(bars) = &self.bars {
-            // An error means that the terminal is gone.
+            // Ignore errors, which mean that the terminal has been closed.
             let _ = bars.clear();
         }
     }

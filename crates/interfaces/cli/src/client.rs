@@ -20,8 +20,8 @@ use std::{fmt, io};
 use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than the usual `request_timeout` of a server, so that its 504 arrives before this client
-/// gives up.
+/// How long to wait for a response. This exceeds a server's usual `request_timeout`, so that the
+/// server's 504 arrives before this client gives up.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of a buffered response. Buffered responses are schemas and problem documents,
 /// never table contents.
@@ -164,7 +164,7 @@ impl HttpResponse {
     }
 }
 
-/// An HTTP request without its target.
+/// An HTTP request that is not yet bound to a server address.
 #[derive(Debug, Clone)]
 pub struct Call {
     method: Method,

@@ -89,7 +89,7 @@ impl CliError {
         CliError { exit, what: what.into(), because: Vec::new(), next: None }
     }
 
-    /// Adds a cause, one level below the previous one.
+    /// Appends a cause to the chain. Each cause explains the previous one.
     pub fn because(mut self, reason: impl fmt::Display) -> CliError {
         self.because.push(reason.to_string());
         self

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Longer than the server's timeout for one chunk of a scan.
+/// How long to wait for more data. This exceeds the server's timeout for one chunk of a scan.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Why an export is incomplete.
@@ -55,7 +55,7 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
     if response.status() != StatusCode::OK {
         return Err(refused(response, failed()).await);
     }
-    // A bar would garble rows that reach the terminal, either directly or through a pipe.
+    // A progress bar would garble rows that reach the terminal, either directly or through a pipe.
     let writes_file = args.out.is_some() || Path::new("/dev/stdout").is_file();
     let bar = if writes_file { progress::row_counter() } else { ProgressBar::hidden() };
     let outcome = match &args.out {
@@ -118,7 +118,8 @@ async fn to_file(
     let failed = |source| ExportError::Write { to: to.clone(), source };
     let special = fs::metadata(out).is_ok_and(|old| !old.is_file());
     if special {
-        // A rename would replace a pipe or `/dev/null` with a regular file.
+        // Write directly to the target, because renaming a temporary file over a pipe or
+        // `/dev/null` would replace it with a regular file.
         let file = OpenOptions::new().write(true).open(out).map_err(failed)?;
         return copy(body, &mut BufWriter::with_capacity(1 << 16, file), &to, values_only, bar).await;
     }

@@ -46,7 +46,7 @@ pub async fn run(args: GeoArgs) -> Result<Exit, CliError> {
     }
 }
 
-/// The admin port of one cell.
+/// A connection to one cell's admin port.
 struct CellAdmin {
     args: AdminArgs,
     connection: Connection,

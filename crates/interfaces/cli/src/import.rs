@@ -125,7 +125,7 @@ enum Notes<'a> {
     /// Progress is not saved, so the import cannot be resumed.
     None,
     File(PathBuf),
-    /// In the cell's catalog, shared by all peers.
+    /// Progress is saved in the cell's catalog, which all peers share.
     Cell(&'a mut ImportLock),
 }
 
@@ -267,7 +267,8 @@ impl Import {
             let is_file = file.metadata().map_err(cannot_read)?.is_file();
             let facts = match notes {
                 _ if !is_file => FileFacts::default(),
-                // Another peer may continue with its own copy of the file.
+                // Identify the file by its contents, because another peer may resume the import
+                // from its own copy.
                 Notes::Cell(_) => FileFacts::of_all_copies(&mut file).map_err(cannot_read)?,
                 _ => FileFacts::of(&mut file).map_err(cannot_read)?,
             };
@@ -443,7 +444,8 @@ impl Import {
         let (lanes, batch) = (self.lanes, self.batch);
         match id.or_else(|| topology.tables.get(&self.table).copied()) {
             Some(table) => Deal { table, cohorts: topology.cohorts.len() as u32, lanes, batch },
-            // Correct, but slower: batches then span cohorts.
+            // Fall back to ignoring cohorts. This is correct but slower, because batches may then
+            // span cohorts.
             None => Deal { table: TableId(0), cohorts: 1, lanes, batch },
         }
     }

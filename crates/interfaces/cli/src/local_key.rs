@@ -38,7 +38,8 @@ impl LocalKey {
 
 impl Drop for LocalKey {
     fn drop(&mut self) {
-        // The key is not valid after the server has stopped.
+        // Failing to remove the file is harmless, because the key is invalid once the server has
+        // stopped.
         let _ = fs::remove_file(&self.path);
     }
 }

@@ -20,7 +20,7 @@ pub fn with_body(status: StatusCode, media_type: &'static str, body: Bytes) -> R
     let headers = response.headers_mut();
     for (name, value) in [
         (CONTENT_TYPE, media_type),
-        // The files change with the binary, and loading them again is cheap.
+        // Disable caching, because the files change with each build and are cheap to reload.
         (CACHE_CONTROL, "no-store"),
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),

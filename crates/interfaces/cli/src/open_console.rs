@@ -62,7 +62,8 @@ pub async fn run(args: ConsoleArgs) -> Result<Exit, CliError> {
             output::err("if the browser cannot read local files, run this command again with --print");
         }
     } else {
-        // Scripts read the address from standard output.
+        // Print the instructions to standard error, so that scripts can read just the address from
+        // standard output.
         output::err(format_args!("open this address in a browser{how}:"));
         output::out(address);
     }
@@ -109,7 +110,7 @@ fn write_redirect(address: &str) -> Option<PathBuf> {
     let address = address.replace('&', "&amp;").replace('"', "&quot;");
     let page = format!("<!doctype html>\n<meta http-equiv=\"refresh\" content=\"0;url={address}\">\n");
     std::fs::create_dir_all(&dir).ok()?;
-    // If the old file cannot be removed, creating the new one fails.
+    // Ignore errors here: if the old file cannot be removed, creating the new file fails below.
     let _ = std::fs::remove_file(&file);
     skein_files::create(&file, 0o600, page.as_bytes()).ok().map(|()| file)
 }

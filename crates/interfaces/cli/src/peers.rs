@@ -189,7 +189,8 @@ impl Held {
         let me = status.host;
         let led = status.cohorts.iter().filter(|cohort| cohort.leader == Some(me));
         let (alone, shared): (Vec<_>, Vec<_>) = led.partition(|cohort| {
-            // A cohort that is moving off this peer will soon have other replicas.
+            // A cohort that is moving off this peer does not count as `alone`, because it will soon
+            // have other replicas.
             cohort.origin.len() == 1 && cohort.target.iter().all(|host| *host == me)
         });
         let catalog = &status.catalog;

@@ -21,7 +21,7 @@ pub fn spinner(message: &str) -> ProgressBar {
     start("{spinner} {elapsed}  {wide_msg}", 0).with_message(message.to_owned())
 }
 
-/// Starts a spinner that shows its position as a number of rows.
+/// Starts a spinner that displays a running row count.
 pub fn row_counter() -> ProgressBar {
     start("{spinner} {elapsed}  {human_pos} rows", 0)
 }

@@ -368,7 +368,8 @@ pub async fn watch(args: WatchArgs) -> Result<Exit, CliError> {
 fn only(key: &OsStr) -> ScanOptions {
     let key = key.as_encoded_bytes();
     let (start, end) = (Bytes::copy_from_slice(key), Bytes::from([key, b"\0"].concat()));
-    // A maximum-length key cannot be a prefix of any other key.
+    // A maximum-length key cannot be extended to form an end bound. Use a prefix scan instead,
+    // which cannot match any other key.
     match key.len() < skein_model::limits::KEY_BYTES_MAX {
         true => ScanOptions { start, end: Some(end), ..ScanOptions::default() },
         false => ScanOptions::prefix(key),

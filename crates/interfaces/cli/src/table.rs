@@ -118,7 +118,8 @@ async fn create(args: &TableArgs, table: &str, call: Call, if_not_exists: bool) 
     let id = if created {
         parse::<TableBody>(&response, what)?.id
     } else if if_not_exists && response.problem_type().is_some_and(|kind| kind.ends_with("table-exists")) {
-        // The server reports the same problem if a different table has the requested ID.
+        // The server also returns `table-exists` if a different table has the requested ID, so
+        // verify that a table with this name exists.
         let existing = describe(&mut admin, &args.admin, table, what).await;
         existing.ok().filter(|line| line.dropped.is_none()).ok_or_else(rejected)?.id
     } else {
@@ -182,7 +183,7 @@ fn spec(settings: &TableSettingArgs) -> Wish {
         for text in given {
             let (name, pointer) =
                 text.split_once('=').map_or((&text[..], Some(format!("/{text}"))), |it| (it.0, value(it.1)));
-            // The name may have belonged to the other kind of index.
+            // Remove any index of the other kind (unique or non-unique) that has the same name.
             spec.entry(format!("{other} {name}")).or_insert(None);
             spec.insert(format!("{kind} {name}"), pointer);
         }
@@ -311,7 +312,7 @@ async fn ask(
     parse(&request(admin, args, what, about(method, table, "/reclaim")).await?, what)
 }
 
-/// Describes the result.
+/// Formats the result of a request to reclaim disk space.
 fn outcome(table: &str, body: &ReclaimBody, now: SystemTime) -> String {
     let peers = output::count(body.peers.len(), "peer");
     let mut text = match body.freed_bytes {

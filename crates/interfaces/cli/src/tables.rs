@@ -39,7 +39,8 @@ pub struct Ensured {
 /// previously unused ID.
 pub async fn ensure(admin: &mut Connection, name: &str, id: Option<TableId>) -> Result<Ensured, TableError> {
     if let Ok(named) = name.parse::<TableId>() {
-        // Every ID denotes an existing table.
+        // The name is a table ID. Every ID is implicitly a valid table, so there is nothing to
+        // create.
         return match id.filter(|id| *id != named) {
             Some(id) => Err(TableError::OtherId { name: name.to_owned(), id }),
             None => Ok(Ensured { id: named, created: false }),

@@ -173,7 +173,7 @@ fn print_change(response: &HttpResponse, json: bool) {
 }
 
 fn print_token((token, answer): (String, HttpResponse), json: bool) -> Exit {
-    // Scripts read the token from standard output.
+    // Print this message to standard error, because scripts read the token from standard output.
     output::err(in_force(&answer));
     output::out(if json { serde_json::json!({"token": token}).to_string() } else { token });
     Exit::Done

@@ -117,7 +117,7 @@ impl HttpResponse {
                 "other-cell" => Verdict::NotDone(None),
                 _ => Verdict::Settled,
             },
-            // Like a 409, these are the recorded outcome of a write.
+            // Like a 409, these errors are the recorded outcome of a write, so they are conclusive.
             404 | 415 if matches!(&*self.refused().kind, "row-not-found" | "needs-json") => Verdict::Settled,
             // The server rejected the request before executing it.
             408 | 429 => Verdict::NotDone(pause()),

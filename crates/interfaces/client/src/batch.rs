@@ -31,7 +31,7 @@ struct Op {
     table: Table,
     key: Bytes,
     kind: Kind,
-    /// `None` uses the table's default.
+    /// The row's TTL. `None` selects the table's default.
     ttl: Option<Option<Ttl>>,
 }
 
@@ -271,7 +271,8 @@ impl Client {
             let value = match &op.kind {
                 Kind::Create(value) | Kind::Update(value) => Some(value.clone()),
                 Kind::Delete => None,
-                // Only the cell knows the new value.
+                // There is nothing to cache: a hold writes nothing, and only the cell knows the
+                // result of a partial update.
                 Kind::Hold | Kind::Change(_) => continue,
             };
             self.inner.wrote(&op.table, &op.key, value, written.time);

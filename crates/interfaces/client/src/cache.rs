@@ -75,7 +75,7 @@ impl Cache {
         self.order.insert(self.tick, name.clone());
         let mut row = row.clone();
         if let Some(value) = &mut row.value {
-            // The value is part of a receive buffer that may be many times as large.
+            // Copy the value, so that the cache does not keep a much larger receive buffer alive.
             value.bytes = Bytes::copy_from_slice(&value.bytes);
         }
         self.rows.insert(name, Entry { row, bytes, tick: self.tick });

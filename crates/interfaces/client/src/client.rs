@@ -25,9 +25,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The minimum interval between topology requests.
 const REFRESH_MIN: Duration = Duration::from_millis(200);
-/// The delay between passes over the contact list while connecting.
+/// The delay between passes over the seed addresses while connecting.
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
-/// The maximum number of addresses remembered in addition to the topology and the contacts.
+/// The maximum number of fallback addresses to keep, in addition to the seed addresses and those in
+/// the current topology.
 const SPARE_MAX: usize = 64;
 
 /// A client for one cell. Clones are cheap, and share the same connections, topology and cache.
@@ -83,8 +84,8 @@ impl Drop for Inner {
 }
 
 impl Client {
-    /// Connects to the cell. Tries the contacts and the addresses in the topology file, if any,
-    /// until a peer responds.
+    /// Connects to the cell. Tries the seed addresses and the addresses in the topology file, if
+    /// any, until a peer responds.
     ///
     /// # Errors
     ///
@@ -309,7 +310,7 @@ impl Inner {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Reports that the topology seems to be out of date.
+    /// Requests a topology refresh, because the current topology appears to be stale.
     pub(crate) fn suspect(&self) {
         self.suspect.notify_one();
     }

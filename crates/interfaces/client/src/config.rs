@@ -17,7 +17,8 @@ pub struct Token(HeaderValue);
 
 impl From<&str> for Token {
     fn from(token: &str) -> Token {
-        // Skein tokens are plain text. The server rejects anything else.
+        // Valid tokens are plain text. If this token is not a valid header value, substitute a
+        // placeholder that the server will reject.
         let value = HeaderValue::try_from(format!("Bearer {}", token.trim()));
         let mut value = value.unwrap_or_else(|_| HeaderValue::from_static("Bearer malformed"));
         value.set_sensitive(true);
@@ -86,7 +87,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Creates a default configuration with the given contacts.
+    /// Creates a default configuration with the given seed addresses.
     pub fn new<S: Into<String>>(contacts: impl IntoIterator<Item = S>) -> Config {
         Config {
             contacts: contacts.into_iter().map(Into::into).collect(),
@@ -104,8 +105,8 @@ impl Config {
         }
     }
 
-    /// Creates a default configuration with the given contacts, taking the token from `SKEIN_TOKEN`
-    /// and the CA file path from `SKEIN_CA`.
+    /// Creates a default configuration with the given seed addresses, taking the token from
+    /// `SKEIN_TOKEN` and the CA file path from `SKEIN_CA`.
     pub fn from_env<S: Into<String>>(contacts: impl IntoIterator<Item = S>) -> Config {
         Config { token: Token::from_env(), ca: ca_from_env(), ..Config::new(contacts) }
     }

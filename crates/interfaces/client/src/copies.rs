@@ -51,7 +51,7 @@ pub enum CopyStatus {
     Behind(Option<Duration>),
     /// The cell is not responding.
     Unreachable,
-    /// The cell has not responded for longer than the group retains history.
+    /// The cell has been unresponsive for longer than the replication group's retention period.
     BeyondRetention,
     /// A failover excluded the write, so it has no effect in that cell.
     Divergent,
@@ -60,8 +60,8 @@ pub enum CopyStatus {
 /// Reports which cells have acknowledged a write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopyReport {
-    /// Whether the write requested copies and they were confirmed. The write has committed either
-    /// way.
+    /// Whether the write requested acknowledgements from other cells and received them. The write
+    /// has committed either way.
     pub reached: bool,
     /// The status of each cell in the group, keyed by name. Empty if the write did not request
     /// copies, or if its outcome is known only from `/tx-status`.

@@ -108,7 +108,8 @@ pub enum Error {
         /// The number of attempts.
         tries: u32,
     },
-    /// All peers that responded belong to another cell. They received only topology requests.
+    /// All peers that responded belong to another cell. The client sent them only topology
+    /// requests.
     #[error("{address} belongs to cell {found}, but this client belongs to cell {wanted}")]
     WrongCell {
         /// The peer's address.

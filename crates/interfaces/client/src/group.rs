@@ -74,7 +74,8 @@ pub struct CellRow {
     /// When and where the version was written, or `None` if the row has no version or is not in a
     /// replication group.
     pub origin: Option<Origin>,
-    /// How far the cell may lag behind the row's writers. The home cell does not report this.
+    /// How far the cell may lag behind the cells that accept writes to the row. The home cell does
+    /// not report its lag.
     pub lag: Option<Duration>,
 }
 
@@ -216,7 +217,7 @@ impl GroupClient {
             .map(|it| it.within(self.deadline))
     }
 
-    /// Stops reads from waiting for this client's earlier writes, such as those that a lost cell
+    /// Stops reads from waiting for this client's earlier writes, such as writes that a failed cell
     /// never replicated.
     pub fn forget_writes(&self) {
         *locked(&self.cells.recent) = RecentWrites::default();
@@ -438,7 +439,8 @@ impl<'a> WriteRoute<'a> {
         }
         let next = match &error {
             Error::Unknown { .. } if self.failover != Failover::Always => None,
-            // An earlier attempt by this client was aborted while the cell was unhealthy.
+            // An earlier attempt by this client was aborted while the cell was unhealthy. Retry in
+            // the same cell.
             Error::Aborted { .. } => Some(cell),
             Error::Refused(refused) if refused.kind == "written-elsewhere" => {
                 refused.writer.as_deref().and_then(|writer| cells.position(writer))
@@ -447,7 +449,8 @@ impl<'a> WriteRoute<'a> {
             _ => is_down.then_some(following),
         };
         self.was_named = kind_of(&error) == "written-elsewhere";
-        // During a switchover, two cells briefly redirect to each other.
+        // Back off before retrying, because two cells briefly redirect to each other during a
+        // switchover.
         let resumes = Instant::now() + jitter(self.pause);
         self.pause = (2 * self.pause).clamp(PAUSE.start, PAUSE.end);
         let Some(next) = next.filter(|_| resumes < self.deadline) else {
@@ -533,7 +536,8 @@ async fn probe(cells: Weak<Cells>, cell: usize, table: Table) {
     while let Some(cells) = cells.upgrade() {
         let config = &cells.config;
         let deadline = Instant::now() + config.switch_reads_after;
-        // This needs the leaders of all cohorts. A rejection also counts as a response.
+        // Probe with a request that needs every cohort's leader. A rejection also shows that the
+        // cell is responding.
         let response =
             async { cells.client(cell, deadline).await?.settle(&table, TxClock::ZERO, deadline).await };
         if matches!(response.await, Ok(_) | Err(Error::Refused(_))) {

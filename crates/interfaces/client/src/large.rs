@@ -28,7 +28,7 @@ pub struct UploadOptions {
 
 impl Client {
     /// Writes a value of up to 16 GiB from a reader. The row keeps its old value until the new one
-    /// is complete. The client's deadline applies to each 4 MiB.
+    /// is complete. The client's deadline applies separately to each 4 MiB chunk.
     ///
     /// # Errors
     ///
@@ -85,7 +85,8 @@ impl Client {
                 let body = body.ok_or_else(|| unusable("the upload has more bytes than were sent"))?;
                 let response = ask(Call { body, ..patch(offset, "?0") }, None).await?;
                 offset = match stored(&response) {
-                    // An earlier attempt of this request is still storing chunks.
+                    // An earlier attempt is still storing chunks. Wait briefly, then retry at the
+                    // same offset.
                     Err(_)
                         if response.refused().kind == "upload-offset"
                             && tokio::time::Instant::now() < deadline =>
@@ -113,7 +114,8 @@ impl Client {
         let (table, key) = (table.clone(), Bytes::copy_from_slice(key.as_ref()));
         let response = self.ask_row(Method::HEAD, &table, &key, at, None).await?;
         if response.status != 200 {
-            // A HEAD response has no problem document.
+            // A HEAD response has no body, so repeat the request as a GET to obtain the error
+            // details.
             let response = self
                 .ask_row(Method::GET, &table, &key, response.clock("read-txclock").or(at), Some(0))
                 .await?;
@@ -192,7 +194,8 @@ impl Download {
             return Ok(None);
         }
         let ask = |at| self.client.ask_row(Method::GET, &self.table, &self.key, at, Some(self.offset));
-        // A current read needs no history, and usually still returns this version.
+        // Read at the current timestamp until the version is superseded, because such a read does
+        // not depend on retained history.
         let mut response = ask(self.is_past.then_some(self.read_time)).await?;
         if response.clock("value-txclock") == Some(self.time) {
             self.read_time = response.clock("read-txclock").unwrap_or(self.read_time);

@@ -38,7 +38,7 @@ const FOREIGN_REST: Duration = Duration::from_secs(60);
 /// The maximum number of addresses for which state is kept.
 const DOORS_MAX: usize = 32 << 10;
 
-/// A request without its destination.
+/// An HTTP request that is not yet bound to a peer address.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
     pub(crate) method: Method,
@@ -199,7 +199,8 @@ impl Pool {
         *locked(&self.cell)
     }
 
-    /// Ensures that any other cell rejects the request, even behind a proxy.
+    /// Tags the request with the cell ID, so that it is rejected if it reaches another cell, for
+    /// example through a proxy.
     pub(crate) fn in_cell(&self, call: Call) -> Call {
         match self.cell() {
             Some(cell) => call.header("cell", cell),
@@ -281,7 +282,8 @@ impl Pool {
         }
         let (sender, response) = self.start(address, call, request_id, until).await?;
         let (head, body) = response.into_parts();
-        // Only responses that contain a value advertise range support.
+        // Do not buffer a large value. The `Accept-Ranges` header distinguishes a value from other
+        // large responses.
         let size = hyper::body::Body::size_hint(&body).lower();
         if (VALUE_BYTES_MAX as u64) < size && head.headers.contains_key("accept-ranges") {
             return Ok(HttpResponse::too_large(size));

@@ -30,7 +30,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// The table with this ID. Every ID is a valid table.
+    /// Refers to a table by its ID. Every ID is implicitly a valid table.
     pub fn id(id: u64) -> Table {
         Table { name: TableId(id).to_string().into(), id: Some(TableId(id)) }
     }
@@ -97,9 +97,9 @@ impl Row {
         self.value.as_ref().map(read).transpose().map_err(|why| Error::Decode { why: why.to_string() })
     }
 
-    /// The timestamp from which the row is known to be in this state. If no version is known, an
-    /// older version and its deletion may have been discarded, so only the read timestamp is
-    /// certain.
+    /// The earliest timestamp at which the row is known to have been in this state. For a row with
+    /// no known version, this is the read timestamp, because an older version and its tombstone may
+    /// have been discarded.
     pub(crate) fn known_from(&self) -> TxClock {
         if self.time == TxClock::ZERO { self.read_time } else { self.time }
     }
@@ -490,7 +490,7 @@ fn only_a_size() -> Error {
     }
 }
 
-/// The result of a write, from a conclusive response.
+/// Extracts the result of a write from a conclusive response.
 pub(crate) fn written(response: &HttpResponse, id: TxId) -> Result<Written, Error> {
     if !(200..300).contains(&response.status) {
         return Err(error_of(response, Some(&id)));

@@ -301,7 +301,7 @@ impl SliceTask {
                 let id = format!("{}-{number}-{tried}", self.inner.name);
                 match self.attempt(address, &id, &mut deadline).await {
                     Ended::Whole => {
-                        // The scan may have been dropped.
+                        // Ignore send errors, which mean that the consumer has dropped the scan.
                         let _ = self.sender.send(Chunk::End).await;
                         return;
                     }
@@ -321,7 +321,7 @@ impl SliceTask {
                 tried = 0;
                 backoff.reset();
             } else {
-                // Incomplete rows must not extend the deadline.
+                // The attempt delivered no complete row, so restore the previous deadline.
                 deadline = due;
             }
             let now = Instant::now();

@@ -84,13 +84,14 @@ struct InFlight {
     next: u32,
     /// Whether all handles have been dropped.
     left: bool,
-    /// If the peer has stopped accepting requests, the reason.
+    /// The reason that the peer has stopped accepting requests, if it has.
     closed: Option<String>,
 }
 
 impl ConnectionState {
     fn in_flight(&self) -> MutexGuard<'_, InFlight> {
-        // After a panic between two updates, a request may get no response. It then times out.
+        // Ignore lock poisoning. At worst, a panic between two updates leaves a request without a
+        // response, and that request times out.
         locked(&self.in_flight)
     }
 }
@@ -126,8 +127,8 @@ impl SharedConnection {
         Ok(connection)
     }
 
-    /// Takes over a connection that the peer has agreed to share. Also returns the response to the
-    /// upgrade request.
+    /// Takes over a connection that the peer has upgraded to multiplexing. Also returns the
+    /// response to the upgrade request.
     pub(crate) async fn begin(
         response: http::Response<hyper::body::Incoming>,
     ) -> io::Result<(SharedConnection, oneshot::Receiver<Bytes>)> {
@@ -294,7 +295,7 @@ impl SharedLine {
                     in_flight.closed =
                         Some("the peer no longer accepts requests on this connection".to_owned());
                 } else if let Some(sender) = in_flight.waiting.remove(&number) {
-                    // The caller may have given up.
+                    // Ignore send errors, which mean that the caller is no longer waiting.
                     let _ = sender.send(message);
                 }
             }

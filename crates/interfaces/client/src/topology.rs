@@ -58,7 +58,7 @@ struct TopologyBody {
     atlas_version: u64,
     cohorts: Vec<Cohort>,
     peers: Vec<Reach>,
-    /// Missing in responses from older releases.
+    /// The table IDs, keyed by name. Older releases omit this field.
     #[serde(default)]
     tables: BTreeMap<String, TableId>,
 }

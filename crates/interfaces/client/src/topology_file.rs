@@ -7,7 +7,7 @@ use skein_files::{Draft, FileError, Kind};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-/// The size limit is ample for any cell.
+/// The format of the topology file. The size limit is ample for any cell.
 const TOPOLOGY_KIND: Kind = Kind { name: "skein-topology", format: 1, bytes_max: 8 << 20 };
 
 /// The contents of the topology file.

@@ -63,10 +63,11 @@ struct Run {
     client: Client,
     deadline: Instant,
     max_age: Duration,
-    /// Whether to read at a timestamp that is settled across all cohorts.
+    /// Whether to read at a settled timestamp, which covers the acknowledged writes of all cohorts.
     settled: bool,
     state: Mutex<State>,
-    /// Held by the first read, which determines the timestamp of all reads.
+    /// A lock held during the first read, which determines the snapshot timestamp for all later
+    /// reads.
     first: tokio::sync::Mutex<()>,
 }
 
@@ -91,7 +92,7 @@ impl State {
         self.span.is_some_and(|(from, to)| to < from)
     }
 
-    /// Whether another run may succeed.
+    /// Whether this run was invalidated in a way that a retry may resolve.
     fn is_overtaken(&self) -> bool {
         self.overtaken || self.is_torn()
     }
@@ -267,8 +268,9 @@ impl Transaction {
             // A delete followed by a create is an update, because the row may already exist.
             (Some(Kind::Delete), Kind::Create(value)) => Kind::Update(value),
             (Some(Kind::Create(_)), Kind::Delete) => {
-                // There is nothing left to write, but the row must not have existed. If it was
-                // missing when it was read, it is held. If it existed, the creation must fail.
+                // A create followed by a delete leaves nothing to write, but still requires that
+                // the row did not exist. If the row was read as missing, the commit checks that it
+                // is unchanged. If it existed, the create must fail.
                 match state.reads.get(&name).map(|row| row.value.is_none()) {
                     Some(true) => drop(state.writes.remove(&name)),
                     Some(false) => {}
@@ -325,7 +327,8 @@ impl Run {
             return self.client.read(table, key, Some(time), self.deadline).await;
         }
         let inner = &self.client.inner;
-        // This client may have read or written rows in another cohort whose clock is further ahead.
+        // Do not read at a timestamp earlier than one that this client has already seen, which may
+        // have come from a cohort whose clock is further ahead.
         let seen = inner.seen();
         let row = self.client.read(table, key, None, self.deadline).await?;
         let time = Inner::after_seen(row.read_time, seen);
@@ -367,7 +370,8 @@ impl Run {
             let (client, deadline) = (self.client.clone(), self.deadline);
             async move {
                 let now = client.read(&table, &key, None, deadline).await.map_err(Overtaken::Not)?;
-                // A deletion may already have been discarded, in which case it has no timestamp.
+                // Check for a deletion separately, because a tombstone that has been discarded
+                // leaves no timestamp to compare.
                 let is_gone = row.value.is_some() && now.value.is_none();
                 if row.time < now.time || is_gone { Err(Overtaken::Reading) } else { Ok(()) }
             }

@@ -118,7 +118,7 @@ enum Attempt {
     Dropped,
 }
 
-/// A line that is not a row.
+/// A control line in the watch stream, which reports a closed timestamp or the end of the watch.
 #[derive(Deserialize)]
 struct Mark {
     closed: Option<TxClock>,

@@ -88,8 +88,8 @@ async fn handle(
     }
     let mut response = match answered {
         Ok(mut response) => {
-            // A watch must send each change immediately, and replication links do their own
-            // compression.
+            // Do not compress watches, which must send each change immediately, or replication
+            // traffic, which has its own compression.
             if label != Label::WATCH && !route.is_some_and(|it| it.is_between_cells) {
                 encoding::compress(&parts.headers, &mut response, memory);
             }
@@ -183,7 +183,7 @@ fn log_change(
 ///
 /// More people can read logs than rows, so warnings omit the path, which contains the key.
 fn log_problem(state: &State, problem: &Problem, parts: &Parts, id: &HeaderValue, label: Label) {
-    // App failures go to the app's own log, and may contain row data.
+    // Do not log app failures here: they may contain row data, and already go to the app's own log.
     if !problem.status.is_server_error()
         || matches!(problem.kind, Kind::NotReady | Kind::AppFailed | Kind::RunFailed)
     {
@@ -240,7 +240,8 @@ async fn answer<'a>(
         if verb == Verb::Options && path == "*" {
             return Ok(empty(StatusCode::NO_CONTENT));
         }
-        // Only the landing page shows extra detail to an authenticated user.
+        // Authenticate only for the landing page, which is the only page that shows extra detail to
+        // an authenticated user.
         let user = (port == Port::Data && path == "/")
             .then(|| authenticate(state, conn, &headers, &mut seen.memory));
         let user = user.and_then(Result::ok).unwrap_or_else(Principal::without_rights);
@@ -269,12 +270,14 @@ async fn answer<'a>(
         view.check_route()?;
         seen.administrator = (changes && route.is_audited).then(|| user.clone());
     }
-    // A decoder uses a lot of memory, and unauthenticated routes never read a body.
+    // Skip decompression on unauthenticated routes: they never read a body, and a decoder uses a
+    // lot of memory.
     if let Some(coding) = headers.content_encoding.filter(|_| changes && *needs != Needs::NoUser) {
         body.decode(coding, view.config())?;
     }
     if verb != Verb::Options && !route.verbs.contains(&verb) {
-        // The response is 405 regardless of the headers.
+        // The method is unsupported. Discard the headers, so that an invalid header cannot mask the
+        // 405.
         headers = RequestHeaders::default();
     }
     // As in TreodeDB, a malformed `Read-TxClock` is reported before an unknown table.
@@ -461,7 +464,8 @@ fn nothing_here(config: &ServerConfig, port: Port, path: &str) -> Box<Problem> {
 
 /// Describes the server's ports to a client that is connected to `port`.
 fn describe_ports(config: &ServerConfig, port: Port) -> Ports {
-    // A random number, unlike the host ID, reveals nothing to an unauthenticated client.
+    // Identify the process by a random number, which, unlike the host ID, reveals nothing to an
+    // unauthenticated client.
     static INSTANCE: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0_u8));
     let (role, other, advertised) = match port {
         Port::Data => (PortRole::Data, config.admin_addr.port(), config.share_admin_addr.as_deref()),

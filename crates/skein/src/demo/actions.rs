@@ -9,7 +9,7 @@ use skein_model::HostId;
 use std::process::Stdio;
 use std::sync::Arc;
 
-/// Enough cohorts to give each of nine peers a share.
+/// The number of cohorts, chosen so that each of up to nine peers stores some data.
 const COHORTS: &str = "8";
 
 /// An action triggered by a keystroke or by a button on the demo page.
@@ -162,7 +162,7 @@ fn numbers(hosts: &[HostId], between: &str) -> String {
 pub(super) fn admin(processes: &Processes) -> Result<Connection, String> {
     let addr = processes.serving().ok_or(NONE_RUNS)?.addrs.admin;
     let mut target: Target = addr.to_string().parse().map_err(|e| format!("{e}"))?;
-    // The user's token is for another cell.
+    // Do not send the user's configured token, which belongs to a different cell.
     target.token = None;
     Ok(Connection::new(target))
 }

@@ -20,7 +20,8 @@ use tokio::sync::watch;
 const PEERS_MAX: u8 = 9;
 /// The total memory budget, divided among the initial peers.
 const MEMORY_BYTES: u64 = 768 << 20;
-/// The log files are small, because `/tmp` may be in memory. The largest value still fits.
+/// The configuration for each peer. Log segments are small, because the temporary directory may be
+/// in memory, but they can still hold the largest value.
 const SETTINGS: &str =
     "--init --cell 0xDE30 --log-segment 24MiB --checkpoint-every 48MiB --disk-reserve 32MiB";
 
@@ -57,7 +58,8 @@ pub(super) struct PeerAddrs {
 pub(super) struct DemoPeer {
     pub(super) host: HostId,
     pub(super) addrs: PeerAddrs,
-    /// Set until the process is reaped, so that a signal never reaches another process.
+    /// The process ID. It is cleared when the process is reaped, so that a signal is never sent to
+    /// another process that reuses the ID.
     pub(super) pid: Option<Pid>,
     state: watch::Sender<ProcessState>,
 }
@@ -165,7 +167,8 @@ impl Processes {
             let state = watch::Sender::new(ProcessState::Killed);
             peers.push(DemoPeer { host: HostId(u64::from(index) + 1), addrs, pid: None, state });
         }
-        // On other operating systems, a reservation would also block the peer itself.
+        // Keep the ports reserved only on Linux. On other operating systems, a reservation would
+        // also prevent the peer from binding its port.
         reserved.retain(|_| cfg!(target_os = "linux"));
         Ok(peers[before.into()..].iter().map(|peer| peer.host).collect())
     }
@@ -199,7 +202,7 @@ impl Processes {
 
     fn spawn(&self, peer: &DemoPeer, all: &[DemoPeer]) -> io::Result<Pid> {
         let ready = self.file(peer.host, "ready");
-        // A killed peer leaves the file behind.
+        // Remove any stale ready file that a killed peer has left behind.
         let _ = fs::remove_file(&ready);
         let log = File::options().create(true).append(true).open(self.file(peer.host, "log"))?;
         let memory = (MEMORY_BYTES / u64::from(self.first)).max(BUDGET_BYTES_MIN) >> 20;

@@ -15,7 +15,8 @@ impl Keys {
     pub(super) fn listen() -> Keys {
         let (sender, pressed) = mpsc::channel(16);
         let is_terminal = io::stdin().is_terminal();
-        // A background job is suspended if it accesses its terminal.
+        // Do not read keys when running in the background, because a background job is suspended if
+        // it accesses its terminal.
         if is_terminal && is_in_background() {
             return Keys { pressed, saved: None };
         }

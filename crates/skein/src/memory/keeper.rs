@@ -1,10 +1,11 @@
 //! Keeps the process within its memory budget, and frees memory when the machine runs short.
 //!
-//! Caches and write buffers have limits, but connections, indexes, compactions and memory retained
-//! by the allocator add to them. So this task regularly compares the memory of the whole process
-//! with its budget, and checks what the machine and the control group have left. When memory is
-//! short, the allocator returns free memory first. If that is not enough, the caches and write
-//! buffers of the stores shrink. Later they grow back in small steps.
+//! Caches and write buffers have size limits, but connections, indexes, compactions and the
+//! allocator use additional memory. This task therefore regularly compares the memory usage of the
+//! whole process with its budget, and checks how much is still available on the machine and in the
+//! cgroup. Under memory pressure, it first makes the allocator return free memory to the operating
+//! system. If that is not enough, it shrinks the stores' caches and write buffers, and later grows
+//! them back in small steps.
 
 use super::Split;
 use super::machine::{self, Left};
@@ -20,9 +21,11 @@ const SPARE_PART: u64 = 8;
 /// A sixteenth of machine or cgroup memory, up to `OTHERS_MAX` bytes, is left for other processes.
 const OTHERS_PART: u64 = 16;
 const OTHERS_MAX: u64 = 1 << 30;
-/// With smaller write buffers, the stores would spend most of their time writing tables.
+/// The minimum write buffer size, in bytes. With less, the stores would spend most of their time
+/// flushing.
 const WRITE_BUFFER_MIN: u64 = 4 << 20;
-/// If returning free memory gains less than `WORTH_IT` bytes, the next attempt waits for `REST`.
+/// If the allocator returns less than `WORTH_IT` bytes to the operating system, the next attempt is
+/// delayed by `REST`.
 const REST: Duration = Duration::from_secs(2);
 const WORTH_IT: u64 = 1 << 20;
 /// With less headroom than this, the allocator releases freed pages immediately.
@@ -89,8 +92,9 @@ impl Keeper {
         }
     }
 
-    /// Divides the current limit into caches and write buffers. The caches shrink first: small
-    /// write buffers cause many small tables and more compaction, at a time of heavy writes.
+    /// Divides the current limit between caches and write buffers. The caches shrink first, because
+    /// small write buffers produce many small table files and more compaction just when the write
+    /// load is high.
     fn parts(&self) -> (u64, u64) {
         let full = self.full().max(1);
         let share = (u128::from(self.write_buffer) * u128::from(self.now) / u128::from(full)) as u64;
@@ -108,8 +112,8 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
     let mut keeper = Keeper::new(split, log_cache);
     let full = keeper.full();
     let mut give_back_from = Instant::now();
-    // The allocator retains memory for a while after the stores have freed it, so the next
-    // measurement would not show it.
+    // Whether the stores have just freed memory. The allocator retains freed memory for a while, so
+    // the next sample would not show the reduction unless it is released explicitly.
     let mut let_go = false;
     metrics::gauge!("skein_memory_budget_bytes").set(split.budget as f64);
     let mut retains = true;
@@ -117,12 +121,14 @@ pub async fn keep(split: Split, log_cache: u64, cell: Cell) {
         let room_needed = if retains { RETAINS_FROM } else { 2 * RETAINS_FROM };
         if retains != (room_needed <= seen.over_and_under(split.budget).1) {
             retains = !retains;
-            // Pages awaiting release would never be released once the setting has changed.
+            // Release pending pages first, because they would never be released once the setting
+            // has changed.
             let _ = tokio::task::spawn_blocking(skein_allocator::give_back).await;
             skein_allocator::retain_freed_pages(retains);
         }
         if 0 < seen.over_and_under(split.budget).0 && (let_go || give_back_from <= Instant::now()) {
-            // A panic needs no handling: the next measurement shows the result.
+            // A panic in this task can be ignored, because the next sample shows whether memory was
+            // released.
             let _ = tokio::task::spawn_blocking(skein_allocator::give_back).await;
             let before = seen.own;
             seen = Seen::look(root).unwrap_or(seen);

@@ -160,8 +160,8 @@ fn a_client_follows_rows_that_move_and_finds_the_cell_again_by_its_topology_file
     within(|| client.topology().cohorts[0].leader.filter(|leader| SECOND.parse() == Ok(*leader)));
     drop(client);
 
-    // The only contact is down, and the topology file has another. The first peer still holds the
-    // catalog, so it is shut down gracefully.
+    // Stop the only seed peer, so that the client must use an address from the topology file. The
+    // peer still holds the catalog, so shut it down gracefully.
     let contact = first.server.url();
     first.server.stop();
     let mut later = with_topology_file(&[]);

@@ -535,7 +535,7 @@ fn an_import_that_waits_for_input_or_answers_ends_when_it_is_told_to() {
     let mut child =
         crate::support::skein().args(args).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut input = child.stdin.take().unwrap();
-    // The second line closes the first batch, which is then retried forever.
+    // The second line causes the first batch to be sent, and that batch is then retried forever.
     input.write_all(b"{\"id\":1}\n{\"id\":2}\n").unwrap();
     crate::support::within(|| (!server.received.lock().unwrap().is_empty()).then_some(()));
     let pid = rustix::process::Pid::from_child(&child);

@@ -109,7 +109,8 @@ struct ThreadShared {
 
 impl ThreadShared {
     fn tally(&self) -> MutexGuard<'_, Tally> {
-        // A panic while counting voids the run anyway, because its thread never reports.
+        // Lock poisoning can be ignored: a thread that panics never reports its results, which
+        // invalidates the run anyway.
         locked(&self.tally)
     }
 }
@@ -134,7 +135,7 @@ pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchErr
         let (report_tx, report) = oneshot::channel();
         spawn("skein-bench-load", move |runtime| {
             let tally = runtime.block_on(run_thread(plan, target, taken, (thread, threads), ready_tx, gone));
-            // The receiver is gone only if the whole run was abandoned.
+            // Sending fails only if the whole run was abandoned, so the error can be ignored.
             let _ = report_tx.send(tally);
         })?;
         reports.push(report);
@@ -145,7 +146,8 @@ pub async fn drive<T: Target>(plan: &Plan, target: &T) -> Result<Tally, BenchErr
         connected += 1;
     }
     if connected == threads {
-        // Every thread is waiting for the start, or has ended and is detected as missing below.
+        // Ignore send errors. A thread that has already exited is detected below, when its report
+        // is missing.
         let _ = go.send(Some(Moments::new(Instant::now(), plan)));
     }
     // If any thread failed to connect, dropping the sender stops the threads that are waiting.
@@ -188,8 +190,8 @@ async fn run_thread<T: Target>(
     for number in (thread..plan.clients).step_by(threads as usize) {
         clients.push((number, target.connect(number).await?));
     }
-    // A send error means that the run was abandoned. When all threads have dropped their sender,
-    // each of them has connected or failed.
+    // Report that this thread has connected; sending fails only if the run was abandoned. Then drop
+    // the sender, so that the channel closes once every thread has connected or failed.
     let _ = ready.send(());
     drop(ready);
     let moments = match gone.wait_for(Option::is_some).await {

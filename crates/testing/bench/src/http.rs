@@ -178,9 +178,11 @@ pub struct HttpClient {
     /// Index of the current server. There is at least one.
     endpoint: usize,
     number: u64,
-    /// Dropped after a failure. The client then continues with its own connection.
+    /// The shared connection, if any. After a failure, the client drops it and uses a dedicated
+    /// connection instead.
     shared: Option<SharedConnection>,
-    /// Taken out during a request, so that an abandoned request also drops its connection.
+    /// The dedicated connection. It is moved out of this field during a request, so that cancelling
+    /// the request also closes the connection.
     connection: Option<Box<dyn Socket>>,
     out: Vec<u8>,
     body: Vec<u8>,
@@ -318,7 +320,8 @@ impl HttpClient {
                 }
                 break head;
             }
-            // Only an incomplete head remains, and it is smaller than the buffer.
+            // Move the unparsed bytes to the front. They can only be incomplete response headers,
+            // which never fill the buffer.
             self.buffer.copy_within(used..filled, 0);
             filled -= used;
         };

@@ -104,7 +104,7 @@ impl ResponseReader {
             }
             let Some((bytes, head, body)) = parse_head(&input[used..])? else { return Ok((used, None)) };
             used += bytes;
-            // An interim response (100, 103) precedes the final one.
+            // Skip interim responses (100, 103), which precede the final response.
             if head.status >= 200 {
                 self.head = Some(head);
                 self.body = body;
@@ -142,7 +142,7 @@ fn parse_head(input: &[u8]) -> Result<Option<(usize, Head, Body)>, ResponseError
         httparse::Status::Partial if input.len() <= HEAD_BYTES_MAX => return Ok(None),
         _ => return Err(ResponseError::HeadTooLong),
     };
-    // Both are present after a complete parse.
+    // The status code and HTTP version are always present after a complete parse.
     let (Some(status), Some(minor)) = (response.code, response.version) else {
         return Err(ResponseError::Head(httparse::Error::Status));
     };
@@ -241,7 +241,7 @@ impl Body {
                 if digits == 15 {
                     return Err(ResponseError::Chunk);
                 }
-                // The pattern matches hexadecimal digits only.
+                // This conversion cannot fail, because the pattern matches only hexadecimal digits.
                 let digit = (byte as char).to_digit(16).unwrap_or(0);
                 Body::ChunkSize { size: size << 4 | u64::from(digit), digits: digits + 1 }
             }

@@ -27,10 +27,12 @@ pub fn run(args: BenchArgs) -> LocalBoxFuture<'static, Result<(), BenchError>> {
 
 async fn run_all(args: BenchArgs) -> Result<(), BenchError> {
     args.load.check()?;
-    // Resolve the URLs even if only limits are measured, so that an unusable URL is reported.
+    // Resolve the URLs even if only hardware baselines are measured, so that an invalid URL is
+    // reported.
     let mut servers = HttpTarget::resolve(&args.urls, &args.table).await?;
     if !args.load.only_limits() {
-        // Report an unreachable server at once. The client would retry for a while.
+        // Check reachability first in order to fail fast, because the Rust client would keep
+        // retrying for a while.
         servers.reach().await?;
         // With `--direct`, the number of cohorts matters only for filling the table.
         if !args.direct || args.load.prefill {

@@ -1,12 +1,12 @@
 //! A linearizability checker for the calls on one row: whether they could have happened one at a
 //! time, each between its invocation and its response.
 //!
-//! The search is that of Wing and Gong, "Testing and Verifying Concurrent Objects" (1993): choose a
+//! The search follows Wing and Gong, "Testing and Verifying Concurrent Objects" (1993): choose a
 //! call such that no pending call returned before it started, apply it, and continue. Two
 //! properties of rows determine each choice, so the search never backtracks. First, a call that
-//! changes nothing is best applied as soon as it fits, because it can only block others. Second,
-//! the versions of a row have ascending timestamps, so the next write must be the earliest that
-//! remains.
+//! does not modify the row can be applied as soon as its result matches the row's state, because
+//! delaying it could only block other calls. Second, a row's versions have ascending timestamps, so
+//! the next write must be the remaining write with the lowest timestamp.
 
 use std::collections::BTreeSet;
 
@@ -168,9 +168,10 @@ mod tests {
     fn a_history_that_could_be_is_accepted() {
         check(&[]).unwrap();
         check(&[read(1, 2, 0), write(3, 6, 10), read(4, 5, 0), read(7, 8, 10)]).unwrap();
-        // Two reads concurrent with a write may differ, in this order.
+        // Of two reads that overlap a write, the first may return the old value and the second the
+        // new value.
         check(&[write(1, 10, 10), read(2, 3, 0), read(4, 5, 10)]).unwrap();
-        // Overlapping writes in either order, independent of which started first.
+        // Overlapping writes may take effect in either order, regardless of which started first.
         check(&[write(1, 4, 20), write(2, 3, 10), read(5, 6, 20)]).unwrap();
         check(&[write(1, 2, 10), write_if(3, 4, 10, Ok(20)), write_if(5, 6, 10, Err(20))]).unwrap();
         let deleted = Action::Write(Version { time: 20, live: false });

@@ -131,7 +131,8 @@ pub fn check(history: &History, truth: &Truth) -> Result<(), Violation> {
             order.add(reader, *writer, "which did not see");
         }
     };
-    // A transaction with this condition depends on the state of these rows at that time.
+    // A transaction that requires rows to be unchanged since a timestamp is treated as having read
+    // those rows at that timestamp.
     for (number, since, rows) in made_of {
         rows.for_each(|row| saw(&mut order, number, row, truth.at(row, since).0));
     }

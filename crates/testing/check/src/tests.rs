@@ -247,7 +247,8 @@ fn an_unknown_write_may_appear_late() {
 
 #[test]
 fn a_stale_read_is_noticed() {
-    // Correct for its timestamp, but the write had been acknowledged.
+    // The read is correct for its timestamp, but misses a write that was acknowledged before the
+    // read started.
     story().written(1, "a", 10).read("a", None, 9, 0, None).wrong("not linearizable");
     story().written(1, "a", 10).read("a", None, 12, 0, None).wrong("a read found");
 }
@@ -365,13 +366,13 @@ fn what_retention_forgets_is_no_loss_and_what_comes_back_from_it_is_noticed() {
     assert_eq!(forgotten::restore(&mut fine.history, &mut fine.truth), 4);
     fine.fine();
 
-    // The value is present, but its tombstone is not.
+    // Retention cannot explain a missing tombstone if the older value is still present.
     let mut back = story();
     deleted(&mut back);
     back.holds("a", 10, Some(1));
     assert_eq!(forgotten::restore(&mut back.history, &mut back.truth), 0);
     back.wrong("lost");
-    // The newest value of a row.
+    // Retention never drops a row's newest value, so its absence is data loss.
     let mut lost = story();
     lost.put(1, "a", committed(10));
     assert_eq!(forgotten::restore(&mut lost.history, &mut lost.truth), 0);

@@ -1,5 +1,6 @@
 //! Checks that watchers receive every version between two closed timestamps exactly once, and no
-//! others.
+//! other versions. A timestamp is *closed* when the watch reports that all versions up to it have
+//! been delivered.
 
 use super::{Row, Truth, Violation};
 use bytes::Bytes;

@@ -84,7 +84,8 @@ pub struct Sim<P: Protocol> {
     /// Peer states, indexed by node. Data that the engine reads on every event is stored separately
     /// from these large states, because memory access dominates the run time.
     peers: Vec<Option<P>>,
-    /// The time of each peer's valid wake-up event; others are ignored.
+    /// The time of each peer's currently scheduled wake-up. Wake-up events with any other time are
+    /// stale and are ignored.
     armed: Vec<u64>,
     traffic: Traffic<P>,
     rng: Xoshiro256PlusPlus,
@@ -322,8 +323,8 @@ impl<P: Protocol> Sim<P> {
             *place = Some(pending);
             count += 1;
         }
-        // The loops are short, because the CPU looks only a few hundred instructions ahead and
-        // should find as many loads there as possible.
+        // Keep the loop bodies short, so that as many loads as possible fit into the CPU's
+        // out-of-order window of a few hundred instructions.
         let next = || next[..count].iter().flatten();
         let connections = next().fold(0, |sum, next| sum ^ self.traffic.connections[next.to.index()].touch());
         let states =
@@ -387,7 +388,8 @@ impl<P: Protocol> Sim<P> {
         }
         self.armed[node.index()] = u64::MAX;
         let Some(protocol) = &self.peers[node.index()] else { return Stepped::Unseen };
-        // The deadline was postponed, which is the common case.
+        // Usually the peer has postponed its deadline since this wake-up was scheduled, so the
+        // timer only needs to be rearmed.
         if protocol.next_deadline().is_none_or(|at| at > self.traffic.now) {
             self.arm(node);
             return Stepped::Unseen;

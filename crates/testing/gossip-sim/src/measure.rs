@@ -34,10 +34,10 @@ measures! {
     /// Relative message redundancy: payloads sent per delivery, minus one. Source: "Epidemic
     /// Broadcast Trees", section 4.1.
     Rmr, "rmr", "relative message redundancy", "";
-    /// The time to the last delivery divided by that of a flood over the same links; mean over all
+    /// The time to the last delivery, relative to flooding over the same links, averaged over all
     /// broadcasts.
     LdtOverBound, "ldt_over_bound", "last delivery ÷ bound", "×";
-    /// The same ratio for the worst broadcast.
+    /// The time to the last delivery, relative to flooding, for the worst broadcast.
     LdtOverBoundMax, "ldt_over_bound_max", "last delivery ÷ bound, worst broadcast", "×";
     /// The maximum hop count of a payload; mean over all broadcasts.
     Hops, "hops", "last delivery hops", "";
@@ -71,8 +71,9 @@ measures! {
     OneComponent, "one_component", "survivors in one component", "s";
     /// The fraction of survivors in the largest component at the end.
     Connected, "connected", "survivors in the largest component", "";
-    /// The fraction of survivors in the largest component of the graph of remembered contacts at
-    /// the time of the kill. No protocol can connect more.
+    /// The fraction of survivors that could reconnect using the contacts that they knew at the time
+    /// of the kill (the largest component of the contact graph). This is an upper bound for any
+    /// protocol.
     Acquainted, "acquainted", "survivors whom remembered contacts could connect", "";
     /// Seconds until half of the neighbours of silently killed peers had detected the failure.
     NoticedP50, "noticed_p50", "silent death noticed, median", "s";
@@ -101,7 +102,8 @@ measures! {
     CatchUp, "catch_up", "caught up after", "s";
     /// The fraction of query results that were exactly correct.
     QueryExact, "query_exact", "exact query results", "";
-    /// The time from query to result divided by the bound, for the worst query.
+    /// The latency of the worst query, relative to the time that a flood from its initiator would
+    /// take to reach all peers.
     QueryOverBound, "query_over_bound", "query latency ÷ bound", "×";
     /// Messages per peer for the worst query.
     QueryMessages, "query_messages", "messages per peer and question", "";

@@ -233,8 +233,8 @@ pub struct Slow {
     /// The interval between these broadcasts.
     #[serde(default = "five_seconds")]
     pub every: Wait,
-    /// The slow peers count as routed around when all others are reached within this multiple of
-    /// the bound.
+    /// Broadcasts are considered to bypass the slow peers once they reach all other peers within
+    /// this multiple of the time that flooding would take.
     pub within_bound: f64,
 }
 

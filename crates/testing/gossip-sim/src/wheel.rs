@@ -218,7 +218,7 @@ impl<T> Wheel<T> {
             let due = self.order.get(self.taken).map(|key| (self.window() | key >> 32, *key as u32 as usize));
             let soon = self.soon.peek().map(|soon| soon.at);
             let at = match (due, soon) {
-                // Among events with equal times, the events that were in the slot were inserted
+                // On a tie, prefer the event that was already in the slot, because it was inserted
                 // earlier.
                 (Some((at, _)), soon) if soon.is_none_or(|soon| at <= soon) => at,
                 (_, Some(at)) => at,
@@ -251,7 +251,7 @@ impl<T> Wheel<T> {
 
     /// All waiting events with their times, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
-        // Free chunks are empty.
+        // Free chunks contain no events, so they need not be filtered out.
         let waiting = self.store.chunks.iter().flat_map(|chunk| &chunk.events);
         let waiting = waiting.filter_map(|(at, value)| value.as_ref().map(|value| (*at, value)));
         waiting.chain(self.soon.iter().map(|soon| (soon.at, &soon.value)))

@@ -59,7 +59,8 @@ pub fn plan(seed: u64) -> Plan {
     plan
 }
 
-/// A plan that is shorter than that of a plain cell, and has fewer kinds of faults.
+/// Generates a plan with a shorter run and fewer fault types than the standard whole-cell
+/// simulation uses.
 pub(super) fn short_plan(seed: u64) -> Plan {
     let (mut plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("apps", 0));
     plan.faults = Fault::ALL.to_vec();
@@ -85,7 +86,7 @@ struct Asked {
     request: CallRequest,
     /// The response to each attempt; `None` if there was no response.
     answers: Vec<Option<Result<Called, AppError>>>,
-    /// The number of requests that had been acknowledged when it was first sent.
+    /// The number of requests that had been acknowledged when this request was first sent.
     after: usize,
 }
 
@@ -146,8 +147,9 @@ impl System for CellWithApp {
             for number in 0..WORKERS {
                 spawn_local(Box::pin(site.clone().be_worker(rng("worker", number))));
             }
-            // An old and a new leader only briefly dispatch the same events. A second runtime on
-            // the same peer makes this race continuous.
+            // After a leader change, the old and new leaders race to dispatch the same events, but
+            // only briefly. Running a second app runtime on the same peer exercises this race
+            // continuously.
             if has_rival {
                 let rival =
                     Site { apps: Apps::start(peer.cell.clone(), Box::new(NoProcesses)), ..site.clone() };

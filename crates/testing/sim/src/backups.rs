@@ -36,7 +36,7 @@ impl<P: Peer> Client<P> {
             progress: &|_| (),
         };
         let done = Box::pin(async {
-            // Most runs do not use a pin, so that history expires.
+            // Pin the history in only a minority of runs, so that it can expire in the others.
             if choice == 0 && self.shared.plan.seed.is_multiple_of(3) {
                 return job.run(true).await.map(drop);
             }
@@ -55,7 +55,8 @@ impl<P: Peer> Client<P> {
     }
 }
 
-/// Verifies all backups, and restores the end and the middle of each.
+/// Verifies all backups, and restores each to the end and to the midpoint of the period that it
+/// covers.
 pub async fn check_backups(shared: &Shared) -> Result<(), BackupError> {
     let Ok(repository) = shared.backups.find("").await else { return Ok(()) };
     let verified = repository.verify(Depth::Read, &|_| ()).await?;

@@ -149,7 +149,8 @@ impl DataSite {
         );
         self.insist("the schema", &mut async || self.cell.admin().put_schema(&schema, None, soon()).await)
             .await;
-        // The cell builds the new index automatically.
+        // Settle the indexes explicitly only if the index on tags is absent. When it is added, the
+        // cell must build it automatically.
         if !has_tags {
             self.insist("the indexes", &mut async || {
                 Values::new(self.cell.clone()).settle_indexes(soon()).await
@@ -176,7 +177,8 @@ impl DataSite {
     }
 
     async fn write(&self, ops: Vec<RowOp>, id_from_client: bool) -> Result<TxOutcome, RequestError> {
-        // The anchor of a client-chosen ID is usually in another cohort.
+        // Generate client-chosen IDs independently of the rows, so that the ID usually maps to a
+        // different cohort than the rows do.
         let id = self.cell.draw_tx_id(if id_from_client { &[] } else { &ops });
         let tx = Transaction { id, id_from_client, condition: None, author: None, ops };
         let outcome = Box::pin(self.cell.write(tx, soon())).await?;

@@ -82,7 +82,8 @@ impl<P: Peer> Client<P> {
                 Err(Trouble::Broken(why) | Trouble::Gone(why)) => {
                     return self.shared.break_with(format!("{id} adds to counters: {why}"));
                 }
-                // The second attempt says nothing about the first one.
+                // The outcome remains unknown: even if a retry had no effect, the first attempt may
+                // have committed.
                 Err(Trouble::Unknown(_) | Trouble::Nothing(_)) => {}
             }
         }
@@ -119,7 +120,8 @@ impl<P: Peer> Client<P> {
         }
         let lasts_until = self.shared.leases.borrow().get(&row.key).copied().unwrap_or_default();
         let response = self.peer.read(&row, When::Present, deadline).await;
-        // A rollback loses acknowledged writes on purpose.
+        // Check for early expiry only in runs with correct clocks and no rollback, because a
+        // rollback deliberately loses acknowledged writes.
         let is_exact = self.shared.plan.has_correct_clocks() && self.shared.plan.rollback.is_none();
         if let Ok(CallResult::Found { value: None, .. }) = response
             && let early @ 1.. = lasts_until.saturating_sub(self.shared.answered())

@@ -46,7 +46,8 @@ pub async fn conclude<P: Peer>(shared: Rc<Shared>, peer: Rc<P>) {
             }
             None => break,
         }
-        // Atlases submitted during the chaos phase may have arrived out of order.
+        // Resubmit the intended atlas if necessary, because atlases submitted during the chaos
+        // phase may have been applied out of order.
         let newest = shared.atlas.borrow().clone();
         if Instant::now() >= put_again && newest.cohorts.iter().map(|c| c.target()).ne(&goal) {
             put_again = Instant::now() + Duration::from_secs(3);

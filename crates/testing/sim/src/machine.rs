@@ -171,7 +171,7 @@ impl Machine {
             if disk.flip_bit(name, bit).is_err() {
                 continue;
             }
-            // The log still has its full length, or reports damage.
+            // Keep the flipped bit only if the log still has its full length or reports corruption.
             if end().is_none_or(|after| Some(after) == before) {
                 return true;
             }
@@ -204,7 +204,8 @@ impl Machine {
             if write(&vec![0; last + 1 - from]) && end().is_some_and(|after| Some(after) < before) {
                 return true;
             }
-            // The rest is damaged, or no entry is lost. Restore the bytes.
+            // The attempt either corrupted the rest of the log or removed no entry, so restore the
+            // original bytes.
             write(&content[from..=last]);
         }
         false

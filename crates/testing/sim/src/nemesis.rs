@@ -58,7 +58,8 @@ struct Amnesia {
     copy: Option<(u64, MemDrives)>,
 }
 
-/// The age beyond which a directory copy predates the marks that other peers have recorded for it.
+/// The age at which a copy of a data directory becomes detectable as stale, because other peers
+/// have recorded newer rollback detection marks for it.
 const OLD_MILLIS: u64 = 13_000;
 /// The time that replicas need to catch up once there are no faults.
 const CALM_MILLIS: u64 = 3000;
@@ -77,7 +78,8 @@ pub struct Nemesis<S> {
     down: BTreeSet<usize>,
     /// Whether to crash the process that bootstraps the cell.
     founder_dies: bool,
-    /// The machine whose process has reached the chosen step, and the time at which to crash it.
+    /// The machine whose process has reached the chosen failpoint, and the time at which to crash
+    /// it.
     doomed: Option<(u64, usize)>,
     /// The number of frozen slices at the last check.
     sealed: u64,
@@ -157,7 +159,8 @@ impl<S: System> Nemesis<S> {
             self.founder_dies = false;
             let power = self.rng.one_in(2);
             self.stop(sim, founder, power);
-            // The crash also loses the process's pending administrative command.
+            // The crash also loses the pending command to submit the first atlas, so issue it
+            // again.
             if founder == 0 {
                 self.order(0, Order::Atlas(self.shared.goal()));
             }
@@ -251,7 +254,8 @@ impl<S: System> Nemesis<S> {
         for index in 0..self.shared.plan.peers {
             self.order(index, Order::Drain(false));
         }
-        // The peer that was told to forget a host may have crashed while doing so.
+        // Reissue the command to forget the wiped host, because the peer that was executing it may
+        // have crashed.
         if let Some(index) = self.wiped {
             let host = self.shared.machines.borrow()[index].host;
             if !self.shared.forgotten.borrow().contains(&host) {
@@ -338,7 +342,7 @@ impl<S: System> Nemesis<S> {
                 let drives = S::REBUILDS && self.shared.plan.has_several_drives();
                 let steps: Vec<_> = Step::ALL.iter().filter(|it| it.is_between_drives() == drives).collect();
                 failpoint::set(self.rng.pick(&steps).map(|step| **step));
-                // The fault is counted when a task reaches the step.
+                // Do not count the fault yet. It is counted when a task reaches the failpoint.
                 return false;
             }
             Fault::Blackout => {
@@ -380,8 +384,8 @@ impl<S: System> Nemesis<S> {
             }
             Fault::Loss => {
                 let Some((a, b)) = self.pair() else { return false };
-                // Each lost message breaks the connection. With a third of them lost hardly
-                // anything gets through.
+                // Limit the loss rate. Each lost message breaks the connection, so almost nothing
+                // gets through if a third of the messages are lost.
                 let most = if self.rng.one_in(3) { 300 } else { 30 };
                 let rate = self.rng.between(1, most) as f64 / 1000.0;
                 sim.set_link_fail_rate(Machine::name(a), Machine::name(b), rate);
@@ -421,7 +425,8 @@ impl<S: System> Nemesis<S> {
             }
             Fault::Displaced => {
                 self.shared.machines.borrow_mut()[victim].be_displaced();
-                // A peer without writes does not notice the replacement on its own.
+                // Schedule a restart, because a peer that is not writing does not detect that its
+                // directory was replaced.
                 let after = self.rng.between(500, 4000);
                 self.later(after, Cure::Start(victim));
             }
@@ -433,7 +438,8 @@ impl<S: System> Nemesis<S> {
                 let micros = match self.rng.below(3) {
                     0 => self.rng.between(1_000, 100_000),
                     1 => self.rng.between(100_000, 2_000_000),
-                    // Further ahead than a timestamp in a client's request is allowed to be.
+                    // This jump exceeds the limit on how far in the future a client-supplied
+                    // timestamp may be.
                     _ => self.rng.between(2_000_000, 4_000_000_000),
                 } as i64;
                 let micros = if self.rng.one_in(2) { micros } else { -micros };
@@ -474,7 +480,7 @@ impl<S: System> Nemesis<S> {
                     (now, self.shared.machines.borrow()[victim].drives.crash(seed))
                 });
                 self.amnesia = Some(Amnesia { fault, victim, until, calm_since: None, copy });
-                // The fault is counted when it happens.
+                // The fault is only scheduled here. It is counted when it is injected.
                 return false;
             }
             Fault::Schema => {
@@ -527,7 +533,7 @@ impl<S: System> Nemesis<S> {
         true
     }
 
-    /// Crashes the process that has reached the chosen step.
+    /// Crashes the process that has reached the chosen failpoint.
     fn lose_coordinator(&mut self, sim: &mut turmoil::Sim<'_>) {
         let now = self.shared.millis();
         if let Some((host, step)) = failpoint::caught() {
@@ -535,7 +541,8 @@ impl<S: System> Nemesis<S> {
             self.shared.count(step.name());
             self.fresh.retain(|fault| *fault != Fault::CoordinatorLoss);
             let soon = match step {
-                // By then, some of the other peers have received the new voter set.
+                // Delay the crash slightly, so that some of the other peers receive the new voter
+                // set.
                 Step::VotersChanging => self.rng.below(3 * self.shared.plan.latency_millis),
                 _ => 0,
             };
@@ -570,7 +577,7 @@ impl<S: System> Nemesis<S> {
                 break;
             }
         }
-        // The target of a move may be full.
+        // Sometimes fill a target host's disk, to test a move to a host with no free space.
         if self.shared.plan.faults.contains(&Fault::FullDisk) && self.rng.one_in(4) {
             let hosts: Vec<usize> = self.aim.iter().flatten().copied().collect();
             if let Some(host) = self.rng.pick(&hosts).copied() {

@@ -230,7 +230,8 @@ impl Plan {
             faults.push(Fault::LeaderLoss);
         }
         if faults.contains(&Fault::Links) && 5 <= peers {
-            // With three hosts there are few ways to cut single links.
+            // Give the first cohort five hosts, because three hosts allow only a few combinations
+            // of cut links.
             let all: Vec<usize> = (0..peers).collect();
             atlas[0] = rng.sample(&all, 5).into_iter().collect();
         }
@@ -263,7 +264,8 @@ impl Plan {
 
     /// Whether replicas keep moving between the drives of their peers.
     pub fn has_several_drives(&self) -> bool {
-        // Moves restart leaders so often that other planted bugs take longer to show.
+        // Disable drive moves when searching for an unrelated planted bug. They restart leaders so
+        // often that the bug would take longer to find.
         let seeks_another = planted::guide().is_some_and(|bug| bug != Bug::LostLogTail);
         self.seed % 4 == 3 && !seeks_another && self.rollback.is_none()
     }

@@ -11,11 +11,11 @@ use super::rng::Rng;
 skein_model::named! {
     /// The kinds of incidents.
     Rollback {
-        /// The intact replicas form a majority, and the stale ones recognise the snapshots. The
-        /// cell must recover without an operator.
+        /// The intact replicas form a majority, and the stale replicas can detect that other peers
+        /// were restored from snapshots. The cell must recover without an operator.
         Recognised = "recognised snapshots",
-        /// The snapshots were taken after the stale peers had stopped. Together they form a
-        /// majority, and cannot know that they lack writes.
+        /// The snapshots were taken after the stale peers had stopped. The stale and restored peers
+        /// together form a majority, which cannot detect that it is missing writes.
         Unrecognised = "unrecognised snapshots",
         /// A majority of the peers is restored from snapshots.
         Majority = "snapshots of a majority",

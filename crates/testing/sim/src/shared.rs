@@ -120,7 +120,7 @@ pub struct Shared {
     pub times: RefCell<VecDeque<TxClock>>,
     /// The events that watchers have received.
     pub watched: RefCell<Vec<Watched>>,
-    /// Recent timestamps that were closed for a watcher.
+    /// Recent closed timestamps, up to which a watcher has received all versions.
     pub closed: RefCell<VecDeque<TxClock>>,
     /// Slices to scan; any client may take the next one.
     pub slices: RefCell<VecDeque<(Slice, TxClock)>>,

@@ -44,7 +44,8 @@ const CELL: CellId = CellId(0x5e11);
 const SEGMENT_BYTES: u64 = 256 << 10;
 /// The base checkpoint interval, in log bytes. Some runs use 8 or 64 times this value.
 const CHECKPOINT_BYTES_MIN: u64 = 4 << 10;
-/// The size of the change log that an old cohort keeps for a new one. It is sometimes too small.
+/// The possible size limits for the change log that an old cohort keeps for a new cohort during
+/// resharding. The first limit is deliberately too small.
 const CHANGE_LOGS_BYTES: [usize; 4] = [4 << 10, 1 << 20, 1 << 20, 1 << 20];
 /// The timeout for a catalog change.
 const CHANGE_WITHIN: Duration = Duration::from_secs(20);
@@ -127,7 +128,8 @@ pub(super) fn options(place: &Place, cell: CellId) -> Result<(CellOptions, Log),
         log_cache_bytes: 1 << 20,
         checkpoint_log_bytes: CHECKPOINT_BYTES_MIN << (3 * (place.seed % 3)),
         change_logs_bytes_max: CHANGE_LOGS_BYTES[(place.seed >> 8) as usize % CHANGE_LOGS_BYTES.len()],
-        // Depending on the seed, entries overlap either always or only when there are many clients.
+        // Depending on the seed, Raft proposals are pipelined either always or only when there are
+        // many clients.
         overlap_from: if (place.seed >> 16) & 1 == 0 { 0 } else { 32 },
         disk_reserve_bytes: 1,
         horizon_interval: Duration::from_millis(500),
@@ -242,7 +244,8 @@ impl Peer for WholePeer {
             }
             _ => Box::pin(self.cell.scan(request, deadline)).await,
         };
-        // A purge discards the history.
+        // History may always be missing for the `SHELF` table, because purging the table discards
+        // it.
         let forgets = self.forgets || table == SHELF;
         Ok(Box::new(Rows(scan.map_err(|error| trouble(error, forgets))?, forgets)))
     }
@@ -406,7 +409,9 @@ impl Peer for WholePeer {
         }
         // A replica that lacks data is rebuilt from the others, or waits for `skein recover`.
         let is_rebuilt = |cohort: &skein_cohort::Cohort, error: &RequestError| {
-            // If the log is lost, so is the membership. An older copy may have a stale membership.
+            // Damage is fatal if the replica is its cohort's only member. The member count may be
+            // unreliable, however: a lost log has no membership, and an older copy may have a stale
+            // membership.
             let status = cohort.status();
             let is_older_copy = matches!(status.failure, Some(skein_raft::Failure::Forgot(_)));
             matches!(error, RequestError::Damaged { .. }) && (status.members.len() != 1 || is_older_copy)

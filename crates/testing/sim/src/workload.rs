@@ -335,7 +335,8 @@ impl<P: Peer> Client<P> {
             let (op, change) = match kind {
                 _ if delete => (WriteOp::Delete, Change::Delete),
                 Kind::Create => (WriteOp::Create(value), Change::Create(bytes)),
-                // The transaction may be rejected now, and succeed when another client retries it.
+                // Sometimes include a create, so that the batch can be rejected at first but
+                // succeed when another client retries it.
                 Kind::Batch if self.rng.one_in(4) => (WriteOp::Create(value), Change::Create(bytes)),
                 _ => (WriteOp::Update(value), Change::Put(bytes)),
             };
@@ -619,9 +620,9 @@ impl Kind {
 
 /// Checks that the calls on catalog keys are linearizable.
 ///
-/// The version of a write with an unknown outcome is unknown. Therefore, every version that was
-/// read, and that no successful write returned, is attributed to one of these writes, as long as
-/// there are enough of them.
+/// A write with an unknown outcome has no recorded version. Each version that was read but not
+/// returned by any successful write is therefore attributed to one of these writes, until none are
+/// left.
 pub fn check_keys(keys: &super::shared::KeyCalls) -> Result<(), String> {
     for (key, calls) in keys {
         let mut lost: Vec<&linear::RowCall> = Vec::new();

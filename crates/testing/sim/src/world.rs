@@ -88,8 +88,8 @@ fn execute<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), String>
         let (system, shared, addrs) = (system.clone(), shared.clone(), addrs.clone());
         let ip: IpAddr = [10, 0, 0, index as u8 + 1].into();
         addrs.borrow_mut().push((HostId(index as u64 + 1), SocketAddr::new(ip, PEER_PORT)));
-        // Turmoil resolves a host's name to its address, which is known only after the host is
-        // registered.
+        // The address above is a placeholder. Turmoil assigns the real address when the host is
+        // registered, and it is looked up below.
         sim.host(name, move || Box::pin(peer(system.clone(), shared.clone(), addrs.clone(), index)));
     }
     for (index, name) in plan.names().into_iter().enumerate() {
@@ -116,7 +116,7 @@ fn execute<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), String>
     shared.trace.say(|| "chaos begins".into());
     shared.phase.set(Phase::Chaos);
     let end = shared.millis() + plan.chaos_millis;
-    // By chance, only a few kinds of faults may have been injected so far.
+    // Extend the chaos phase if, by chance, too few fault types have been injected.
     let is_over = |shared: &Shared| {
         end <= shared.millis()
             && (plan.rollback.is_some()
@@ -134,7 +134,8 @@ fn execute<S: System>(system: &Rc<S>, shared: &Rc<Shared>) -> Result<(), String>
     }
     nemesis.heal(&mut sim);
     let end = shared.millis() + CALM_MILLIS;
-    // Clients whose peers crashed often need more time.
+    // Give clients extra time to reach the minimum event counts, which frequent peer crashes may
+    // have prevented.
     let enough = |shared: &Shared| {
         end + CATCH_UP_MILLIS <= shared.millis()
             || shared.tally.borrow().require(S::ENOUGH.iter().copied()).is_ok()
@@ -338,8 +339,8 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
                 && tries == TRIES_TO_FORGET
                 && !shared.atlas.borrow().is_settled()
             {
-                // Without the lost host nothing can settle, so submit another atlas, as the
-                // rejection advises.
+                // The current move cannot complete without the lost host, so submit an atlas that
+                // omits it, as the error message advises.
                 let hosts = (0..shared.plan.peers).map(|index| HostId(index as u64 + 1));
                 let goal = without(&shared.goal(), *host, &hosts.collect());
                 shared.trace.say(|| format!("peer-{index} is asked: aim elsewhere, {goal:?}"));
@@ -349,7 +350,7 @@ async fn administrate<P: Peer>(shared: Rc<Shared>, peer: Rc<P>, index: usize) ->
                     tries -= 1;
                 }
             }
-            // An administrator would likewise abandon a superseded atlas.
+            // Stop retrying an atlas that has been superseded, as a real administrator would.
             let newer = matches!(&order, Order::Atlas(cohorts) if *cohorts != shared.goal());
             if give_up < Instant::now() && matches!(order, Order::Recover(_)) {
                 shared.break_with(format!("the forced recovery does not end: {why}"));
@@ -440,7 +441,8 @@ fn judge<S: System>(shared: &Shared) -> Result<(), String> {
     if !forgot && probe::counts().any(|(probe, count)| probe == Probe::ReplicaRebuilt && 0 < count) {
         return Err("a replica was rebuilt, and had lost nothing".into());
     }
-    // Atlases that were submitted to a peer may have been lost when it crashed.
+    // Require a second atlas version only if a later atlas was accepted, because submissions can be
+    // lost when a peer crashes.
     if 0 < tally.get("other atlases taken") {
         tally.require([("atlas versions", 2)])?;
     }

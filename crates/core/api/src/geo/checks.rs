@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use skein_model::{CellId, HostId, RaftGroupId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a row differs.
+/// The way in which a row differs between two cells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DifferenceKind {
@@ -17,7 +17,7 @@ pub enum DifferenceKind {
     MissingThere,
     /// The other cell has an older version.
     OlderThere,
-    /// The cells have different values from the same write.
+    /// The cells store different values for the same write, which indicates corruption.
     Damaged,
 }
 
@@ -59,7 +59,7 @@ pub struct CheckProgress {
     pub damaged: u64,
     /// The number of rows repaired.
     pub repaired: u64,
-    /// The number of rows left for replication to deliver.
+    /// The number of rows skipped because replication has yet to deliver their changes.
     pub in_transit: u64,
     /// The total size of all requests to the other cell and of its responses.
     pub bytes: u64,
@@ -80,14 +80,14 @@ pub struct CheckStep {
     /// The [named rows](CheckRequest::rows) that are not in the group, or have no value in either
     /// cell.
     pub unknown: Vec<String>,
-    /// The named rows that were left for another request.
+    /// The requested rows that this step did not compare. They must be sent in another request.
     pub remaining: Vec<String>,
 }
 
 /// A row that differs between two cells.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowDifference {
-    /// `TABLE/KEY`.
+    /// The row, as `TABLE/KEY`.
     pub row: String,
     /// The kind of difference.
     pub kind: DifferenceKind,

@@ -48,9 +48,9 @@ pub struct GeoMember {
 pub struct SharedTable {
     /// The table's name.
     pub table: String,
-    /// The first key.
+    /// The start key of the range (inclusive).
     pub key: Option<String>,
-    /// The first key after the range.
+    /// The end key of the range (exclusive).
     pub end: Option<String>,
     /// The cell that initially accepts writes, or [`ALL_CELLS`].
     pub writer: String,
@@ -61,7 +61,7 @@ pub struct SharedTable {
 pub struct Share {
     /// The table.
     pub table: TableId,
-    /// The keys.
+    /// The key range.
     pub keys: KeyRange,
     /// The table's name.
     pub name: String,
@@ -196,7 +196,7 @@ impl GeoDocument {
     }
 }
 
-/// The reason why rows in a replication group cannot have a sliding TTL.
+/// The error message explaining why rows in a replication group cannot have a sliding TTL.
 pub const NO_IDLE: &str = "groups require a fixed TTL, because a read would extend the TTL in only one cell";
 
 fn parse_keep(text: &str) -> Option<Duration> {

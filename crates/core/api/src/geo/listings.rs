@@ -28,7 +28,7 @@ pub struct ListedWrite {
 /// Two concurrent writes to a row: neither client saw the other's write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedConflict {
-    /// `TABLE/KEY`.
+    /// The row, as `TABLE/KEY`.
     pub row: String,
     /// The winning write.
     pub winner: ListedWrite,
@@ -40,7 +40,7 @@ pub struct ListedConflict {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ListedDivergentWrite {
-    /// `TABLE/KEY`.
+    /// The row, as `TABLE/KEY`.
     pub row: String,
     /// The cell and timestamp of the write.
     pub written: ListedWrite,
@@ -60,7 +60,7 @@ pub struct DivergentWriteDecision {
     pub take: bool,
     /// Restricts the decision to one row, `TABLE/KEY`.
     pub row: Option<String>,
-    /// The [next page](GeoListing::next).
+    /// The pagination cursor, taken from the [previous response](GeoListing::next).
     pub from: Option<String>,
 }
 
@@ -68,7 +68,7 @@ pub struct DivergentWriteDecision {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DecidedDivergentWrite {
-    /// `TABLE/KEY`.
+    /// The row, as `TABLE/KEY`.
     pub row: String,
     /// The reason why the writes remain unresolved.
     pub refused: Option<String>,

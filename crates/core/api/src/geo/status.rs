@@ -29,19 +29,20 @@ pub struct GeoStatus {
 pub struct RangeStatus {
     /// The table's name.
     pub table: String,
-    /// The first key.
+    /// The start key of the range (inclusive).
     pub key: String,
-    /// The first key after the range.
+    /// The end key of the range (exclusive).
     pub end: Option<String>,
     /// The cell that accepts writes, or `all`.
     pub writer: String,
     /// The number of times that the writer has changed.
     pub epoch: u64,
-    /// Whether the writer is changing, so that no cell may accept writes.
+    /// Whether a writer change is in progress, during which there may be no cell that accepts
+    /// writes.
     pub changing: bool,
     /// Whether the initial copy is in progress, during which this cell rejects reads.
     pub filling: bool,
-    /// Whether this cell is replacing divergent writes.
+    /// Whether this cell is replacing its divergent writes with the current writer's rows.
     pub cleaning: bool,
 }
 
@@ -98,7 +99,8 @@ pub struct NewWriter {
     pub range: String,
     /// The cell that now accepts writes to the range.
     pub writer: String,
-    /// For each previous writer, the timestamp up to which the new writer has its writes.
+    /// For each previous writer, the timestamp up to which its writes were replicated to the new
+    /// writer.
     pub has_until: BTreeMap<String, u64>,
 }
 

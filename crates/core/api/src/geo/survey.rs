@@ -45,9 +45,11 @@ pub struct RangePlan {
 pub struct MemberPlan {
     /// Whether the cell is absent from the current document.
     pub is_new: bool,
-    /// Whether the cell responded, and has the planned cells and tables.
+    /// Whether the cell responded, and its configuration lists the same cells and tables as the
+    /// proposed document.
     pub agrees: bool,
-    /// Why the link from that cell would not work even if the cell had the document.
+    /// A problem that would prevent replication from the remote cell even after the document is
+    /// applied there.
     pub trouble: Option<String>,
 }
 

@@ -51,7 +51,8 @@ fn a_moving_cohort_is_led_by_one_who_stays_or_else_by_the_origin() {
 #[test]
 fn a_chain_of_hand_overs_evens_out_what_choosing_in_turn_did_not() {
     // With greedy assignment, hosts 1 and 2 would lead the first two cohorts, and one of them would
-    // also lead the third. Host 3 can be reached only through the first cohort.
+    // also lead the third. Balancing therefore requires transferring leadership of the first cohort
+    // to host 3.
     let atlas = settled(vec![set([1, 2, 3]), set([1, 2, 3]), set([1]), set([2])]);
     let leaders = preferred_leaders(&atlas, &set([]), &set([]));
     assert_eq!(loads(&leaders).values().max(), Some(&2), "four cohorts and three hosts");

@@ -146,7 +146,7 @@ pub fn balance(status: &CellStatus, spread: &[String], limit: MoveLimit) -> Resu
     })
 }
 
-/// The bytes that are copied if a cohort moves to these hosts.
+/// The number of bytes that must be copied to move a cohort to the hosts in `to`.
 fn copied(share: &Share, to: &BTreeSet<HostId>) -> f64 {
     share.bytes as f64 * to.difference(&share.hosts).count() as f64
 }
@@ -155,13 +155,13 @@ fn copied(share: &Share, to: &BTreeSet<HostId>) -> f64 {
 /// cohort's move is all-or-nothing, because a partial move might put two replicas in one failure
 /// domain.
 fn step(now: &[Share], goal: &[BTreeSet<HostId>], mut budget: f64) -> Vec<BTreeSet<HostId>> {
-    // The change in bytes on each host that a move causes.
+    // Computes how many bytes each host gains or loses in a cohort's move.
     let shifts = |at: usize| {
         let (Share { hosts, bytes }, to) = (&now[at], &goal[at]);
         let leaves = hosts.difference(to).map(move |host| (*host, -(*bytes as f64)));
         leaves.chain(to.difference(hosts).map(move |host| (*host, *bytes as f64)))
     };
-    // Each host's excess over its goal, in bytes.
+    // How many more bytes each host stores now than it would in the target placement.
     let mut excess: BTreeMap<HostId, f64> = BTreeMap::new();
     for (host, bytes) in (0..now.len()).flat_map(shifts) {
         *excess.entry(host).or_default() -= bytes;

@@ -10,7 +10,7 @@ use skein_model::{Atlas, Cohort, HostId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-/// Describes what these targets would move, based on the status.
+/// Describes the data that would move if `targets` were applied to a cell with the given status.
 pub fn plan(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
     if let Some(change) = &status.resharding {
         let (mut text, then) = reshard::after(status, change, targets);
@@ -64,7 +64,8 @@ pub fn needs_consent(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> bool 
     !now.into_iter().eq(targets)
 }
 
-/// Summarises the leaders, the data on each host, and the obstacles.
+/// Builds the plan's closing summary: the leaders, the data on each host, and any problems that
+/// would block the change.
 pub(super) fn last_lines(
     status: &CellStatus,
     targets: &[BTreeSet<HostId>],
@@ -139,7 +140,8 @@ pub(super) fn led_by(before: Option<HostId>, after: Option<HostId>) -> String {
     }
 }
 
-/// The leaders after the change. Uses the same function as the peers do, with the current health.
+/// Predicts the leaders after the change, by running the peers' leader balancing algorithm on the
+/// current peer health.
 pub fn leaders_after(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> Vec<Option<HostId>> {
     let cohorts = targets.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
     let those = |wanted: fn(&PeerStatus) -> bool| {

@@ -18,7 +18,7 @@ type Targets = [BTreeSet<HostId>];
 /// An atlas to apply, and the message to print afterwards.
 type Remedy = (Vec<BTreeSet<HostId>>, String);
 
-/// `1 cohort becomes 4`.
+/// Formats a change in the cohort count, for example `1 cohort becomes 4`.
 fn becomes(from: usize, to: usize) -> String {
     format!("{} {} {to}", count(from, "cohort"), if from == 1 { "becomes" } else { "become" })
 }
@@ -108,7 +108,8 @@ pub(super) fn after(
     (said, Some(CellStatus { cohorts, resharding: None, ..status.clone() }))
 }
 
-/// Describes what a different number of cohorts would move, given the future leaders.
+/// Describes the data that would move when resharding to `targets`. `leaders` holds the predicted
+/// leaders of the new cohorts.
 pub(super) fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<HostId>]) -> String {
     let (old, new) = (status.cohorts.len(), targets.len());
     let parts = old.max(new);
@@ -232,13 +233,15 @@ mod tests {
         assert!(text.contains("cancelled, and all rows stay"), "{text}");
         let text = plan(&with(0), &targets(&[&[2], &[2]]));
         assert!(text.contains("nothing to change"), "{text}");
-        // One cohort, shown as two slices.
+        // The status lists two slices, but the plan must count them as the single cohort that they
+        // belong to.
         let text = plan(&with(0), &targets(&[&[1], &[1], &[1], &[1]]));
         assert!(text.contains("cancelled first\n1 cohort becomes 4"), "{text}");
         assert!(text.contains("about 1.0KiB and 6 rows from cohort 0"), "{text}");
         let text = plan(&with(1), &targets(&[&[1]]));
         assert!(text.contains("completed first\n2 cohorts become 1"), "{text}");
-        // The same number of cohorts on other hosts is a move, not a resharding.
+        // A target with the same cohort count but different hosts is planned as a move, not a
+        // resharding.
         let text = plan(&with(1), &targets(&[&[2], &[3]]));
         assert!(text.contains(&format!("   1  {B} -> {C}; about 2.0KiB and 12 rows")), "{text}");
     }

@@ -45,7 +45,7 @@ pub struct BalanceRun {
 /// A cell's persistent rebalancing state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Balancing {
-    /// `None` if balancing is off.
+    /// The schedule, or `None` if automatic rebalancing is disabled.
     pub schedule: Option<BalanceSchedule>,
     /// When the next run is due, in microseconds since 1970.
     pub next: Option<u64>,

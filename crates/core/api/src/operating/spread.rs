@@ -14,8 +14,8 @@ use std::str::FromStr;
 /// Minimum weight of a cohort, in bytes. The current size of a nearly empty cohort does not predict
 /// its later size.
 pub(super) const BYTES_MIN: u64 = 64 << 20;
-/// Cohorts per peer in a first atlas. Several per peer leave something to redistribute when peers
-/// are added or removed.
+/// The number of cohorts per peer in an initial atlas. Having several per peer allows the data to
+/// be rebalanced when peers are added or removed.
 const COHORTS_PER_PEER: usize = 4;
 /// The maximum number of cohorts in a proposal. An atlas with more would be too large to apply.
 const COHORTS_MAX: usize = 1 << 14;
@@ -26,7 +26,7 @@ const ADVISED_REPLICAS_MAX: usize = 9;
 /// The maximum depth of failure domains. Placement recurses once per level.
 const DOMAINS_MAX: usize = 8;
 
-/// Peers over which an atlas is spread.
+/// A `--spread` argument, which selects the peers that will hold replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Over {
     /// All healthy peers that are not draining, with equal capacity.
@@ -101,7 +101,8 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
     let now = shares(status, BYTES_MIN);
     let unanswered = status.alerts.iter().find(|it| it.alert.kind == AlertKind::HailUnanswered);
     if let Some(missing) = unanswered.filter(|_| now.is_empty() && wanted.spread.contains(&Over::All)) {
-        // The first atlas would leave out a host that is about to join, and keep fewer copies.
+        // A seed peer has not responded yet. An initial atlas created now would omit that peer and
+        // have fewer replicas than intended.
         return Err(PlanError::new(
             format!("{} {}", missing.alert.subject, missing.alert.detail),
             "start the missing peer, or list the hosts explicitly: --spread 1,2,3",

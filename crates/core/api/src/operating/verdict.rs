@@ -66,11 +66,13 @@ pub fn diagnose(status: &CellStatus) -> Diagnosis {
     Diagnosis { well: faults.is_empty(), summary: format!("{verdict}.{margin}"), may_fail, problems }
 }
 
-/// Adds the faults that are already visible in the status, whose alerts follow a few seconds later.
+/// Returns the reported alerts, plus an alert for each fault that is already visible in the status.
+/// Peers take a few seconds to raise those alerts themselves.
 fn with_coming_alerts(status: &CellStatus) -> Vec<ReportedAlert> {
     let mut alerts = status.alerts.clone();
     let mut add = |kind, subject: String, detail: &str| {
-        // Only peer alerts are guaranteed to use the same subject strings as this function.
+        // Compare subjects only for `PeerDown` alerts. For other kinds, the reported subject may be
+        // worded differently from the one built here.
         let is_same = |it: &Alert| it.kind == kind && (kind != AlertKind::PeerDown || it.subject == subject);
         if !status.alerts.iter().any(|it| is_same(&it.alert)) {
             let alert = Alert { kind, subject, detail: detail.to_owned() };
@@ -105,13 +107,14 @@ fn has_three_replicas(status: &CellStatus) -> bool {
     status.cohorts.iter().all(|cohort| 3 <= cohort.target.len())
 }
 
-/// Whether a group also needs a majority of its former voters, which may be a single peer.
+/// Whether any Raft group is changing its voters. Until the change commits, the group also needs a
+/// majority of its old voters, which may be a single peer.
 fn are_voters_changing(status: &CellStatus) -> bool {
     status.catalog.voters_changing || status.cohorts.iter().any(|cohort| cohort.voters_changing)
 }
 
-/// The smallest margin of working voters above a majority. A voter whose state is uncertain is not
-/// counted.
+/// The number of additional voter failures that the most vulnerable Raft group can tolerate without
+/// losing quorum. A voter whose state is uncertain is treated as failed.
 fn may_fail(status: &CellStatus, alerts: &[ReportedAlert]) -> Option<usize> {
     if status.cohorts.is_empty() {
         return None;
@@ -336,7 +339,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Five healthy peers, with the catalog on all of them and a cohort on each list of hosts.
+    /// Builds the status of a cell with five healthy peers, all of which replicate the catalog.
+    /// `cohorts` lists the hosts of each cohort.
     fn status(cohorts: &[&[u64]]) -> CellStatus {
         let peer = |host| {
             json!({"host": HostId(host), "isMe": false, "health": "healthy", "connected": true, "draining": false,

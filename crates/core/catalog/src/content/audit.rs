@@ -56,7 +56,7 @@ impl AuditTrail {
         self.0.iter()
     }
 
-    /// Adds a command that has changed the cell.
+    /// Appends an audit record for a command that has changed the cell.
     pub(crate) fn add(&mut self, by: &Requester, command: &Command, before: &CatalogState) {
         let Some((subject, mut change)) = describe(command, before) else { return };
         if CHANGE_BYTES_MAX < change.len() {
@@ -69,8 +69,9 @@ impl AuditTrail {
         }
     }
 
-    /// Evicts the oldest change of the subject that uses the most space. Access list changes are
-    /// weighted less, so that a user who may only change the schema cannot evict them.
+    /// Evicts the oldest record in the category that uses the most space. Access list records are
+    /// given less weight, so that a user who may only change the schema cannot push them out of the
+    /// audit trail.
     fn make_room(&mut self) {
         let mut rooms: BTreeMap<AuditSubject, usize> = BTreeMap::new();
         for record in &self.0 {

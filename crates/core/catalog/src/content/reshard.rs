@@ -44,8 +44,9 @@ pub(crate) fn put(
     let goes_there = change.cohorts.iter().map(|it| &it.hosts).eq(targets.iter().map(Cohort::target));
     let came_from = before.atlas.cohorts.iter().map(Cohort::origin).eq(targets.iter().map(Cohort::target));
     let mut next = change.clone();
-    // Once a new cohort has dropped its rows, it does not import them again in this resharding.
-    // Another resharding starts after all new cohorts have dropped their rows.
+    // Determine which target, if any, to queue. A cancelled resharding cannot be restarted, because
+    // a new cohort does not import rows again after dropping them. Instead, another resharding
+    // starts once all new cohorts have dropped their rows.
     let then = match change.phase {
         ReshardPhase::Cancelled => (!came_from).then(|| targets.to_vec()),
         _ if goes_there => None,
@@ -53,7 +54,7 @@ pub(crate) fn put(
         _ => Some(targets.to_vec()),
     };
     if next.phase == ReshardPhase::Issuing && !goes_there {
-        // No cohort has imported anything yet.
+        // No cohort has imported anything yet, so the resharding can be abandoned immediately.
         let mut state = CatalogState { then, ..before.clone() };
         state.resharding = None;
         state.cohorts_wanted = u32::try_from(state.cohorts.len()).unwrap_or(u32::MAX);
@@ -136,7 +137,7 @@ pub(crate) fn joins(state: &mut CatalogState, host: HostId, store: StoreId) {
     }
 }
 
-/// Increases the atlas version, because users see a different atlas now.
+/// Increments the atlas version, because the atlas shown to users has changed.
 fn touched(mut state: CatalogState) -> CatalogState {
     let mut atlas = Atlas::clone(&state.atlas);
     atlas.version += 1;
@@ -155,9 +156,9 @@ pub(crate) fn advance(
     for cohort in &mut next.cohorts {
         cohort.begun |= step.begun.contains(&cohort.group);
     }
-    // A slice that was taken over remains so, whichever phase the step was meant for. However, no
-    // slice is taken over while peers are still learning of the resharding, so such a step belongs
-    // to the previous resharding, which has just ended.
+    // Taking over a slice is irreversible, so accept such a report even if it was sent in an
+    // earlier phase. The issuing phase is an exception: no slice can have been taken over yet, so
+    // the report must belong to the previous resharding.
     let slice_count = change.slice_count(before);
     let is_new = |slice: u32| !change.cohorts[slice as usize % change.cohorts.len()].is_lost();
     if change.phase != ReshardPhase::Issuing {
@@ -188,7 +189,8 @@ pub(crate) fn advance(
     }
     let mut state = before.clone();
     if change.phase == ReshardPhase::Cancelled && next.phase == ReshardPhase::Moving && state.then.is_none() {
-        // The last target was the old cohorts. Another resharding is needed now to return to them.
+        // The administrator asked to keep the old cohorts, but the cancellation came too late.
+        // Queue another resharding to return to them.
         state.then = Some(before.atlas.cohorts.clone());
     }
     if next.opened != change.opened {
@@ -199,7 +201,8 @@ pub(crate) fn advance(
     if done {
         let settled = |it: &NewCohort| Cohort::Settled { hosts: it.hosts.clone() };
         let mut cohorts: Vec<Cohort> = next.cohorts.iter().map(settled).collect();
-        // The catalog's group follows the first cohort, and has yet to move there.
+        // The catalog must still move to the hosts of the new cohort 0, so mark that cohort as
+        // moving if its hosts have changed.
         if let (Some(first), Some(old)) = (cohorts.first_mut(), before.atlas.cohorts.first())
             && first.target() != old.origin()
         {
@@ -246,8 +249,8 @@ pub(crate) fn record_lineages(
     (state.ended != before.ended).then_some(state)
 }
 
-/// Starts on the next target once nothing else is in progress, unless one of its hosts has been
-/// forgotten in the meantime.
+/// Starts the change to the queued target atlas once no other change is in progress, unless one of
+/// the target's hosts has been forgotten in the meantime.
 pub(crate) fn go_on(mut state: CatalogState, index: u64) -> CatalogState {
     if !state.atlas.is_settled() || state.resharding.is_some() {
         return state;

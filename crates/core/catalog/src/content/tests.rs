@@ -285,7 +285,7 @@ fn a_request_that_may_have_been_forgotten_is_refused() {
         replica.put_key(&format!("{}", i % 10), 1, KeyExpect::Anything).unwrap();
     }
     assert!(matches!(replica.request(&request), Err(Refusal::TooOld { after: 1, .. })));
-    // The same command from a sender with a newer catalog.
+    // Resend the command as a new request, as a sender with an up-to-date catalog would.
     replica.request(&Request { id: 100, after: replica.index, ..request }).unwrap();
 }
 
@@ -385,7 +385,8 @@ proptest! {
     ) {
         let mut replica = Replica::bootstrapped(&[&[1], &[2, 3, 4]]);
         for command in commands {
-            // `command` checks that a rejection changes nothing, and that the state stays sound.
+            // `command` itself asserts that a rejection changes nothing and that the invariants
+            // hold.
             let _ = replica.command(command);
         }
         let bytes = postcard::to_stdvec(&replica.content).unwrap();

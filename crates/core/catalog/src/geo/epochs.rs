@@ -25,8 +25,7 @@ pub struct EpochId {
 struct Epoch {
     writer: String,
     parent: EpochId,
-    /// The writer's writes after this timestamp belong to the epoch. `None` until the writer starts
-    /// accepting writes.
+    /// The epoch's start timestamp (exclusive). `None` until the writer starts accepting writes.
     start: Option<TxClock>,
     /// For each of these cells, the timestamp up to which its writes in all earlier epochs are
     /// valid.
@@ -49,7 +48,8 @@ pub struct DivergentSpan {
 pub struct Epochs(BTreeMap<EpochId, Epoch>);
 
 impl Epochs {
-    /// The first epoch, which is open from the beginning.
+    /// Creates a tree containing only the initial epoch, in which `writer` accepts writes
+    /// immediately.
     pub fn first(writer: &str) -> Epochs {
         let (parent, start) = (EpochId::default(), Some(TxClock::ZERO));
         Epochs([(parent, Epoch { writer: writer.to_owned(), parent, start, ends: BTreeMap::new() })].into())
@@ -75,7 +75,7 @@ impl Epochs {
         self.0.keys().any(|id| id.forced)
     }
 
-    /// The ancestry, from the current epoch back.
+    /// Iterates over the current epoch and its ancestors, newest first.
     fn ancestry(&self) -> impl Iterator<Item = (&EpochId, &Epoch)> {
         std::iter::successors(self.0.last_key_value(), |(id, epoch)| {
             self.0.get_key_value(&epoch.parent).filter(|(parent, _)| parent < id)
@@ -104,7 +104,8 @@ impl Epochs {
     /// Merges in the epochs known to another cell.
     pub fn merge(&mut self, other: &Epochs) {
         if self.0.len() == 1 && 1 < other.0.len() {
-            // A cell that joined late took its initial writer from a later version of the document.
+            // Discard the local initial epoch in favour of the other cell's history. If this cell
+            // joined late, it took its initial writer from a later version of the group document.
             self.0.clear();
         }
         for (id, epoch) in &other.0 {
@@ -126,13 +127,14 @@ impl Epochs {
         ends
     }
 
-    /// For each previous writer, the timestamp up to which the current writer needs its writes.
+    /// For each previous writer, the timestamp up to which its writes must have reached the current
+    /// writer.
     pub fn needed(&self) -> BTreeMap<&str, TxClock> {
         // If a writer has several epochs, the latest comes last and takes precedence.
         self.ends().into_values().filter_map(|(writer, end)| Some((writer, end?))).collect()
     }
 
-    /// The spans of all divergent writes.
+    /// The timestamp ranges that contain divergent writes.
     pub fn divergent_spans(&self) -> Vec<DivergentSpan> {
         let ends = self.ends();
         let mut starts: Vec<(&str, TxClock, &EpochId)> =

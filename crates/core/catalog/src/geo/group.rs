@@ -35,7 +35,8 @@ pub struct GeoGroup {
     pub fenced_at: Option<TxClock>,
     /// Other cells may need the history after this timestamp.
     pub pinned: TxClock,
-    /// Present while this cell fetches writes that it has lost. No range is filled meanwhile.
+    /// The recovery state, set while this cell fetches writes that it has lost. No range is marked
+    /// as `filled` during the recovery.
     pub rollback: Option<Rollback>,
 }
 
@@ -60,7 +61,8 @@ pub struct GeoRange {
     pub piece_of: Option<u64>,
     /// The table and key bounds.
     pub share: Share,
-    /// Versions after this timestamp are in the origin index. `None` until the first fence is set.
+    /// The timestamp after which row versions are included in the origin index. `None` until the
+    /// first fence is set.
     pub indexed_after: Option<TxClock>,
     /// Whether the initial copy is complete, or reads need not wait for it.
     pub filled: bool,
@@ -68,8 +70,8 @@ pub struct GeoRange {
     pub epochs: Option<Epochs>,
     /// A writer change that takes effect at the next fence.
     pub pending: Option<WriterChange>,
-    /// The fence at which this cell detected possible divergent writes. Cleared once they have been
-    /// replaced.
+    /// The version of the fence at which this cell detected possible divergent writes. Cleared once
+    /// those writes have been replaced.
     pub cleaning: Option<u64>,
     /// The start of each divergent write span known at the last fence.
     pub(super) known_divergent_writes: BTreeSet<(String, TxClock)>,
@@ -87,7 +89,8 @@ pub enum WriterChange {
     },
     /// A failover of the range to this cell.
     TakeOver {
-        /// The cells whose later writes are no longer valid. One of them is the writer.
+        /// The cells declared lost, which include the current writer. Their later writes are no
+        /// longer valid.
         lost: BTreeSet<String>,
     },
 }
@@ -114,7 +117,8 @@ impl WriterChange {
         match self {
             WriterChange::HandOver { .. } => range.writer() == Some(me),
             WriterChange::TakeOver { lost } => {
-                // The old writer may be lost in the middle of a switchover.
+                // The old writer may be lost in the middle of a switchover, so also consider the
+                // cells whose writes this cell is still waiting for.
                 let awaited = range.epochs.iter().filter(|_| range.is_opening(me)).flat_map(Epochs::needed);
                 range
                     .writer()
@@ -127,7 +131,7 @@ impl WriterChange {
 }
 
 impl GeoRange {
-    /// The cell that accepts writes, or soon will; `None` for all cells.
+    /// The cell that accepts writes, or soon will. `None` if all cells accept writes.
     pub fn writer(&self) -> Option<&str> {
         match &self.pending {
             Some(WriterChange::HandOver { to }) => Some(to),
@@ -157,7 +161,7 @@ impl GeoRange {
         self.cleaning.is_some() && self.epochs.as_ref().is_some_and(is_valid)
     }
 
-    /// The spans of all divergent writes.
+    /// The timestamp ranges that contain divergent writes.
     pub fn divergent_spans(&self) -> Vec<DivergentSpan> {
         self.epochs.as_ref().map(Epochs::divergent_spans).unwrap_or_default()
     }
@@ -182,7 +186,8 @@ impl GeoGroup {
         self.document.cells.keys().filter(|name| **name != self.me)
     }
 
-    /// The hash of the cohort that keeps the group's progress, and whose leader runs its links.
+    /// A hash of the group name, which selects a cohort. That cohort stores the group's replication
+    /// progress, and its leader runs the replication links.
     pub fn hash(&self) -> u32 {
         crc32c::crc32c(self.name.as_bytes())
     }
@@ -203,10 +208,12 @@ impl GeoGroup {
         })
     }
 
-    /// Whether this cell, which is the writer of a range, has the writes of the earlier writers.
+    /// Whether this cell, as the writer of `range`, has caught up with all previous writers and may
+    /// therefore accept writes.
     pub fn may_open(&self, range: &GeoRange, marks: &Watermarks) -> bool {
         let needed = range.epochs.iter().flat_map(Epochs::needed);
-        // A writer that has opened before does not wait for a cell that has left the group since.
+        // If this cell has already started accepting writes once, do not wait for cells that have
+        // since left the group.
         let counts = |cell: &str| {
             cell != self.me && (range.is_opening(&self.me) || self.document.cells.contains_key(cell))
         };
@@ -220,7 +227,7 @@ impl GeoGroup {
         self.rollback.as_ref().is_some_and(|it| !it.done.contains(&(range.id, cell.to_owned())))
     }
 
-    /// The cells from which this one has yet to recover some range.
+    /// The cells from which this cell must still recover at least one range.
     pub fn awaited_for_recovery(&self) -> impl Iterator<Item = &String> {
         self.others().filter(|cell| self.ranges.iter().any(|range| self.recovers_from(range, cell)))
     }
@@ -230,7 +237,7 @@ impl GeoGroup {
         self.ranges.iter().filter_map(|range| range.indexed_after).min().unwrap_or(TxClock::MAX)
     }
 
-    /// Begins a recovery. The group needs a new fence.
+    /// Starts recovery from a rollback. The caller must then raise the group's fence.
     pub(super) fn roll_back(&mut self, is_partial: bool) {
         self.rollback = Some(Rollback { is_partial, ..Rollback::default() });
         self.ranges.iter_mut().for_each(|range| range.filled = false);
@@ -272,7 +279,9 @@ impl GeoGroup {
                     ((epochs.divergent_spans(), epochs.writer() == self.me), own_epoch(epochs));
                 epochs.merge(theirs);
                 needs_fence |= before != (epochs.divergent_spans(), epochs.writer() == self.me);
-                // The cell has forgotten that it opened, so it may lack the last writer's writes.
+                // According to the other cell, this cell has already started accepting writes, but
+                // it has no record of that. It may also have lost the previous writer's writes, so
+                // mark the range as incomplete.
                 if own_epoch(epochs).is_some() && own_epoch(epochs) != opened {
                     (*filled, needs_fence) = (false, true);
                 }
@@ -297,7 +306,8 @@ impl GeoGroup {
                 continue;
             };
             for (own, reported) in own.iter().zip(*reported) {
-                // An older write may still arrive, and must lose to deletions.
+                // Keep tombstones while an older write may still arrive from that cell, so that the
+                // write cannot resurrect a deleted row.
                 low = low.min(self.reached(own, cell));
                 let lacking = own.0.iter().filter(|(site, time)| reported.of(**site) < **time);
                 low = lacking.map(|(site, _)| reported.of(*site)).fold(low, TxClock::min);

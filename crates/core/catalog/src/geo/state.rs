@@ -48,7 +48,8 @@ pub enum GeoChange {
     },
     /// Removes this cell from the group. The cell keeps its rows.
     Remove,
-    /// Changes the writer of the ranges that the cell writes, or that the lost cells write.
+    /// Changes the writer. A switchover affects the ranges written by this cell, and a failover
+    /// affects the ranges written by the lost cells.
     Writer {
         /// The change.
         change: WriterChange,
@@ -57,16 +58,16 @@ pub enum GeoChange {
     },
     /// Merges in another cell's lineage.
     Learn(Lineage),
-    /// All cohorts have set a fence.
+    /// Records that all cohorts have set a fence, which settles the pending change.
     Settle {
-        /// The fence.
+        /// The configuration version of the fence.
         fence: u64,
         /// The timestamp of the fence's marker.
         time: TxClock,
         /// For each range, its watermarks at that time, and whether a full sync was running.
         progress: Vec<(Watermarks, bool)>,
     },
-    /// This cell begins to accept writes.
+    /// Records that this cell has started accepting writes to some ranges.
     Open {
         /// The range IDs, each with the epoch to open.
         ranges: Vec<(u64, EpochId)>,
@@ -79,10 +80,10 @@ pub enum GeoChange {
     Synced {
         /// The range ID.
         range: u64,
-        /// The [cleaning](GeoRange::cleaning) that the full sync completed.
+        /// The fence from the range's `cleaning` field, if the full sync replaced divergent writes.
         cleaned: Option<u64>,
     },
-    /// The full syncs of the ranges with these IDs may delete many rows.
+    /// Allows the full syncs of the ranges with these IDs to delete a large number of rows.
     AllowDeletions(Vec<u64>),
     /// Other cells need only the history after this timestamp.
     Pin(TxClock),
@@ -90,7 +91,7 @@ pub enum GeoChange {
     Restored(BTreeSet<TableId>),
     /// This cell is missing one of its own writes, which another cell still has.
     RolledBack {
-        /// The timestamp of that write.
+        /// The timestamp of the missing write.
         lost: TxClock,
         /// See [`Rollback::is_partial`](super::group::Rollback::is_partial).
         is_partial: bool,
@@ -112,7 +113,8 @@ pub enum Admission {
     /// A cohort must first check whether it has already executed the transaction. If it has not, a
     /// fence stops the transaction, and this error is returned.
     Refused(RequestError),
-    /// A link created the transaction and has already set its fences.
+    /// The transaction contains writes replicated from another cell. The replication link has
+    /// already set their fences.
     Copy,
 }
 
@@ -183,7 +185,9 @@ impl GeoState {
     pub fn admit(&self, site: SiteId, ops: &mut [RowOp]) -> Admission {
         if ops.iter().any(|op| !Origin::is_local(op.origin)) {
             for op in ops {
-                // Another group may have raised the fence of the same table.
+                // Another group may have raised the fence of the same table. If the operation is up
+                // to date for its own group, give it the latest version so that it passes that
+                // fence too.
                 if self.range_of(op.table, &op.key).is_some_and(|(group, _)| group.fence <= op.fence) {
                     op.fence = self.version;
                 }
@@ -279,7 +283,8 @@ impl GeoState {
             }
             GeoChange::Recovered(time) => {
                 if group.awaited_for_recovery().next().is_none() && group.rollback.take().is_some() {
-                    // The index lacks the lost writes, so the other cells need a full sync.
+                    // The lost writes are missing from the origin index, so the other cells can
+                    // obtain them only through a full sync.
                     group.ranges.iter_mut().for_each(|range| range.indexed_after = Some(*time));
                 }
             }
@@ -389,7 +394,8 @@ impl GeoState {
             sites,
             fence: self.version,
             fenced_at: None,
-            // The new document may name cells that have nothing yet.
+            // Retain all history, because the new document may add cells that have not received any
+            // data yet.
             pinned: TxClock::ZERO,
             rollback: before.as_ref().and_then(|it| it.rollback.clone()),
         };
@@ -466,7 +472,8 @@ fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
         Some(writer) if writer != group.me => {
             let error =
                 RequestError::WrittenElsewhere { group: group.name.clone(), writer: writer.to_owned() };
-            // Until the new fence is set, an earlier attempt of the same transaction may commit.
+            // Until the new fence is set, an earlier attempt at the same transaction may still
+            // commit, so the rejection cannot be final yet.
             if group.fenced_at.is_some() { Admission::Refused(error) } else { Admission::Soon(error) }
         }
         _ if range.is_opening(&group.me) => Admission::Soon(RequestError::overloaded(format!(
@@ -485,7 +492,7 @@ fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
     }
 }
 
-/// Returns whether anything changed.
+/// Requests a writer change for the affected ranges. Returns whether anything changed.
 fn change_writer(
     group: &mut GeoGroup,
     change: &WriterChange,
@@ -538,7 +545,9 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
         let may_have = |(cell, after): &(String, TxClock)| {
             *cell == known.me || *is_syncing || *after < known.reached(marks, cell)
         };
-        // If a span has disappeared, links have skipped writes that turned out to be valid.
+        // The range must be resynchronised if it may contain newly divergent writes. The same
+        // applies if a span is no longer divergent, because replication skipped writes that turned
+        // out to be valid.
         if divergent_writes.difference(&range.known_divergent_writes).any(may_have)
             || !range.known_divergent_writes.is_subset(&divergent_writes)
         {
@@ -548,12 +557,13 @@ fn settle(group: &mut GeoGroup, site: SiteId, time: TxClock, progress: &[(Waterm
             Some(WriterChange::HandOver { to }) if range.cleaning.is_none() => {
                 epochs.add(site, false, &to, [(known.me.clone(), time)].into());
             }
-            // Without an initial copy, every write that the writer ever accepted would become
-            // divergent.
+            // Fail over only if the initial copy is complete. Otherwise, every write that the old
+            // writer ever accepted would become divergent.
             Some(WriterChange::TakeOver { lost }) if marks.has_any() => {
                 let ends = lost.iter().map(|cell| (cell.clone(), known.reached(marks, cell))).collect();
                 epochs.add(site, true, &known.me, ends);
-                // A full sync has copied rows that are newer than the watermarks.
+                // A running full sync has copied rows that are newer than the watermarks, and these
+                // rows may now be divergent.
                 range.cleaning = range.cleaning.or(is_syncing.then_some(known.fence));
             }
             _ => {}

@@ -47,7 +47,7 @@ impl Home {
         self.former.filter(|(_, until)| time <= *until).map_or(self.site, |(site, _)| site)
     }
 
-    /// The origin of a version in this cell.
+    /// The origin (site and original timestamp) of a row version stored in this cell.
     pub fn origin(self, stored: Option<Origin>, time: TxClock) -> Origin {
         Origin::of(stored, time, |time| self.at(time))
     }

@@ -23,7 +23,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a promise is valid.
+/// How long a host is bound by its promise not to support another bootstrap.
 const PROMISE: Duration = Duration::from_secs(10);
 /// The timeout for collecting replies from all hosts.
 const ASK_FOR: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ impl BootstrapState {
         locked(&self.intent).clone()
     }
 
-    /// Returns the previous value.
+    /// Sets or clears the pending bootstrap, and returns the previous value.
     fn set_intent(&self, intent: Option<Bootstrap>) -> Option<Bootstrap> {
         std::mem::replace(&mut *locked(&self.intent), intent)
     }
@@ -86,11 +86,12 @@ impl BootstrapState {
     }
 }
 
-/// The result of asking all hosts.
+/// The result of asking all hosts for their promises.
 enum Asked {
     /// No bootstrap is known, and these hosts can be members.
     Free(BTreeMap<HostId, StoreId>),
-    /// Another host knows of a bootstrap, and this peer has learned it.
+    /// Another host reported that the cell is already bootstrapped, and this peer has fetched the
+    /// catalog.
     Bootstrapped,
     /// A host has given its promise to this other founder.
     Busy(HostId),
@@ -164,8 +165,8 @@ impl Inner {
         if joined { self.change(by, put(), deadline).await } else { refused }
     }
 
-    /// Bootstraps the cell with these cohorts, as their first host. If the cell turns out to be
-    /// bootstrapped already, changes its atlas.
+    /// Bootstraps the cell with the given cohorts. Runs on the first host of cohort 0. If the cell
+    /// turns out to be bootstrapped already, changes its atlas instead.
     pub(crate) async fn bootstrap(
         &self,
         by: Option<Requester>,
@@ -176,7 +177,7 @@ impl Inner {
         let waited = |_| CatalogError::BeingFounded { host: self.me.host };
         let busy = timeout_at(deadline, self.bootstrap.busy.lock()).await.map_err(waited)?;
         if let Some(bootstrap) = self.bootstrap.intent() {
-            // This process, or an earlier one, has begun a bootstrap.
+            // Finish the bootstrap that this peer has already begun, possibly before a restart.
             self.resume(bootstrap, deadline).await?;
         }
         if self.known.state().is_bootstrapped() {
@@ -187,7 +188,8 @@ impl Inner {
             return Err(Refusal::Stale { subject: crate::Subject::Atlas, current: 0, expected }.into());
         }
         let settled = deadline.min(Instant::now() + FIND_FOR);
-        // The cell may just have been told to forget the previous directory of this host.
+        // If an existing cell rejects this peer, wait briefly before failing. An operator may have
+        // just made the cell forget this host's previous directory, which ends the rejection.
         while let Some(why) = self.link.turned_away() {
             if settled <= Instant::now() {
                 return Err(CatalogError::NotAdmitted { why });
@@ -198,8 +200,8 @@ impl Inner {
         type Members = BTreeMap<HostId, StoreId>;
         let lacks_some = |found: &Members| wanted.iter().any(|host| !found.contains_key(host));
         let members = loop {
-            // The order matters, because a host is added to the hailed set before its name is
-            // marked as having responded.
+            // Read this flag before the set of seed hosts. A host is added to the set before its
+            // name is marked as having responded, so this order cannot miss a host.
             let hails_unknown = self.link.hails_unknown_hosts();
             let hailed = self.link.hailed();
             let asked: BTreeSet<HostId> = wanted.union(&hailed).copied().collect();
@@ -207,8 +209,8 @@ impl Inner {
                 (hails_unknown || !hailed.is_empty()) && hailed.iter().all(|host| !found.contains_key(host))
             };
             match self.ask_all_hosts(&asked, deadline).await? {
-                // Peers that have just started find each other within moments. A wrong host ID is
-                // reported a little later.
+                // Retry briefly, because peers that have just started need a moment to discover
+                // each other. This slightly delays the error for an incorrect host ID.
                 Asked::Free(found) if Instant::now() < settled && (is_lone(&found) || lacks_some(&found)) => {
                     self.release_all_hosts();
                     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -243,7 +245,7 @@ impl Inner {
             members,
             opened: false,
         };
-        // The catalog's own rules are checked before anything is saved.
+        // Check that the catalog would accept the bootstrap before persisting anything.
         if let Err(refusal) =
             crate::Content::default().apply(1, &self.request(Command::Bootstrap(bootstrap.clone())))
         {
@@ -262,8 +264,9 @@ impl Inner {
         deadline: Instant,
     ) -> Result<Outcome, CatalogError> {
         let (disk, intent) = (self.files.clone(), bootstrap.clone());
-        // From now on no other host receives this peer's promise, however long the disk takes. The
-        // promise to itself may expire meanwhile.
+        // Set the intent in memory first, which stops this peer from granting its promise to
+        // another founder. Its promise to itself is not enough, because that may expire during a
+        // slow disk write.
         let before = self.bootstrap.set_intent(Some(bootstrap.clone()));
         let write = skein_storage::blocking(move || file::write_intent(&*disk, &intent)).await;
         let write = write.map_err(|error| CatalogError::Disk { detail: error.to_string() });
@@ -299,7 +302,8 @@ impl Inner {
         let reached = self.machine.state().borrow().clone();
         self.known.learn(reached).await?;
         if let Err(error) = self.forget_intent().await {
-            // The bootstrap is retried after a restart, and then found to be done.
+            // This is harmless: after a restart, the peer resumes the bootstrap and finds it
+            // already complete.
             tracing::warn!(%error, "cannot delete the record of the completed bootstrap; it will be \
                  deleted at the next start");
         }
@@ -346,8 +350,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Asks all connected hosts and those in `besides`. Gossip may know a host to which there is no
-    /// connection yet.
+    /// Requests a promise from all connected hosts and from the hosts in `besides`, which may be
+    /// known through gossip but not yet connected.
     async fn ask_all_hosts(
         &self,
         besides: &BTreeSet<HostId>,

@@ -36,8 +36,8 @@ async fn follow(inner: Arc<Inner>) {
     let mut state = inner.machine.state();
     loop {
         let reached = state.borrow_and_update().clone();
-        // A conflict with another bootstrap was reported when it was found. The replica continues
-        // in its own cell.
+        // The only possible error is a bootstrap ID conflict, which was reported when it was
+        // detected. The replica keeps running in its own cell.
         let _ = inner.known.learn(reached).await;
         if state.changed().await.is_err() {
             return;
@@ -145,7 +145,8 @@ async fn gather_members(inner: Arc<Inner>) {
                 reported = Some(current);
             }
         }
-        // An unresponsive member may return with a different replica.
+        // Check more often while a member is unresponsive, because it may return with a different
+        // replica.
         let is_silent = |member: &MemberStatus| member.silent.is_none_or(|silent| PAUSE < silent);
         let pause = match settled {
             false => STEP,
@@ -161,13 +162,13 @@ async fn gather_members(inner: Arc<Inner>) {
     }
 }
 
-/// Finishes a bootstrap that this process, or an earlier one, began.
+/// Finishes a bootstrap that this peer has begun, possibly before a restart.
 async fn finish_bootstrap(inner: Arc<Inner>) {
     let mut known = inner.known.watch();
     loop {
         if let Some(bootstrap) = inner.bootstrap.intent() {
             let _one_at_a_time = inner.bootstrap.busy.lock().await;
-            // Another task may have finished it while this one waited for the lock.
+            // Another task may have finished the bootstrap while this task waited for the lock.
             if inner.bootstrap.intent().is_some()
                 && let Err(error) = inner.resume(bootstrap, Instant::now() + TIMEOUT).await
             {

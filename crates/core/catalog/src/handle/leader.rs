@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 /// The number of non-member hosts queried in each round. They may know members that this peer does
 /// not.
 const NON_MEMBERS: usize = 3;
-/// How long a change waits until the connected peers have learned it.
+/// The maximum time to wait for a change to propagate to the connected peers.
 const SPREAD_WITHIN: Duration = Duration::from_millis(500);
 
 impl Inner {
@@ -246,8 +246,8 @@ impl Inner {
         if !role.leading {
             return Err(self.elsewhere());
         }
-        // While the lease is valid, no other leader can have acknowledged anything. What this peer
-        // acknowledged was applied here first.
+        // While the lease is valid, no other leader can have acknowledged a change. This peer
+        // applies changes before acknowledging them, so its state is up to date.
         if self.group().lease_valid(role.term) {
             return Ok(());
         }
@@ -286,7 +286,7 @@ impl Inner {
                 }
                 ProposalResult::Unknown { why } => CatalogReply::Unknown(why),
             };
-            // The caller may have given up.
+            // Ignore a send error, because the caller may have stopped waiting.
             let _ = sender.send(reply);
         };
         self.group().propose(bytes, role.term, done);
@@ -303,7 +303,8 @@ impl Inner {
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, CatalogError> {
-        // Keys are not part of the state that all peers know.
+        // User keys are not part of the state that every peer holds, so changes to them need not be
+        // propagated.
         let is_known = !matches!(command, Command::PutKey { .. } | Command::DeleteKey { .. });
         if !self.known.state().is_bootstrapped() && !self.look_around(deadline).await? {
             return Err(Refusal::NotBootstrapped.into());
@@ -329,7 +330,8 @@ impl Inner {
         }
         let reached = self.machine.state().borrow().clone();
         if index <= reached.version {
-            // The state cannot belong to another bootstrap, because it is this peer's own.
+            // This cannot fail with a bootstrap ID conflict, because the state comes from this
+            // peer's own replica.
             let _ = self.known.learn(reached).await;
             return;
         }
@@ -338,8 +340,8 @@ impl Inner {
         if let Ok(CatalogReply::State(Some(state))) =
             self.ask(leader, CatalogCall::State { have }, until).await
         {
-            // The state cannot belong to another bootstrap, because the leader accepted this peer's
-            // change.
+            // This cannot fail with a bootstrap ID conflict, because the leader accepted this
+            // peer's change.
             let _ = self.known.learn(state).await;
         }
     }
@@ -354,7 +356,7 @@ impl Inner {
         futures_util::future::join_all(learned).await;
     }
 
-    /// Asks all reachable hosts for a state. Returns whether the cell is bootstrapped.
+    /// Asks all reachable hosts for their catalog state. Returns whether the cell is bootstrapped.
     pub(crate) async fn look_around(&self, deadline: Instant) -> Result<bool, CatalogError> {
         let until = deadline.min(Instant::now() + TIMEOUT);
         let hosts: Vec<HostId> =

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// The pause before all members are asked again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long one member holds a watch before another one is asked.
+/// How long a watch waits on one catalog member before switching to another.
 const WATCH_TURN: Duration = Duration::from_secs(5);
 
 /// How fresh a read must be.
@@ -83,8 +83,8 @@ impl Catalog {
         for turn in 0.. {
             let began = Instant::now();
             let left = until.saturating_duration_since(began);
-            // Another member is asked after a while, because the first one may be cut off from the
-            // others without noticing.
+            // Switch members periodically, because a member may be partitioned from the others
+            // without knowing it.
             let ask = CatalogCall::Watch { key: key.to_owned(), version, wait: left.min(WATCH_TURN) };
             match self.inner.read_members(ask, turn, until + TIMEOUT).await? {
                 CatalogReply::Key(entry) => {
@@ -249,7 +249,8 @@ impl Inner {
             let applied = *position.borrow_and_update();
             let entry = self.machine.look(|content| content.keys.get(key).cloned());
             let current = entry.as_ref().map_or(0, |entry| entry.version);
-            // This replica has not applied the sender's version yet.
+            // A different version counts as a change only if this replica has applied the sender's
+            // version. Otherwise the replica is merely lagging.
             if current != version && version < applied {
                 return entry;
             }

@@ -6,7 +6,7 @@ use skein_model::ReplicaId;
 use skein_raft::Lineage;
 
 const COHORT: RaftGroupId = RaftGroupId::FIRST;
-/// Logs, as the number of entries in each term. `ORIGINAL` and `FORK` both continue `OLD`.
+/// Test logs, given as the number of entries in each term. `ORIGINAL` and `FORK` both extend `OLD`.
 const OLD: &[(u64, u64)] = &[(1, 10)];
 const ORIGINAL: &[(u64, u64)] = &[(1, 20)];
 const FORK: &[(u64, u64)] = &[(1, 10), (2, 30)];

@@ -12,7 +12,7 @@ pub struct PeerKeys {
     /// Keys of forgotten hosts that other hosts still use. Each is barred once no host uses it.
     lost: BTreeSet<PeerKey>,
     barred: BTreeSet<PeerKey>,
-    /// The hosts whose keys have been barred. They may return with new ones.
+    /// The hosts whose keys have been barred. These hosts may rejoin with new keys.
     forgotten: BTreeSet<HostId>,
     /// The host IDs that all peers reject, regardless of key.
     revoked: BTreeSet<HostId>,

@@ -6,7 +6,8 @@
 //! until all slices have moved, and then the new cohorts replace them all at once. The hosts of the
 //! new cohorts initialise their Raft groups when the resharding begins.
 //!
-//! * *issuing*: a majority of every old and new cohort learns where rows may soon be.
+//! * *issuing*: the resharding is announced to a majority of every old and new cohort, so that they
+//!   can find rows after they move.
 //! * *moving*: rows are imported.
 //! * *cancelled*: an administrator set a different target. The new cohorts stop importing, and the
 //!   old ones resume serving the frozen slices. If no new cohort has taken over a slice, the

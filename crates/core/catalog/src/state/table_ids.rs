@@ -5,11 +5,13 @@ use serde::{Deserialize, Serialize};
 use skein_model::TableId;
 use std::collections::BTreeMap;
 
-/// The first ID for new tables. Users without a schema choose lower ones themselves.
+/// The lowest ID assigned automatically to a new table. Lower IDs are left for users who choose
+/// their own IDs without a schema.
 const FIRST: u64 = 0x1000;
 /// IDs at or above this value are reserved for the server.
 const RESERVED: u64 = 0xFFFF_FFFF_0000_0000;
-/// The maximum number of ranges. Beyond it the smallest gap is closed, and its IDs count as used.
+/// The maximum number of ranges. Above this limit, the two closest ranges are merged, and the IDs
+/// between them are treated as used.
 const RANGES_MAX: usize = 1000;
 
 /// A grow-only set of IDs, stored as non-adjacent ranges keyed by their first ID.
@@ -53,8 +55,8 @@ impl TableIds {
 
     fn close_a_gap(&mut self) {
         let gaps = self.0.iter().zip(self.0.iter().skip(1)).map(|((from, to), (next, end))| {
-            // The ranges are disjoint and in order, unless a peer sent an invalid set, which must
-            // not cause a panic.
+            // Use saturating subtraction. The ranges are normally disjoint and sorted, but an
+            // invalid set from a peer must not cause a panic.
             (next.saturating_sub(*to), *from, *next, *end)
         });
         if let Some((_, from, next, end)) = gaps.min() {

@@ -56,8 +56,8 @@ impl TestCatalog {
         hosts.iter().for_each(|id| self.observed.saw(HostId(*id), version));
     }
 
-    /// The cohort's leader reports that its group is on these hosts, with the newest catalog. For
-    /// cohort 0 the catalog's group is there, too.
+    /// Simulates a report from the cohort's leader, using the newest catalog, that its Raft group
+    /// is on `hosts`. For cohort 0, also reports that the catalog has moved to those hosts.
     fn reports(&mut self, position: usize, hosts: Option<&[u64]>) -> Report {
         let report = self.reports_rows(position, hosts);
         if position == 0 {

@@ -51,7 +51,7 @@ async fn two_hosts_that_found_a_cell_at_once_make_one() {
             world.at(2).put_atlas(None, vec![settled(&[2])], None, soon()).await
         };
         let (one, two) = tokio::join!(world.at(1).put_atlas(None, vec![settled(&[1])], None, soon()), late);
-        // One bootstraps the cell, and the other changes its atlas.
+        // One request bootstraps the cell, and the other becomes an atlas change.
         let (one, two) = (one.unwrap(), two.unwrap());
         assert_eq!(one.version.min(two.version), 1, "{offset}");
         assert_eq!(one.version.max(two.version), 2, "{offset}");

@@ -4,7 +4,7 @@ use super::world::{World, settled, soon, value, within};
 use skein_catalog::{CatalogError, Command, Freshness, KeyExpect, Refusal};
 use std::time::Duration;
 
-/// Peers 1, 2 and 3. Only peer 1 keeps the catalog.
+/// Starts peers 1, 2 and 3, of which only peer 1 is a catalog member.
 async fn one_member() -> World {
     let world = World::of(&[1, 2, 3]).await;
     world.at(1).put_atlas(None, vec![settled(&[1])], None, soon()).await.unwrap();

@@ -1,5 +1,5 @@
-//! A catalog with several members. They follow cohort 0, and acknowledged changes survive the loss
-//! of any minority.
+//! Tests a catalog with several members: its membership tracks the hosts of cohort 0, and
+//! acknowledged changes survive the loss of any minority.
 
 use super::world::{World, settled, soon, value, within};
 use skein_catalog::supervisor::Report;

@@ -178,7 +178,8 @@ struct Running {
 pub struct World {
     pub net: Arc<Net>,
     running: BTreeMap<u64, Running>,
-    /// Each start needs a different seed, or its requests would reuse earlier IDs.
+    /// Counts peer starts, so that each gets a different random seed and does not reuse earlier
+    /// request IDs.
     starts: u64,
 }
 
@@ -204,7 +205,7 @@ impl World {
         world
     }
 
-    /// Peers 1, 2, … of a bootstrapped cell, all in its only cohort.
+    /// Starts the given peers and bootstraps a cell with a single cohort that includes all of them.
     pub async fn bootstrapped(hosts: &[u64]) -> World {
         let world = World::of(hosts).await;
         world.at(hosts[0]).put_atlas(None, vec![settled(hosts)], None, soon()).await.unwrap();
@@ -262,7 +263,8 @@ impl World {
         self.net.up().remove(&HostId(host));
         let disks = keep(&running.disks);
         running.gossip.abort();
-        // The peer may still write, but to disks that are not used again.
+        // Closing may still write to the original disks, which is harmless because they are not
+        // used again.
         running.catalog.close().await;
         running.driver.abort();
         disks

@@ -16,7 +16,7 @@ impl Cell {
     /// Waits until this peer's catalog includes a change, so that the client can see the change
     /// here. If the wait fails, the catalog arrives by gossip shortly afterwards.
     pub(crate) async fn catch_up(&self, outcome: Outcome, deadline: Instant) {
-        // Without a change, the version is the same as before.
+        // A command that changed nothing does not create a new catalog version to wait for.
         let index = if outcome.changed { outcome.index } else { self.peer.catalog_state().version };
         if self.peer.catalog_state().version < index
             && let Ok(state) = self.peer.catalog.read_linearizable(deadline).await
@@ -26,7 +26,8 @@ impl Cell {
         }
         if outcome.changed {
             self.peer.catalog.spread(deadline).await;
-            // A recovered data directory must not bring a revoked token back.
+            // Update the recovery copies now, so that recovering the data directory cannot
+            // reinstate a revoked token.
             self.peer.update_recovery_copies().await;
         }
         let mut routes = self.peer.routes.subscribe();
@@ -38,7 +39,8 @@ impl Cell {
 }
 
 impl Monitor {
-    /// The peers that store part of a slice, with their weights.
+    /// The peers that store part of a slice, each weighted by the number of the slice's cohorts
+    /// that it hosts.
     pub fn hosts(&self, slice: Slice) -> Vec<HostWeight> {
         let options = &self.peer.options;
         let view = self.peer.gossip.look();
@@ -107,8 +109,8 @@ impl Admin {
         })
     }
 
-    /// Rejects an atlas that gives a host more replicas than its log can hold, because that would
-    /// stop the host. Assumes that all peers have segments of the same size.
+    /// Rejects an atlas that assigns a host more replicas than its log can support, which would
+    /// cause the host to stop. Assumes that all peers use the same log segment size.
     fn check_replicas_fit(&self, targets: &[Cohort]) -> Result<(), PutAtlasError> {
         let (atlas, max) = (self.atlas(), self.peer.options.log_options().groups_max());
         let mut replicas = BTreeMap::<HostId, usize>::new();

@@ -79,12 +79,13 @@ fn needed(state: &CatalogState, host: HostId, led: &BTreeMap<RaftGroupId, LedSta
     if !state.members.contains_key(&host) {
         return None;
     }
-    // The catalog itself protects cohorts with a single host.
+    // Skip single-host cohorts, because the catalog itself rejects forgetting their host.
     let shared = state.known_groups().filter(|it| it.begun && it.hosts.contains(&host) && 1 < it.hosts.len());
     let groups: Vec<RaftGroupId> = shared.map(|it| it.group).chain([RaftGroupId::CATALOG]).collect();
     groups.into_iter().find_map(|group| {
         let Some(status) = led.get(&group) else {
-            // A missing report does not mean that the catalog has no leader to forget the host.
+            // The catalog may have a leader, and so execute the command, even though no report
+            // arrived. Treat the host as needed if it may be a voter.
             let hosts = state.catalog_hosts();
             let may_vote = group != RaftGroupId::CATALOG || hosts.contains(&host) && 1 < hosts.len();
             return may_vote.then_some(Needed::NoLeader(group));
@@ -152,7 +153,7 @@ mod tests {
         );
         // Host 3 itself can safely lose that directory again.
         assert_eq!(needed(&state, HostId(3), &all), None);
-        // The same applies if its replica is being rebuilt in the same directory.
+        // Host 2 is also needed while host 3's replica is being rebuilt in the same directory.
         let mut rebuilt = leaders([led(group, &[(1, 101), (2, 102), (3, 203), (3, 203)])]);
         rebuilt.get_mut(&group).unwrap().replicas[3].votes = false;
         assert!(needed(&state, HostId(2), &rebuilt).is_some());

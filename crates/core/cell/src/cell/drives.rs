@@ -33,7 +33,8 @@ struct DrivePlan {
 }
 
 impl Admin {
-    /// The data directory, so that a restore can replace the stores after a shutdown.
+    /// Returns the data directory, so that a restore can replace the stores after the peer shuts
+    /// down.
     pub fn directory(&self) -> Arc<dyn Drives> {
         self.peer.drives.clone()
     }
@@ -44,8 +45,8 @@ impl Admin {
         for group in self.peer.catalog_state().cohorts.iter().map(|facts| facts.group) {
             let cohort = self.peer.groups.get(group).ok_or("a cohort did not start")?;
             cohort.checkpoint().await.map_err(|error| error.to_string())?;
-            // If the log were complete, a replica that joins later would receive the log instead of
-            // the rows.
+            // The log must have been truncated. Otherwise, a replica that joins later would replay
+            // the log instead of receiving a snapshot of the rows.
             self.peer.log.group(group.0).state().purged.ok_or("the log of a cohort was not purged")?;
             stores.push((group, cohort.rows()));
         }
@@ -191,7 +192,8 @@ impl PeerState {
         if errors.is_empty() { Ok(plan) } else { Err(errors) }
     }
 
-    /// Checks that the replicas of all draining drives have somewhere to go. Blocks.
+    /// Checks that every replica on a draining drive can be moved to another drive. Performs
+    /// blocking I/O.
     fn check_places(&self, plan: &DrivePlan) -> Result<(), String> {
         let (set, table, state) = (&self.drive_set, self.drive_set.table(), self.catalog_state());
         let mut given_up =
@@ -221,7 +223,7 @@ impl PeerState {
         }
     }
 
-    /// See [`Admin::change_drives`]. Blocks.
+    /// See [`Admin::change_drives`]. Performs blocking I/O.
     fn change_drives(&self, change: &DriveChange) -> Result<(), DriveChangeError> {
         let set = &self.drive_set;
         let plan = self.plan_drives(change).map_err(DriveChangeError::Invalid)?;

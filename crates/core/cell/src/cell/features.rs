@@ -1,5 +1,5 @@
-//! Peer facilities that features use in addition to row access: slices, clocks, alerts, jobs and
-//! peer services.
+//! The interfaces that higher-level features need besides row access: slices, clocks, alerts, jobs
+//! and peer services.
 
 use crate::cell::Cell;
 use crate::peer::alerts::Alerts;
@@ -15,11 +15,11 @@ use skein_model::{HostId, RaftGroupId, Slice, TxClock};
 use skein_transport::CallError;
 use tokio::time::Instant;
 
-/// The rows of a cohort that this peer leads. The value changes with the term and with the number
-/// of slices.
+/// A slice whose cohort is led by this peer. A new Raft term or a change in the number of slices
+/// produces a different value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LedSlice {
-    /// The rows.
+    /// The slice.
     pub slice: Slice,
     group: RaftGroupId,
     term: u64,

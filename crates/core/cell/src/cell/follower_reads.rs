@@ -38,7 +38,7 @@ impl Cell {
                 Ok(None)
             }
             Err(error @ RequestError::Gone { .. }) => Err(error),
-            // Another replica may succeed.
+            // Ignore the local error, because another replica may be able to serve the read.
             Err(_) => Ok(None),
         }
     }
@@ -69,8 +69,8 @@ impl Cell {
         let routes = self.peer.router.routes(deadline).await?;
         let slice_index = routes.slice_for(row_hash(table, &key));
         let here = |cohort: &Cohort| {
-            // Recorded even if this peer leads, because it may later lose its majority and still
-            // serve such reads.
+            // Record the demand for closed timestamps even on the leader, so that it can keep
+            // serving bounded-staleness reads if it later loses its majority.
             if let Some(group) = routes.group(slice_index) {
                 self.peer.read_demand.note(group);
             }

@@ -1,4 +1,5 @@
-//! The handles for administration and monitoring. Features and row requests need neither.
+//! The handles for administration and monitoring. Higher-level features and row requests do not
+//! need them.
 
 use crate::cell::Cell;
 use std::ops::Deref;

@@ -21,22 +21,24 @@ use tokio::time::Instant;
 /// Why this process must stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Displaced {
-    /// Another process runs with this host's ID, so one of the two directories is a copy. Contains
-    /// the evidence.
+    /// Another process is running with this host's ID, so one of the two data directories is a
+    /// copy. The string describes how this was detected.
     DuplicateHost(String),
-    /// The directory was removed, replaced or given to another process. Contains the evidence.
-    /// Nothing may be written to the directory any more.
+    /// The data directory was removed, replaced or taken over by another process, and must no
+    /// longer be written to. The string describes how this was detected.
     Directory(String),
 }
 
 impl Admin {
-    /// Waits until this process must stop, because another one has taken its place.
+    /// Waits until another process has taken over this peer's host ID or data directory, at which
+    /// point this process must stop.
     ///
-    /// After a restart, the peer's previous connections look like another process until they are
-    /// closed, so the evidence must persist for a while.
+    /// After a restart, the peer's stale connections look like a duplicate process until they are
+    /// closed, so a duplicate is reported only if it is observed for some time.
     pub async fn displaced(&self) -> Displaced {
         const CERTAIN_AFTER: Duration = Duration::from_secs(30);
-        // Longer than the interval between connection attempts. A single old report proves nothing.
+        // The maximum age of the latest report of a duplicate host, because a single old report is
+        // inconclusive. Must exceed the interval between connection attempts.
         const STILL_SAID: Duration = Duration::from_secs(10);
         loop {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -50,7 +52,7 @@ impl Admin {
             {
                 return Displaced::DuplicateHost(duplicate.why);
             }
-            // A peer that is connected to this process may not be connected to the other one.
+            // Also check gossip, because there may be no peer that is connected to both processes.
             let duplicate = self.peer.gossip.look().duplicate.clone();
             if duplicate.is_some_and(|duplicate| duplicate.is_older && duplicate.is_certain(Instant::now())) {
                 let host = self.peer.options.host;
@@ -64,7 +66,8 @@ impl Admin {
     /// Checks that the directory still belongs to this server. If not, stops the log and returns
     /// the reason.
     async fn check_directory(&self) -> Result<(), String> {
-        // A file that is being overwritten with the same bytes looks damaged for a moment.
+        // The delay before rechecking. A file can briefly appear corrupt while it is being
+        // overwritten, even with identical contents.
         const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
         let mut lost = None;
         for _ in 0..2 {
@@ -170,7 +173,7 @@ impl Monitor {
     /// Whether this peer can serve rows, either locally or by forwarding to other peers.
     pub fn readiness(&self) -> Readiness {
         let peer = &self.peer;
-        // Checked directly, because alerts lag slightly.
+        // Check for failures directly, because alerts are raised only after a short delay.
         let failed =
             || peer.catalog_state().known_groups().find_map(|known| peer.groups.failure(known.group));
         let log = || peer.log.health().err().map(|error| error.to_string());
@@ -220,7 +223,7 @@ impl Monitor {
         let known: BTreeSet<HostId> = view.peers.keys().chain(state.members.keys()).copied().collect();
         let down = alerts.iter().filter(|alert| alert.kind == AlertKind::PeerDown);
         let mut unhealthy: BTreeSet<String> = down.map(|alert| alert.subject.clone()).collect();
-        // Forgotten hosts do not matter.
+        // Exclude hosts that are no longer members.
         let avoided = view.unwell.keys().filter(|host| state.members.contains_key(host));
         unhealthy.extend(avoided.map(HostId::to_string));
         metrics::gauge!("skein_peers_known")

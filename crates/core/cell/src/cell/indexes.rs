@@ -29,7 +29,7 @@ pub struct IndexQuery {
     pub table: TableId,
     /// The index to query.
     pub index: Index,
-    /// The keys of the index's rows; see [`IndexKey::keys`].
+    /// The range of index entries to scan; see [`IndexKey::keys`].
     pub keys: KeyRange,
     /// Additional index keys that each row must have.
     pub also: Vec<IndexKey>,
@@ -119,7 +119,7 @@ impl IndexScan {
                 bytes += row.as_ref().map_or(0, size);
                 found.extend(row.map(|row| (key, row)));
             }
-            // Local reads never wait.
+            // Local reads complete without yielding, so give other tasks a chance to run.
             tokio::task::coop::consume_budget().await;
         }
         Ok(found)

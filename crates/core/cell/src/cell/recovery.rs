@@ -2,7 +2,7 @@
 //! peers, makes a plan (`catalog/src/recovery_plan.rs`), and carries it out once the operator
 //! confirms it.
 //!
-//! Every step is durable on its own. After a crash, a new plan contains what is left to do.
+//! Each step is individually durable. After a crash, planning again yields the remaining steps.
 
 use crate::cell::Admin;
 use crate::peer::recovery::{PeerSurvey, RecoveryStep, SurveyedReplica};
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 const SURVEY_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout for each step that changes something.
 const STEP_WITHIN: Duration = Duration::from_secs(30);
-/// How long a completed recovery waits for leaders.
+/// How long to wait for leaders to be elected after a recovery.
 const LED_WITHIN: Duration = Duration::from_secs(10);
 /// The number of peers that are surveyed at a time.
 const SURVEYS_MAX: usize = 32;
@@ -66,7 +66,8 @@ struct CellSurvey {
 }
 
 impl CellSurvey {
-    /// The catalog from which the cell continues. After a conflict, it need not be the newest.
+    /// The catalog that survives the recovery. After a conflict, this is not necessarily the newest
+    /// catalog.
     fn kept(&self, keep: &[HostId]) -> &Arc<CatalogState> {
         let kept = kept_catalog(&self.reports, keep).and_then(|host| self.applied.get(&host));
         kept.unwrap_or(&self.newest)
@@ -81,7 +82,7 @@ impl CellSurvey {
         Ok(plan(&expected, &self.members(), &self.reports, keep))
     }
 
-    /// The members according to any of the catalogs.
+    /// The union of the members listed in all surveyed catalogs.
     fn members(&self) -> BTreeSet<HostId> {
         let conflicting = self.applied.iter().filter(|(host, _)| {
             let catalog = self.reports.get(host).and_then(|it| it.get(&RaftGroupId::CATALOG));
@@ -94,9 +95,11 @@ impl CellSurvey {
 
 /// The groups that may have acknowledged writes, according to the catalog and to the replicas.
 fn expected_groups(state: &CatalogState, reports: &ReplicaReports) -> Vec<ExpectedGroup> {
-    // The catalog's group has the lowest ID, so it comes first, and records the recovery.
+    // The catalog's Raft group has the lowest ID, so it is recovered first and can record the rest
+    // of the recovery.
     let mut groups: BTreeMap<RaftGroupId, BTreeSet<HostId>> = state.begun_groups().into_iter().collect();
-    // A group accepts writes before the catalog records that it is initialised.
+    // Also include groups that have log entries, because a group accepts writes before the catalog
+    // records it as initialised.
     let has_entries = |group: &RaftGroupId| {
         let summaries = reports.values().filter_map(|it| it.get(group)?.summary.as_ref());
         summaries.map(|it| it.last.1).any(|entries| 0 < entries)
@@ -126,8 +129,8 @@ impl Admin {
         Box::pin(async move { self.survey().await?.plan(keep) })
     }
 
-    /// Carries out the plan with the ID `confirmed`, and returns it. **This can lose acknowledged
-    /// writes.** The audit trail records it first.
+    /// Executes and returns the plan with the ID `confirmed`. **This can lose acknowledged
+    /// writes.** The plan is first recorded in the audit trail.
     ///
     /// # Errors
     ///
@@ -190,8 +193,9 @@ impl Admin {
         self.discard_refilled(plan).await
     }
 
-    /// A replica that was empty during the survey may have been refilled by the discarded side
-    /// before that side stopped. It has only writes that the operator has given up.
+    /// Discards replicas that were empty during the survey, but then received data from the
+    /// discarded replicas before those stopped. They contain only writes that the operator has
+    /// chosen to abandon.
     async fn discard_refilled(&self, plan: &RecoveryPlan) -> Result<(), String> {
         let source = |it: &GroupRecovery| match it.action {
             RecoveryAction::Force { source } if it.discarded().next().is_some() => Some((it.group, source)),
@@ -205,7 +209,7 @@ impl Admin {
         let survey = loop {
             match self.survey().await {
                 Ok(survey) => break survey,
-                // Discarded replicas restart at about this time.
+                // Retry, because a survey fails while the discarded replicas are restarting.
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(LED_WITHIN / 50).await,
                 Err(error) => return Err(error.to_string()),
             }
@@ -279,8 +283,8 @@ impl Admin {
         })
     }
 
-    /// Surveys this peer, and all members that any surveyed peer knows of. A host counts as
-    /// unreachable only if no connection can be opened, and no other peer has one.
+    /// Surveys this peer and every member known to any surveyed peer. A host counts as unreachable
+    /// only if this peer cannot connect to it and no other peer is connected to it.
     async fn survey(&self) -> Result<CellSurvey, RecoveryError> {
         let mut survey = CellSurvey {
             newest: self.peer.catalog_state(),
@@ -309,7 +313,8 @@ impl Admin {
                     survey.newest = found.state;
                 }
                 seen_by.extend(found.connected.into_iter().map(|other| (other, host)));
-                // Only a replica with entries can be kept, and most peers have none.
+                // Skip empty catalog replicas, which most peers have, because they cannot be chosen
+                // as the surviving catalog.
                 if found.applied.is_bootstrapped() {
                     survey.applied.insert(host, found.applied);
                 }

@@ -36,7 +36,8 @@ impl Cell {
         if request.window.until.is_none() {
             let routes = self.peer.router.routes(deadline).await?;
             let recent = self.recent_of_all(&routes, &routes.slice_indexes(request.slice), age);
-            // The table may have been purged after that time.
+            // Check that the closed timestamp is still readable, because the table may have been
+            // purged since then.
             let replicas = routes
                 .slice_indexes(request.slice)
                 .into_iter()
@@ -56,7 +57,8 @@ impl Cell {
             let mut pause = MOVED_BACKOFF;
             loop {
                 match self.begin_scan(request.clone(), deadline).await {
-                    // Rows may move while the cohorts are asked one after the other.
+                    // Rows may move while the cohorts are being contacted, in which case the scan
+                    // is started again.
                     Err(RequestError::Moved { .. }) if Instant::now() < deadline => {
                         self.peer.router.await_news(&mut pause, deadline).await;
                     }
@@ -72,7 +74,8 @@ impl Cell {
         routes.check_on_disk(request.table)?;
         let window = request.window;
         let (order, from, end) = match request.order {
-            // No key sorts before an empty end key, and a scan position cannot represent that case.
+            // An empty end key means an empty range, which a descending scan position cannot
+            // represent, so that case uses the ascending branch.
             Order::Descending if request.end != Some(Bytes::new()) => {
                 let from = ScanPosition { key: request.end.clone().unwrap_or_default(), time: TxClock::MAX };
                 (Order::Descending, from, Some(request.key.clone()))
@@ -85,7 +88,8 @@ impl Cell {
         };
         let places = router.places_of_slices(&routes, request.slice)?;
         let alone = match routes.slice_indexes(request.slice)[..] {
-            // Windows that need complete history are always checked in the merged path.
+            // Do not use the local fast path if the window needs complete history, because that is
+            // checked in the merged path.
             [slice_index]
                 if routes.is_alone(slice_index, self.host()) && !window.until(TxClock::MAX).needs_all() =>
             {
@@ -102,7 +106,7 @@ impl Cell {
         };
         if let Some(cohort) = alone {
             let began = Instant::now();
-            // The caller tries again.
+            // If the replica is moving to another drive, return `Moved` so that the caller retries.
             let or_moved =
                 |error| if cohort.is_relocating() { RequestError::Moved { ambiguous: None } } else { error };
             let led = tokio::time::timeout_at(deadline, cohort.leads()).await;
@@ -122,7 +126,8 @@ impl Cell {
             let until = scan.until();
             return Ok(Scan { rows: ScanRows::Here(scan, cohort.clone()), rest: rest(places, until) });
         }
-        // A closed timestamp needs no promise.
+        // If the timestamp is already closed on the local replica, the leader need not be asked to
+        // prevent earlier writes.
         let closed_here = |place: &Place| {
             let replica = router.replica(place.group);
             replica.zip(window.until).is_some_and(|(replica, until)| until <= replica.closed())
@@ -173,8 +178,8 @@ impl Cell {
         self.present(&places?, slices.len() < routes.len(), deadline).await
     }
 
-    /// A single timestamp for all places that covers every previously acknowledged write. `beyond`
-    /// indicates whether there are other places.
+    /// Chooses a single read timestamp for all `places` that covers every previously acknowledged
+    /// write. `beyond` indicates whether the cell has slices other than these.
     async fn present(
         &self,
         places: &[Place],
@@ -196,8 +201,9 @@ impl Cell {
         Ok(self.peer.issued.note(cut.map_err(no_cut)?))
     }
 
-    /// Asks all leaders to promise a timestamp. With `None`, returns the current timestamp of the
-    /// only cohort.
+    /// Asks all leaders to promise that future writes will get timestamps later than the given one.
+    /// If no timestamp is given, there must be only one cohort, and its current timestamp is
+    /// returned.
     async fn promised(
         &self,
         places: &[Place],
@@ -235,13 +241,13 @@ pub struct Scan {
 }
 
 enum ScanRows {
-    /// The only voter for all rows is this peer, or was when the scan started.
+    /// The rows are read locally, because this peer was their only voter when the scan started.
     Here(skein_cohort::Scan, skein_cohort::Cohort),
     /// The rows come from the cohorts' leaders.
     Merged(Merge),
 }
 
-/// What is needed to continue a scan at the cohorts' leaders.
+/// The state needed to continue a scan by reading from the cohort leaders.
 struct Rest {
     router: Router,
     read_demand: FollowerReadDemand,
@@ -320,7 +326,8 @@ impl Scan {
         if let ScanRows::Here(scan, cohort) = &self.rows
             && let Some(from) = scan.position().filter(|_| cohort.is_relocating())
         {
-            // The old drive may be removed soon.
+            // The replica is moving to another drive. Stop reading its old store, because that
+            // drive may be removed soon.
             self.rows = ScanRows::Merged(rest.from(from, &vec![true; rest.places.len()]));
         }
         match &mut self.rows {
@@ -329,7 +336,8 @@ impl Scan {
                 let from_leaders = || ScanRows::Merged(rest.from(&from, &vec![true; rest.places.len()]));
                 match scan.next(budget).await {
                     Ok(mut rows) => {
-                        // The local scan cannot return these rows again.
+                        // If these rows exceed the memory budget, switch to reading from the
+                        // leaders, because the local scan cannot rewind to return them on a retry.
                         let counted = rest.meter.count_rows(&mut rows, bytes_max);
                         counted.map(|()| rows).inspect_err(|_| self.rows = from_leaders())
                     }

@@ -41,7 +41,7 @@ impl Cell {
         }
     }
 
-    /// Returns when a write to the disk takes far too long.
+    /// Waits until a disk write has been pending for long enough to be considered hung.
     async fn disk_hangs(&self) {
         let until = Instant::now() + CLOSED_WITHIN;
         let drives = self.peer.drive_set.working();
@@ -62,7 +62,8 @@ impl Cell {
         if let Some(transport) = peer.client.transport() {
             transport.close(left() / 2).await;
         }
-        // One of the tasks may be compacting, which cannot be interrupted.
+        // Wait only until the deadline, because a task may be running a compaction, which cannot be
+        // interrupted.
         let tasks = std::mem::take(&mut *locked(&peer.tasks));
         for task in tasks {
             if tokio::time::timeout_at(deadline, task).await.is_err() {

@@ -56,8 +56,8 @@ const CATALOG_WITHIN: Duration = Duration::from_secs(2);
 const SCANS_PER_PROCESSOR: usize = 2;
 
 impl Cell {
-    /// Opens the store and repairs what a crash may have left. If the atlas names only this host,
-    /// rows are served when this returns. Otherwise the peer looks for others in the background.
+    /// Opens the store and performs crash recovery. If the atlas contains only this host, the peer
+    /// is ready to serve rows on return. Otherwise, it discovers the other peers in the background.
     ///
     /// `docs/format/index.md` describes the store's directory.
     pub fn open(options: CellOptions) -> BoxFuture<'static, Result<Cell, OpenError>> {
@@ -138,7 +138,8 @@ impl Cell {
 
     async fn start(&self, inbox: Inbox) -> Result<(), OpenError> {
         let peer = &self.peer;
-        // The catalog and the opened replicas serve requests from the first connection onwards.
+        // Register the services before starting the transport, so that the catalog and the open
+        // replicas can serve the very first connection.
         peer.register_services();
         let (mut gossip, mut lan) = (None, None);
         if let Some(listen) = peer.options.peer_addr {
@@ -166,8 +167,8 @@ impl Cell {
             self.bootstrap_alone().await?;
         }
         if 1 < peer.catalog_state().members.len() && peer.client.transport().is_some() {
-            // A replica that is its cohort's only voter leads immediately, and assigns timestamps
-            // from this machine's clock.
+            // Compare clocks first, because a replica that is its cohort's only voter becomes
+            // leader immediately and assigns timestamps from this machine's clock.
             peer.clocks.compared(COMPARED_WITHIN).await;
             // Tables may have been renamed while this peer was offline. If the catalog has no
             // quorum, use the last known state.
@@ -357,13 +358,14 @@ async fn open_catalog(
         confirm_reads: options.confirm_reads,
         on_failure: Arc::new(|failure| tracing::debug!(%failure, "the catalog's replica stopped")),
     };
-    // A cohort starts only after the catalog that names it is durable, so entries in the log imply
-    // a catalog.
+    // A cohort starts only after its catalog entry is durable, so a catalog must exist if the log
+    // has any entries.
     let used = !log.groups().is_empty();
     let looked = files.clone();
     let names = blocking(move || looked.list()).await.map_err(std::io::Error::from).flatten();
     let names = names.map_err(|source| OpenError::Io { verb: "list", path: options.dir.clone(), source })?;
-    // Entries that were removed from the log are only in the file.
+    // Once the catalog's log has been truncated, its checkpoint file must exist, because that is
+    // the only record of the removed entries.
     let has = |wanted: &str| names.iter().any(|name| name == wanted);
     if log.group(RaftGroupId::CATALOG.0).state().purged.is_some() && !has(file::REPLICA) {
         return Err(OpenError::CatalogGone { file: files.describe(file::REPLICA) });

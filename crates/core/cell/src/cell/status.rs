@@ -149,7 +149,7 @@ impl Monitor {
             state.known_groups().map(|known| peer.router.leaders().known(known.group)).collect();
         let mut hosts: BTreeSet<HostId> = state.known_groups().flat_map(|known| known.hosts).collect();
         hosts.extend(state.members.keys());
-        // Gossip still remembers the hosts that a forced recovery has excluded.
+        // Omit the hosts excluded by a forced recovery, which gossip may still list.
         let gone = &state.excluded_hosts() - &connected;
         hosts.extend(view.peers.keys().filter(|host| !gone.contains(host)));
         hosts.insert(options.host);
@@ -167,7 +167,8 @@ impl Monitor {
                 health: match () {
                     () if is_me => Health::Healthy,
                     () if connected.contains(&host) => match view.health(host) {
-                        // Gossip learns of a new peer a little later than the transport.
+                        // A connected peer is not missing: gossip just learns of new peers slightly
+                        // later than the transport does.
                         Health::Missing => Health::Healthy,
                         health => health,
                     },

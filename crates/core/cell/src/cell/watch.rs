@@ -58,7 +58,7 @@ pub struct WatchRequest {
     pub since: Option<TxClock>,
     /// First key, inclusive; empty for the start of the table.
     pub key: Bytes,
-    /// Stop before this key.
+    /// The end key (exclusive).
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
@@ -93,7 +93,7 @@ enum Stage {
     Following(Box<Live>),
 }
 
-/// Where the rows of a watch come from.
+/// The cohorts from which a watch reads its rows.
 #[derive(Clone)]
 pub(crate) struct WatchSource {
     router: Router,
@@ -165,7 +165,7 @@ impl WatchSource {
                 loop {
                     let pull = pulls.clone().once(place.clone(), from.clone(), 1, Duration::ZERO);
                     match tokio::time::timeout_at(deadline, pull).await.map_err(|_| late())?? {
-                        // No later timestamp is closed yet.
+                        // The closed timestamp has not advanced yet, so keep waiting.
                         Changes::Written { upto, .. } if upto == from => {}
                         Changes::Written { .. } | Changes::Forgotten { .. } => return Ok(()),
                     }
@@ -245,8 +245,8 @@ impl Cell {
             let mut watch =
                 Watch { source, closed, said, rows_since: false, stage, pass_again: false, _count };
             if watch.closed.is_none() {
-                // Returned immediately, so that the client knows the timestamp from which it
-                // receives every write.
+                // Emit the first closed timestamp immediately, so that the client knows from which
+                // point it will receive every write.
                 watch.closed = Some(since.prev());
                 watch.rows_since = true;
             }
@@ -329,8 +329,8 @@ impl Watch {
                         Err(Moved::Forgotten) => {
                             probe::reached(Probe::WatcherBehind);
                             let Some(from) = closed else {
-                                // Some rows of a transaction were returned, and a pass would return
-                                // them again.
+                                // Part of a transaction has already been delivered. Fail, because a
+                                // catch-up scan would deliver those rows again.
                                 return Err(RequestError::Overloaded {
                                     detail: "the requested changes are no longer in memory".into(),
                                     retry_after: HEARTBEAT,

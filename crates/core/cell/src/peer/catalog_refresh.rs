@@ -1,6 +1,6 @@
 //! On-demand refresh of this peer's copy of the catalog from the leader, with request coalescing
-//! and a rate limit. A peer refreshes before it responds that something is unknown, because it may
-//! have missed a change.
+//! and a rate limit. A peer refreshes its copy before reporting a name as unknown, because it may
+//! have missed a recent change.
 //!
 //! A catalog change is acknowledged when a majority of the catalog's members has it; the other
 //! peers receive it a moment later. Only one refresh is in flight at a time, and all requests that

@@ -1,9 +1,9 @@
 //! Clock skew detection: compares this machine's wall clock with the clocks of the connected peers.
 //!
 //! Each clock is represented by its *origin*: the time that it showed, or would have shown, when
-//! this process began. The origin changes only when the clock is set, so a peer's clock need not be
-//! read each time this machine's clock is. If this machine's clock jumps, the next reading already
-//! shows it, before a wrong time is used.
+//! this process started. An origin changes only when the clock is adjusted, so every local reading
+//! can be checked without contacting other peers. If the local clock jumps, the next reading
+//! detects the jump before an incorrect time is used.
 //!
 //! **The cell's time** is the median of all known clocks. With an even number of clocks, the lower
 //! median is used, because a clock that is ahead does irreversible harm, whereas one that is behind
@@ -35,7 +35,8 @@ const KNOWN_FOR: Duration = Duration::from_secs(600);
 /// The clock of one peer.
 #[derive(Debug, Clone, Copy)]
 struct PeerClock {
-    /// Microseconds since the Unix epoch.
+    /// The time that the peer's clock showed when this process started, in microseconds since the
+    /// Unix epoch.
     origin: i64,
     within: Duration,
     at: Instant,
@@ -48,8 +49,8 @@ pub(crate) struct Clocks {
     suspended_before: Duration,
     began: Instant,
     peers: Mutex<BTreeMap<HostId, PeerClock>>,
-    /// The bounds on the origin of the cell's time. If the local clock's origin falls within them,
-    /// it is also the origin of the cell's time.
+    /// `from` and `to` bound the median clock origin, based on the other peers' clocks. If the
+    /// local clock's origin lies between them, the local clock is the median.
     from: AtomicI64,
     to: AtomicI64,
     off: AtomicBool,
@@ -104,7 +105,7 @@ impl Clocks {
         if (own - cells).abs() <= OFF_MICROS { shown } else { u64::try_from(cells + passed).unwrap_or(0) }
     }
 
-    /// [`Clocks::now`] as a function.
+    /// Returns a closure that calls [`Clocks::now`].
     pub(crate) fn reader(self: &Arc<Clocks>) -> WallClock {
         let clocks = self.clone();
         Arc::new(move || clocks.now())
@@ -154,8 +155,8 @@ impl Clocks {
         let cells = own.max(from).min(to);
         self.lock(&self.debounce).see(now, cells);
         let offset = own - cells;
-        // Hysteresis: a clock that was wrong must come closer before it is considered correct
-        // again.
+        // Hysteresis: a skewed clock must return to within half the limit before it is considered
+        // correct again.
         let limit = if self.is_off() { OFF_MICROS / 2 } else { OFF_MICROS };
         self.off.store(limit < offset.abs(), Ordering::Relaxed);
         (offset, 1 + self.lock(&self.peers).len())
@@ -195,7 +196,7 @@ fn between(others: &[i64]) -> (i64, i64) {
 }
 
 /// Tracks the earliest recent origin of the cell's time, so that a forward jump takes effect only
-/// once it has persisted. Pure.
+/// once it has persisted. Performs no I/O.
 #[derive(Debug)]
 struct Debounce {
     settled_after: Duration,

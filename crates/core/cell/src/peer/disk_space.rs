@@ -67,8 +67,8 @@ impl DiskSpace {
         locked(&self.full)
     }
 
-    /// How long there has been too little space for writes. `None` if there is enough, and has been
-    /// for a while.
+    /// How long the drive has had too little space for writes. `None` if it has not been full
+    /// recently.
     pub(crate) fn full_for(&self) -> Option<Duration> {
         self.full().map(|(since, _)| since.elapsed())
     }

@@ -43,7 +43,8 @@ pub(crate) struct Drive {
     pub(crate) space: Arc<DiskSpace>,
     /// The size of the drive's file system.
     total_bytes: u64,
-    /// The log's count of appends at the last mark. Locked while the label is written.
+    /// The log's append count when the last rollback detection mark was written. Locked while the
+    /// drive label is being written.
     marked: Mutex<Option<u64>>,
     /// The contents of the drive's `recovery` file. Locked while the file is being written.
     recovery_copy: Arc<tokio::sync::Mutex<Option<recovery::RecoveryCopy>>>,
@@ -114,12 +115,14 @@ impl DriveSet {
             async move { (id, opened.await.unwrap_or_else(|_| Err("the drive is not responding".to_owned()))) }
         });
         for (id, opened) in futures_util::future::join_all(opening).await {
-            // The replicas in the data directory may have moved to that drive, and changed there.
+            // Fail startup if the data directory is older than a drive, because its replicas may
+            // since have moved to that drive and been modified there.
             if opened.as_ref().is_err_and(|why| why == OLDER_DIRECTORY) {
                 return Err(OpenError::OlderThanDrive(table.drives.entry(id).or_default().path.clone()));
             }
             if let Ok(drive) = &opened {
-                // Swapping keeps the paths distinct, even if the other drive is missing.
+                // The drive may have been found at another drive's recorded path. Swap the two
+                // paths so that they stay distinct, even if the other drive is missing.
                 let old = std::mem::take(&mut table.drives.entry(id).or_default().path);
                 table
                     .drives
@@ -130,12 +133,14 @@ impl DriveSet {
             }
             locked(&set.additional).insert(id, opened);
         }
-        // The last process may have been killed before the table that it wrote was durable.
+        // Always rewrite the drive table, because the previous process may have been killed before
+        // its last write was durable.
         match table.write(&*set.primary.stores.small_files()) {
             Err(error) if !error.is_full() => return Err(OpenError::DriveTable(error)),
             _ => *locked(&set.table) = Arc::new(table),
         }
-        // From this point, any copy made while the peer was offline is detected as stale.
+        // Advance the marks, so that any copy of a drive made while the peer was offline is
+        // detected as stale.
         set.mark_all().await;
         Ok(set)
     }
@@ -159,7 +164,8 @@ impl DriveSet {
         let mounts = self.mounts()?;
         let path = table.locate(self.store, id, |path| mounts.files(path))?;
         let stores = mounts.mount(&path).map_err(|error| error.to_string())?;
-        // A new log would let the replicas start without their votes.
+        // Do not create a new log, because the replicas would then start without their persisted
+        // Raft votes.
         if stores.log_disk().list().map_err(|error| error.to_string())?.is_empty() {
             return Err("the drive's log is missing".to_owned());
         }
@@ -183,7 +189,8 @@ impl DriveSet {
         DriveLabel { store: self.store, primary: self.primary.path.clone(), drive, mark }
     }
 
-    /// Checks that a directory can become a drive, and returns its free bytes. Blocks.
+    /// Checks that a directory can be used as a drive, and returns its free space in bytes.
+    /// Performs blocking I/O.
     pub(crate) fn check_new(&self, path: &Path) -> Result<u64, String> {
         match self.label_at(path) {
             None => self.mounts()?.check_empty(path).map_err(|error| error.to_string())?,
@@ -193,15 +200,15 @@ impl DriveSet {
             Some(label) if self.table().drives.contains_key(&label.drive) => {
                 return Err("the drive is already attached under another path".into());
             }
-            // An earlier attempt to attach the drive was interrupted. A drive is always marked
-            // before it receives a replica.
+            // This label was left by an interrupted attempt to attach the drive. The drive holds no
+            // replicas, because its mark is always advanced before it receives one.
             Some(label) if label.mark == 0 => {}
             Some(_) => return Err("the directory contains files from a former drive; empty it first".into()),
         }
         Ok(self.mounts()?.capacity(path).map_err(|error| error.to_string())?.1)
     }
 
-    /// Prepares a checked directory as a drive. It is not attached yet. Blocks.
+    /// Initialises a validated directory as a drive, without attaching it. Performs blocking I/O.
     pub(crate) fn create(&self, path: &Path, drawn: u64) -> Result<Arc<Drive>, String> {
         let stores = self.mounts()?.mount(path).map_err(|error| error.to_string())?;
         let id = self.label_at(path).map_or(drawn.max(1), |label| label.drive);
@@ -216,7 +223,8 @@ impl DriveSet {
         locked(&self.additional).insert(drive.id, Ok(drive));
     }
 
-    /// Deletes the files of a drive that the table does not list and whose log is closed. Blocks.
+    /// Deletes a drive's files. The drive must not be in the drive table, and its log must be
+    /// closed. Performs blocking I/O.
     pub(crate) fn erase(&self, path: &Path, id: u64) {
         if self.label_at(path).is_some_and(|label| label.drive == id)
             && let Ok(Err(error)) = self.mounts().map(|mounts| mounts.erase(path))
@@ -228,7 +236,8 @@ impl DriveSet {
     /// Detaches an additional drive if it is draining and has no replicas.
     pub(crate) async fn detach(self: &Arc<Self>, id: u64) -> Result<(), String> {
         let copy = match self.get(id) {
-            // A write in progress would leave its file behind.
+            // Wait for any write of the recovery copy to finish, or it would leave a file behind on
+            // the detached drive.
             Ok(drive) => {
                 tokio::time::timeout(DEAD_AFTER, drive.recovery_copy.clone().lock_owned()).await.ok()
             }
@@ -237,7 +246,7 @@ impl DriveSet {
         self.run(move |set| set.remove(id).map(|()| drop(copy))).await
     }
 
-    /// See [`DriveSet::detach`]. Blocks.
+    /// See [`DriveSet::detach`]. Performs blocking I/O.
     fn remove(&self, id: u64) -> Result<(), String> {
         let is_empty = |table: &DriveTable| table.is_draining(id) && table.groups_on(id).is_empty();
         let removed = self.change(|table| if is_empty(table) { table.drives.remove(&id) } else { None })?;
@@ -245,7 +254,7 @@ impl DriveSet {
         if let Ok(drive) = self.get(id) {
             let _no_more_marks = locked(&drive.marked);
             drive.log.close();
-            // The copy exists only if the drive had room for it.
+            // Ignore errors, because the recovery copy exists only if the drive had room for it.
             for name in [files::RECOVERY_FILE, files::RECOVERY_CATALOG] {
                 let _ = drive.stores.small_files().remove(name);
             }
@@ -265,7 +274,8 @@ impl DriveSet {
         self.writing.try_lock().is_err()
     }
 
-    /// Changes the table. The change is durable before it is visible. Blocks.
+    /// Modifies the drive table, persisting the change before making it visible. Performs blocking
+    /// I/O.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut DriveTable) -> T) -> Result<T, String> {
         let _one_at_a_time = locked(&self.writing);
         let old = self.table();
@@ -312,7 +322,7 @@ impl DriveSet {
         Ok(())
     }
 
-    /// Marks the additional drives whose logs have grown.
+    /// Advances the rollback detection mark on each additional drive whose log has grown.
     pub(crate) async fn mark_all(self: &Arc<Self>) {
         for drive in self.working().into_iter().skip(1) {
             if let Err(error) = self.run(move |set| set.mark(&drive, false)).await {
@@ -335,7 +345,8 @@ impl DriveSet {
         }
     }
 
-    /// Like [`DriveSet::fail`], after a failed write of a small file.
+    /// Calls [`DriveSet::fail`] after a metadata file could not be written, unless the error is
+    /// transient, such as a full disk.
     fn fail_unless_it_passes(&self, drive: &Drive, error: &FileError) {
         // ENOMEM, ENFILE and EMFILE indicate resource exhaustion, not a drive fault.
         let code = if let FileError::Io { source, .. } = error { source.raw_os_error() } else { None };
@@ -347,7 +358,7 @@ impl DriveSet {
     /// Like [`DriveSet::fail`], for a drive that does not respond.
     pub(crate) fn fail_hung(&self, drive: Arc<Drive>) {
         self.fail(&drive, format!("the drive has not responded for {DEAD_AFTER:?}"));
-        // Dropping the last log handle would block on the disk.
+        // Leak the drive, because dropping the last log handle would block on the hung disk.
         std::mem::forget(drive);
     }
 
@@ -413,7 +424,8 @@ impl DriveSet {
 
     /// Like [`Drives::groups`], for all drives, including failed ones.
     pub(crate) fn groups(&self) -> Result<Vec<RaftGroupId>, DrivesError> {
-        // A replica may move between the calls.
+        // Read the drive table both before and after listing the data directory, so that a replica
+        // that moves in between is not missed.
         let mut groups: Vec<RaftGroupId> = self.table().placed.keys().copied().collect();
         groups.extend(self.primary.stores.groups()?);
         groups.extend(self.table().placed.keys());

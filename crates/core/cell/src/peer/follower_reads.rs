@@ -1,5 +1,5 @@
-//! Bookkeeping for follower reads: the cohorts for which clients request them on this peer, and
-//! whether a replica meets a staleness bound.
+//! Tracks which cohorts receive follower reads on this peer, and checks whether a replica meets a
+//! staleness bound.
 
 use skein_cohort::Cohort;
 use skein_model::locked;
@@ -39,7 +39,7 @@ impl FollowerReadDemand {
         }
     }
 
-    /// Waits for the first read from a cohort.
+    /// Waits until a cohort that was not in demand receives a follower read.
     pub(crate) async fn wait(&self) {
         self.bell.notified().await;
     }

@@ -41,7 +41,8 @@ pub(crate) use memory::fuzz as fuzz_memory;
 pub(crate) use memory::saved_addrs;
 pub(crate) use view::{CATALOG_SETTING, DuplicateHost, PeerFacts, View};
 
-// Gossip messages have no version of their own. The connection handshake determines it.
+// The transport version and the gossip format version that it implies. Gossip messages carry no
+// version, so they rely on the connection handshake.
 const GOSSIP_OF_TRANSPORT: (u16, u8) = (12, 2);
 const _: () = assert!(
     VERSION_MIN == GOSSIP_OF_TRANSPORT.0
@@ -99,11 +100,11 @@ enum Event {
     Ask(Box<(skein_gossip::query::Question, queries::OpenQuery)>),
 }
 
-/// What this peer publishes. The task passes it to the protocol.
+/// Pending updates from this peer, which the gossip task passes to the protocol.
 #[derive(Default)]
 struct GossipRequests {
     facts: BTreeMap<String, Option<Bytes>>,
-    /// Whether the task has ever taken the node attributes.
+    /// Whether the gossip task has picked up the pending node attributes at least once.
     is_taken: bool,
     catalog: Option<(u64, Bytes)>,
     draining: Option<bool>,
@@ -133,7 +134,7 @@ pub(crate) struct Inbox(mpsc::Receiver<Event>);
 pub(crate) struct Setup {
     /// This host and its address.
     pub(crate) me: Peer,
-    /// Carries the messages.
+    /// The message transport.
     pub(crate) carrier: Arc<dyn Carrier>,
     /// The disk that holds the state file.
     pub(crate) disk: Arc<dyn Disk>,
@@ -148,7 +149,8 @@ pub(crate) struct Setup {
 }
 
 impl Gossip {
-    /// Creates a handle, and the inbox for [`Gossip::start`]. Earlier messages are kept.
+    /// Creates a handle, and the inbox for [`Gossip::start`]. Messages that arrive before the task
+    /// starts are queued.
     pub(crate) fn new() -> (Gossip, Inbox) {
         let (events, inbox) = mpsc::channel(INBOX_MAX);
         let view = watch::channel(Arc::new(View::default())).0;
@@ -167,11 +169,13 @@ impl Gossip {
         let wall = setup.wall;
         let begin = move || {
             let mut memory = Memory::load(&*disk)?;
-            // Greater than in every earlier run, even if an existing host has a new directory.
+            // The incarnation number must exceed that of every earlier run. Using the wall clock
+            // ensures this even if the host has a new data directory.
             memory.incarnation = (memory.incarnation + 1).max(wall / 1000);
             match memory.store(&*disk) {
-                // A full disk must not prevent reads. The wall clock makes the next incarnation
-                // later anyway, unless the clock is set back meanwhile.
+                // Start anyway, because a full disk must not prevent reads. The next incarnation
+                // number is derived from the wall clock, so it will still be higher unless the
+                // clock is set back.
                 Err(error) if error.is_full() => {
                     tracing::warn!(%error, "cannot record the start of this process; retrying when disk \
                          space is available");
@@ -260,7 +264,8 @@ impl Gossip {
     pub(crate) async fn keep_addrs(&self, near: BTreeSet<HostId>) {
         let (done, kept) = oneshot::channel();
         if self.shared.events.send(Event::Keep { near, done }).await.is_ok() {
-            // Fails only after the task has ended, and then everything is saved.
+            // This fails only if the task has exited, in which case it has already saved all
+            // addresses.
             let _ = kept.await;
         }
     }
@@ -307,9 +312,9 @@ struct Driver {
     rng: Xoshiro256PlusPlus,
     /// Time zero on the protocol's clock.
     began: Instant,
-    /// The same instant, in microseconds since the Unix epoch.
+    /// The wall clock time at `began`, in microseconds since the Unix epoch.
     wall: u64,
-    /// Hosts whose node attributes in the view are from the last run.
+    /// Hosts whose entries in the view were loaded from the previous run's saved state.
     heard_of: BTreeSet<HostId>,
     view: View,
     view_due: Option<Instant>,
@@ -318,7 +323,8 @@ struct Driver {
     memory: Memory,
     disk: Arc<dyn Disk>,
     remember_due: Option<Instant>,
-    /// The write in progress. Returns whether it succeeded.
+    /// The task that is writing the state file, if any. Its result indicates whether the write
+    /// succeeded.
     remembering: Option<JoinHandle<bool>>,
     /// Notified when the write in progress, or the next one, has ended.
     keeping: Vec<oneshot::Sender<()>>,
@@ -394,7 +400,7 @@ impl Driver {
         }
     }
 
-    /// Looks for the hailed hosts that are not known yet.
+    /// Tries to contact the seed hosts that have not been discovered yet.
     fn hail(&mut self, now: Instant) {
         let known = |host: HostId| self.view.peers.contains_key(&host) && !self.heard_of.contains(&host);
         let hail::Missing { addrs, names } = self.hails.next(now, known);
@@ -429,7 +435,7 @@ impl Driver {
             Event::Unreachable { addr, why } => self.input(Input::Unreachable { addr: addr.into(), why }),
             Event::Report { host, reach } => self.input(Input::Report { host, reach }),
             Event::Ask(query) => self.ask(*query),
-            // The task itself handles these, because they take a while.
+            // These events take time to process, so the task's main loop handles them.
             Event::Moved { .. } | Event::Keep { .. } => {}
             Event::Resolved { host, addrs: Ok(addrs) } => {
                 if self.view.unresolved.remove(&host).is_some() {
@@ -444,7 +450,7 @@ impl Driver {
         }
     }
 
-    /// Leaves the protocol and joins it again at another address, as a restart would.
+    /// Leaves the gossip network and rejoins it at a new address, as if the peer had restarted.
     async fn move_to(&mut self, addr: SocketAddr) {
         let me = Peer { id: self.node.me().id, addr: addr.into() };
         let addrs = self.node.remember().addrs;
@@ -464,14 +470,14 @@ impl Driver {
         self.take_requests();
     }
 
-    /// Passes what this peer publishes to the protocol.
+    /// Passes this peer's pending updates to the gossip protocol.
     fn take_requests(&mut self) {
         let (facts, catalog, draining) = {
             let mut requests = locked(&self.shared.requests);
             requests.is_taken = true;
             (std::mem::take(&mut requests.facts), requests.catalog.clone(), requests.draining)
         };
-        // Retractions come first, because they make room.
+        // Apply retractions first, because they free space for new attributes.
         let (published, retracted): (Vec<_>, Vec<_>) = facts.into_iter().partition(|it| it.1.is_some());
         for (key, value) in retracted.into_iter().chain(published) {
             self.input(match value {
@@ -514,7 +520,8 @@ impl Driver {
                 Effect::Close { to } => self.carrier.hang_up(to.into()),
                 Effect::Remember => self.remember_soon(),
                 Effect::Event(event) => self.handle_event(event),
-                // The protocol's own broadcasts are handled inside it, and there are no others.
+                // Nothing to do: the protocol handles its own broadcasts internally, and the cell
+                // does not send any.
                 Effect::Deliver { .. } => {}
             }
         }
@@ -564,11 +571,12 @@ impl Driver {
         }
     }
 
-    /// Another process publishes node attributes under this host's ID.
+    /// Handles node attributes that another process appears to have published under this host's ID.
     fn quoted(&mut self, facts: &BTreeMap<String, Bytes>) {
         let began =
             facts.get(fact::BEGAN).and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
-        // Without the start time, the node attributes may be this process's own.
+        // Only a different process start time proves that the attributes are not this process's
+        // own.
         let Some(began) = began.filter(|began| *began != self.wall) else { return };
         let now = Instant::now();
         let was_certain = self.view.duplicate.as_ref().is_some_and(|duplicate| duplicate.is_certain(now));

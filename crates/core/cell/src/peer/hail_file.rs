@@ -19,7 +19,7 @@ pub(crate) struct HailFile {
 }
 
 impl HailFile {
-    /// Reads the file. Without a path, there are no names and no fault.
+    /// Reads the file. Returns an empty list, without an error, if `path` is `None`.
     pub(crate) async fn read(path: Option<&Path>) -> HailFile {
         let Some(path) = path.map(Path::to_path_buf) else { return HailFile::default() };
         let read = move || {
@@ -39,7 +39,8 @@ impl HailFile {
         let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
         let (valid, invalid): (Vec<_>, Vec<(&str, usize)>) =
             lines.filter(|(line, _)| !line.is_empty()).partition(|(line, _)| is_address(line));
-        // The alert does not quote the line, because a wrong path may name a file with a secret.
+        // Do not quote the line in the alert, because a mistyped path could refer to a file that
+        // contains secrets.
         let fault = invalid.first().map(|(_, number)| {
             let more =
                 if invalid.len() == 1 { String::new() } else { format!(" (and {} more)", invalid.len() - 1) };

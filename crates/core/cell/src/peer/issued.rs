@@ -20,9 +20,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 const FUTURE_MAX: Duration = Duration::from_micros(FUTURE_MAX_MICROS);
-/// The maximum wait for a timestamp. A clock that is ahead of the wall clock runs at half speed.
+/// The maximum time to wait for a future timestamp. It allows for the fact that a leader's clock
+/// runs at half speed while it is ahead of the wall clock.
 const WAIT_MAX: Duration = Duration::from_micros(3 * FUTURE_MAX_MICROS);
-/// Waiting this long is cheaper than asking the leaders.
+/// If a timestamp is at most this far in the future, waiting for it is cheaper than polling the
+/// leaders.
 const SHORT_WAIT: Duration = Duration::from_millis(5);
 /// The time limit for one poll of the leaders.
 const POLL_WITHIN: Duration = Duration::from_secs(1);
@@ -56,7 +58,8 @@ impl PeerState {
         let wall = TxClock(self.wall());
         let local = self.routes.borrow().replicas.values().map(Cohort::issued).max().unwrap_or_default();
         if wall < local {
-            // The result must not go backwards when the replica loses leadership.
+            // Remember this timestamp, so that the current time does not go backwards if the
+            // replica loses leadership.
             self.issued.note(local);
         }
         wall.max(TxClock(self.issued.latest.load(Ordering::Acquire)))
@@ -84,7 +87,8 @@ impl PeerState {
                 (Duration::ZERO, _) => return Ok(()),
                 (ahead, _) if ahead <= FUTURE_MAX => sleep_until(until).await,
                 (_, Ok(())) => return Err(future()),
-                // A leader that has not responded may have issued the timestamp.
+                // The timestamp cannot be rejected as being in the future, because an unresponsive
+                // leader may have issued it.
                 (_, Err(RequestError::Moved { .. })) if deadline <= Instant::now() => return Err(timed_out()),
                 (_, Err(error)) if deadline <= Instant::now() => return Err(error),
                 (_, Err(_)) => sleep(RETRY_AFTER).await,

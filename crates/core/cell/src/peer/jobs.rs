@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 pub(crate) struct Jobs(Mutex<Vec<Weak<Mutex<JobStatus>>>>);
 
 impl Jobs {
-    /// Adds a job. It is listed for as long as its report exists.
+    /// Registers a job, which stays listed until the returned `JobReport` and all its clones are
+    /// dropped.
     pub(crate) fn add(&self, status: JobStatus, wall: WallClock) -> JobReport {
         let status = Arc::new(Mutex::new(status));
         locked(&self.0).push(Arc::downgrade(&status));

@@ -1,15 +1,15 @@
-//! Rollback detection: random marks reveal that this peer's directory was replaced by an older
-//! copy.
+//! Rollback detection: uses random nonces (marks) to detect that this peer's data directory was
+//! replaced by an older copy.
 //!
-//! A peer writes a numbered random mark to its directory at each start, and every few seconds while
-//! it is connected to other peers. They remember the latest mark and name it in each handshake. If
-//! the directory lacks it, the directory is an older copy, for example a restored backup or a
-//! snapshot of the machine. Its replicas may lack entries that they acknowledged, so they must not
-//! vote until they are rebuilt.
+//! A peer writes a numbered random mark to its directory at each startup, and every few seconds
+//! while it is connected to other peers. Those peers remember the latest mark and send it back in
+//! each handshake. If the directory does not contain that mark, it is an older copy, such as a
+//! restored backup or machine snapshot. Its replicas may be missing entries that they acknowledged,
+//! so they must not vote until they are rebuilt.
 //!
-//! A copy stays undetected if no running peer knows a later mark. It may then form a majority with
-//! stale replicas. A replica that returns with the missing entries stops as diverged and keeps them
-//! (`skein_raft::Lineage`).
+//! A rollback goes undetected if no running peer knows a later mark. The rolled-back peer may then
+//! form a majority with stale replicas. If a replica that has the lost entries returns later, it
+//! detects the divergence, stops, and preserves its data (see `skein_raft::Lineage`).
 
 use crate::rules::wire::{self};
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ const ALL_GROUPS: u64 = u64::MAX;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Distrust {
     pub(crate) condition: ReplicaCondition,
-    /// The evidence, for the operator.
+    /// An explanation for the operator.
     pub(crate) why: String,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct SavedMarks {
     last: u64,
     /// This peer's most recent marks, oldest first.
     own: VecDeque<u64>,
-    /// Marks up to this number may be missing. Their loss has been dealt with.
+    /// Marks up to this number may be missing because of a rollback that has already been handled.
     settled: u64,
     /// The latest mark of each peer: directory, number and ID.
     others: BTreeMap<HostId, (StoreId, u64, u64)>,
@@ -72,12 +72,13 @@ impl SavedMarks {
         there.is_none_or(|it| it.last < self.last)
     }
 
-    /// Replaces the file. Blocks.
+    /// Replaces the marks file. Performs blocking I/O.
     pub(crate) fn write(&self, disk: &dyn Disk) -> Result<(), FileError> {
         let body = wire::encode(self)
             .map_err(|error| FileError::Damaged { file: disk.describe(NAME), detail: error.to_string() })?;
         small_file::replace(disk, NAME, KIND, &body)?;
-        // If another directory has replaced this one, the next start would not find the mark.
+        // Verify that the directory has not been replaced, in which case the mark would be missing
+        // at the next startup.
         match disk.open(NAME).and_then(|file| file.is_in_place()) {
             Ok(true) => Ok(()),
             Ok(false) => Err(failed(disk, "write", io::Error::other("the directory was replaced"))),
@@ -93,14 +94,15 @@ impl SavedMarks {
         }
     }
 
-    /// Whether the directory has had this mark. `true` if that cannot be determined.
+    /// Whether this mark was ever written to the directory. Returns `true` if that cannot be
+    /// determined.
     fn has(&self, number: u64, id: u64) -> bool {
         if number <= self.settled {
             return true;
         }
         match self.last.checked_sub(number) {
             None => false,
-            // Too old to check.
+            // The mark is older than all retained marks, so assume that it is valid.
             Some(back) if self.own.len() as u64 <= back => true,
             Some(back) => self.own[self.own.len() - 1 - back as usize] == id,
         }
@@ -135,8 +137,8 @@ pub(crate) struct Marks {
 }
 
 impl Marks {
-    /// Reads the file, and adds a mark for this start. A damaged file counts as lost, because other
-    /// peers know the marks.
+    /// Reads the marks file, and adds a mark for this startup. A corrupt file is treated as empty,
+    /// which is safe because other peers remember the marks.
     pub(crate) async fn open(disk: Arc<dyn Disk>, me: StoreId, id: u64) -> Result<Marks, FileError> {
         let from = disk.clone();
         let read = blocking(move || match small_file::read(&*from, NAME, KIND) {
@@ -163,7 +165,7 @@ impl Marks {
             heard: Notify::new(),
         };
         match marks.change(|saved| saved.draw(id)).await {
-            // This run continues with the last mark.
+            // The disk is full, so continue with the previous mark.
             Err(error) if error.is_full() => {
                 tracing::warn!(%error, "cannot write a rollback detection mark at startup; retrying when \
                      disk space is available")
@@ -194,7 +196,8 @@ impl Marks {
         let disk = self.disk.clone();
         let write = blocking(move || next.write(&*disk));
         write.await.map_err(|unfinished| failed(&*self.disk, "write", unfinished.into()))??;
-        // Marks from other peers may have arrived in the meantime.
+        // Apply the change to the current state instead of replacing that state, because marks from
+        // other peers may have arrived during the write.
         change(&mut self.saved());
         Ok(())
     }
@@ -259,7 +262,8 @@ impl Marks {
     pub(crate) fn learn(&self, host: HostId, mark: Mark, is_urgent: bool) {
         let mut saved = self.saved();
         let news = match saved.others.get(&host) {
-            // A mark with a lower number was delayed.
+            // Ignore a mark with a lower number from the same directory, because it comes from a
+            // delayed message.
             Some((store, number, _)) => *store != mark.store || *number < mark.number,
             None => saved.others.len() < OTHERS_MAX,
         };
@@ -302,7 +306,8 @@ impl Marks {
         self.accused().is_some() || group.0 < self.saved().forgotten_below
     }
 
-    /// Whether [`Marks::bound_forgotten`] is due.
+    /// Whether a rollback has been detected, and [`Marks::bound_forgotten`] has not been called
+    /// since.
     pub(crate) fn is_forgotten_unbounded(&self) -> bool {
         self.saved().forgotten_below == ALL_GROUPS
     }
@@ -341,11 +346,11 @@ mod tests {
         let copy = disk.crash_losing_all();
         let known = start(&disk, 12).await.newest().unwrap();
         assert_eq!(known, Mark { store: ME, number: 2, id: 12 });
-        // The directory that has the mark can keep running indefinitely.
+        // The original directory still accepts the mark, however many times the peer restarts.
         for id in 100..100 + 2 * OWN_MAX as u64 {
             assert!(start(&disk, id).await.has(known));
         }
-        // The copy has a different mark in its place.
+        // The older copy generates a different mark with the same number.
         let copied = start(&copy, 13).await;
         assert!(!copied.has(known));
         assert!(!copied.has(Mark { number: 9, ..known }));

@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Checks whether the directory still belongs to this server. The error explains why not. Blocks
-/// for a moment.
+/// Checks that the directory still belongs to this server, and otherwise returns the reason. May
+/// block briefly.
 pub type OwnerCheck = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Opens the log of an additional drive.
@@ -31,11 +31,12 @@ pub struct CellOptions {
     /// An open handle to `dir`, if available. The path may since have come to refer to a different
     /// directory.
     pub held: Option<Arc<HeldDir>>,
-    /// Called every second by [`Admin::displaced`](crate::Admin::displaced).
+    /// The directory ownership check, which [`Admin::displaced`](crate::Admin::displaced) calls
+    /// every second.
     pub owner: Option<OwnerCheck>,
-    /// This host.
+    /// This peer's host ID.
     pub host: HostId,
-    /// The cell.
+    /// The cell ID.
     pub cell: CellId,
     /// The directory ID. For directories in the original format, this equals the host ID.
     pub store: StoreId,
@@ -60,15 +61,15 @@ pub struct CellOptions {
     pub build: String,
     /// This peer's display name, which must satisfy [`skein_api::peer_names::is_valid`].
     pub name: Option<String>,
-    /// Whether this host becomes the cell's only cohort at start.
+    /// Whether to bootstrap the cell at startup, with a single cohort on this host alone.
     pub solo: bool,
     /// The address at which clients reach this host, `host:port`.
     pub share_http_addr: String,
     /// The size of the block cache.
     pub cache_bytes: u64,
-    /// Memory for rows that are not yet written to tables.
+    /// The memory limit for rows that have not yet been flushed to the storage engine's files.
     pub write_buffer_bytes: u64,
-    /// The size of a log segment. The largest batch must fit.
+    /// The size of a log segment, which must be large enough to hold the largest batch.
     pub log_segment_bytes: u64,
     /// Memory for log entries that will soon be applied.
     pub log_cache_bytes: usize,
@@ -78,7 +79,7 @@ pub struct CellOptions {
     pub disk_reserve_bytes: u64,
     /// The maximum number of Raft entries in flight.
     pub entries_in_flight_max: usize,
-    /// The number of clients per replica at which entries start to overlap; see
+    /// The minimum number of clients per replica at which Raft proposals are pipelined; see
     /// [`CohortOptions`](skein_cohort::CohortOptions).
     pub overlap_from: usize,
     /// The maximum number of transactions queued for the sequencer.
@@ -109,15 +110,16 @@ pub struct CellOptions {
     pub reclaim_bytes_min: u64,
     /// Creates the connections between peers.
     pub network: Arc<dyn Network>,
-    /// The TLS identity. With it, all connections between peers use mutual TLS; without it, none
-    /// does.
+    /// The TLS identity. If set, all peer connections use mutual TLS; otherwise they do not use
+    /// TLS.
     pub tls: Option<Tls>,
     /// The storage backend. `None` stores the data in `dir`.
     pub drives: Option<Arc<dyn Drives>>,
     /// A log on `drives` whose threads are run by the caller. `None` opens a log with its own
     /// threads.
     pub log: Option<Log>,
-    /// [`Log::open`], unless the caller runs the logs of additional drives itself.
+    /// Opens the log of an additional drive. This is [`Log::open`], unless the caller runs those
+    /// logs itself.
     pub open_log: LogOpener,
     /// The seed for all of this peer's random numbers. `None` uses the system's source. Each start
     /// needs a different seed, or IDs repeat.
@@ -126,8 +128,8 @@ pub struct CellOptions {
     pub timing: Timing,
     /// Returns how long the machine has been suspended. `None` if it cannot be suspended.
     pub suspend_clock: Option<SuspendClock>,
-    /// Whether each read of the current state is confirmed by a majority. For machines that may be
-    /// paused without noticing.
+    /// Whether each read of the current state must be confirmed by a majority. Enable this on
+    /// machines that can be paused without detecting the pause.
     pub confirm_reads: bool,
     /// Whether this peer leads only the cohorts that no other peer can lead.
     pub lead_last: bool,
@@ -146,7 +148,7 @@ impl CellOptions {
         Identity { cell: self.cell, host: self.host, store: self.store }
     }
 
-    /// Whether this peer hails addresses whose host IDs it does not know.
+    /// Whether any seed addresses were specified without host IDs.
     pub(crate) fn hails_names(&self) -> bool {
         !self.hail_names.is_empty() || self.hail_file.is_some()
     }

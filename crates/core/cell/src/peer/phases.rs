@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// What a request is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestPhase {
-    /// Receiving the request body and checking the user.
+    /// Receiving the request body and authorising the user.
     Receive,
     /// Waiting for a newer catalog.
     Catalog,
@@ -29,7 +29,7 @@ pub enum RequestPhase {
 }
 
 impl RequestPhase {
-    /// All phases. `ALL[phase as usize]` is the phase.
+    /// All phases, indexed by `phase as usize`.
     pub const ALL: [RequestPhase; 7] = [
         RequestPhase::Receive,
         RequestPhase::Catalog,
@@ -60,8 +60,8 @@ impl RequestPhase {
     }
 }
 
-/// Microseconds spent in each phase except `Receive`, which is the remainder, so a fast request
-/// computes nothing.
+/// The microseconds spent in each phase. `Receive` is not tracked but derived from the total, which
+/// avoids any computation for fast requests.
 type Spent = [u32; RequestPhase::ALL.len()];
 
 // The phases of the request that this thread is polling. A Tokio task-local took more than twice as
@@ -81,7 +81,7 @@ fn with_spent(mut spent: Spent, phase: RequestPhase, since: Option<Instant>, now
 /// The time that a request has spent in each phase.
 #[derive(Debug, Default)]
 pub struct PhaseTimes {
-    /// `None` before the request runs.
+    /// The current phase, or `None` if the request has not started.
     current: Option<RequestPhase>,
     since: Option<Instant>,
     spent: Spent,

@@ -35,7 +35,7 @@ impl Random {
         u64::from_le_bytes(std::array::from_fn(|at| drawn[at]))
     }
 
-    /// The next bytes.
+    /// Returns the random bytes for one transaction ID.
     pub(crate) fn random_bytes(&self) -> [u8; TxId::RANDOM_BYTES] {
         let mut supply = locked(&self.supply);
         if supply.used == BYTES {

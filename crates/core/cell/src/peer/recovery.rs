@@ -39,7 +39,8 @@ pub(crate) struct SurveyedReplica {
 }
 
 impl SurveyedReplica {
-    /// `None` if the replica cannot be opened.
+    /// Builds the precondition from a replica's report. Returns `None` if the replica cannot be
+    /// opened.
     pub(crate) fn of(report: &ReplicaReport) -> Option<SurveyedReplica> {
         let ReplicaSummary { replica_id, term, .. } = *report.summary.as_ref()?;
         Some(SurveyedReplica {
@@ -87,7 +88,8 @@ impl PeerState {
         match step {
             RecoveryStep::Survey => return wire::encode(&self.survey().await?).map_err(|e| e.to_string()),
             RecoveryStep::Discard { group, surveyed } => {
-                // Once the catalog has been forced, replicas that it does not have may be removed.
+                // The replica may already be gone: after a forced recovery of the catalog, peers
+                // may remove replicas that it does not list.
                 if self.summary(group).is_none() && !self.stored_groups().await?.contains(&group) {
                     return Ok(Bytes::new());
                 }
@@ -99,8 +101,8 @@ impl PeerState {
             RecoveryStep::ForceCohort { group, surveyed, term } => {
                 self.note_recovery(group, surveyed, ReplicaCondition::RolledBack, INTERRUPTED).await?;
                 let cohort = self.groups.get(group).ok_or("the replica is not open")?;
-                // A closed replica in the list would count as failed. The next round of
-                // `tasks/replicas.rs` opens it again.
+                // Unregister the closed replica, which would otherwise be reported as failed. The
+                // next round of `tasks/replicas.rs` reopens it.
                 self.groups.close(group);
                 self.publish_routes();
                 cohort.force_single_member(term).await.map_err(|error| error.to_string())?;
@@ -170,7 +172,8 @@ impl PeerState {
         let mut replicas =
             BTreeMap::from([report(RaftGroupId::CATALOG, catalog.failure(), Some(catalog.summary()), None)]);
         for (group, cohort) in self.groups.all() {
-            // Damaged rows stop a cohort, but not its Raft group.
+            // Check for both kinds of failure, because corrupt rows stop the cohort without
+            // stopping its Raft group.
             let failure =
                 cohort.status().failure.or(cohort.failure().map(|it| Failure::Damaged(it.to_string())));
             if failure == Some(Failure::Closed) {
@@ -187,7 +190,8 @@ impl PeerState {
             if replicas.contains_key(&group) || state.known_groups().all(|it| it.group != group) {
                 continue;
             }
-            // A replica that is not open yet may have the most complete log.
+            // Fail the survey if a replica has simply not been opened yet, because it may have the
+            // most complete log.
             let why = self.groups.failure(group).or(self.drive_set.of(group).err());
             let why = why
                 .ok_or_else(|| format!("it has not opened its replica of {} yet", state.group_name(group)))?;

@@ -138,7 +138,8 @@ impl Handler for PeerServer {
 
     fn clock(&self, from: &PeerInfo, reading: ClockReading) {
         self.clocks.learn(from.identity.host, reading);
-        // The peer has responded, so it has not rejected the connection because of an earlier mark.
+        // It is now safe to record the peer's mark: its response shows that it did not reject the
+        // connection because of the previously recorded mark.
         if let Some(mark) = from.mark {
             self.marks.learn(from.identity.host, mark, true);
         }

@@ -25,8 +25,8 @@ pub(super) fn stopping() -> Failure {
     fail(failure::NOT_READY, "the peer is stopping")
 }
 
-/// The maximum time for which a transfer to the preferred leader may delay requests while entries
-/// are applied.
+/// How long a replica may take to apply its outstanding entries and still count as ready to lead.
+/// This bounds the delay that a transfer to the preferred leader causes for requests.
 const APPLIES_WITHIN: Duration = Duration::from_millis(500);
 
 /// Responses up to this size are sent without reserving memory.
@@ -79,7 +79,8 @@ impl PeerState {
         PeerRequest { body, deadline, .. }: PeerRequest,
     ) -> Result<Bytes, Failure> {
         let memory = &self.options.memory;
-        // Reserved until the response is sent, as for a client's request.
+        // Reserve memory for the request until the response is sent, as is done for client
+        // requests.
         let permit = memory.try_reserve(body.len());
         let ask: RowCall = wire::decode("row request", &body).map_err(refused)?;
         drop(body);
@@ -98,7 +99,8 @@ impl PeerState {
         match memory.try_reserve_for_answer(answer.len()) {
             Some(permit) => Ok(permit.hold(answer)),
             None if reads => encode(&Err::<RowResponse, _>(no_room())),
-            // The peer that runs the scan has reserved memory for it.
+            // Send the response anyway, because the peer that is running the scan has already
+            // reserved memory for it.
             None => Ok(answer),
         }
     }
@@ -114,9 +116,9 @@ impl PeerState {
         committed_end <= cohort.status().applied_end && !self.leads_nothing()
     }
 
-    /// Handles a mark that another peer knows and this directory lacks. Stops all replicas at once,
-    /// and saves the reason in the background. Until that is durable, peers that know such a mark
-    /// are rejected.
+    /// Handles a rollback, detected because another peer knows a mark that is missing from this
+    /// directory. Stops all replicas immediately, and persists the reason in the background. Until
+    /// the reason is durable, connections from peers that know a missing mark are rejected.
     pub(crate) fn handle_missing_mark(&self, by: HostId, missing: Mark) {
         let why =
             format!("this peer's directory is an older copy: host {by} has a record of later writes to it");

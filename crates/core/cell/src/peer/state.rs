@@ -54,7 +54,7 @@ pub(crate) struct PeerState {
     pub(crate) random: Arc<Random>,
     /// The start of the shared schedule on which all groups on this peer send heartbeats.
     pub(crate) heartbeats_from: Instant,
-    /// Limits the rate of the copies that this peer sends.
+    /// Limits the rate at which this peer sends data to new replicas.
     pub(crate) copy_throttle: Arc<CopyThrottle>,
     /// See [`skein_cohort::CohortOptions::scans_at_once`].
     pub(crate) scans_at_once: Arc<Semaphore>,

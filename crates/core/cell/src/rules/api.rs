@@ -22,11 +22,12 @@ pub struct ReadReply {
 /// The outcome of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxOutcome {
-    /// Committed at this timestamp, and durable on a majority.
+    /// The transaction committed at this timestamp, and is durable on a majority.
     Committed(TxClock),
-    /// Not written, and never will be, because a condition did not hold.
+    /// The transaction was permanently rejected because a condition failed. Nothing was written.
     Refused(Refusal),
-    /// Not written, and never will be, because a client asked for its status before it was decided.
+    /// The transaction was permanently aborted because a client queried its status before it was
+    /// decided. Nothing was written.
     Aborted,
 }
 
@@ -43,9 +44,9 @@ impl TxOutcome {
 /// The status of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxStatus {
-    /// Committed at this timestamp.
+    /// The transaction committed at this timestamp.
     Committed(TxClock),
-    /// Not written, and never will be.
+    /// The transaction did not commit, and never will.
     Aborted,
 }
 
@@ -60,7 +61,7 @@ pub struct ScanRequest {
     pub key: Bytes,
     /// On the first key, start with the newest version at or before this timestamp.
     pub time: TxClock,
-    /// Stop before this key.
+    /// The end key (exclusive).
     pub end: Option<Bytes>,
     /// The slice of the table.
     pub slice: Slice,
@@ -158,7 +159,8 @@ impl From<Outcome> for TxOutcome {
 }
 
 impl ReadReply {
-    /// Whether [`Cell::record_use`](crate::Cell::record_use) has anything to do.
+    /// Whether the row's sliding TTL is due to be extended by
+    /// [`Cell::record_use`](crate::Cell::record_use).
     pub fn needs_extension(&self) -> bool {
         self.info.ttl.is_some_and(|ttl| ttl.needs_extension(self.time, self.read_time))
     }

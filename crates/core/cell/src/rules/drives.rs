@@ -15,14 +15,15 @@ pub(crate) const PRIMARY: u64 = 0;
 pub struct Geometry {
     /// The base-2 logarithm of the segment size, which is the unit of [`DriveStatus::allocated`].
     pub segment_bits: u32,
-    /// Stored and reported, but otherwise ignored.
+    /// The base-2 logarithm of the block size. This value is stored and reported, but has no
+    /// effect.
     pub block_bits: u32,
-    /// The peer treats the drive as a disk of this size.
+    /// The capacity that the peer assumes for the drive.
     pub disk_bytes: u64,
 }
 
 impl Geometry {
-    /// The default for a disk of this size.
+    /// The default geometry for a disk of the given size.
     pub(crate) fn of(disk_bytes: u64) -> Geometry {
         let segment_bits = disk_bytes.max(1).ilog2().saturating_sub(4).clamp(17, 30);
         Geometry { segment_bits, block_bits: 13, disk_bytes }
@@ -81,7 +82,8 @@ pub struct DriveLabel {
     /// The last known path of the data directory.
     pub primary: PathBuf,
     pub(crate) drive: u64,
-    /// Increases as the drive is written to. Updated in the label first, then in the drive table.
+    /// A rollback detection counter, which increases as the drive is written to. It is updated in
+    /// the label first, and then in the drive table.
     pub(crate) mark: u64,
 }
 
@@ -170,8 +172,8 @@ pub struct DriveStatus {
     pub trouble: Option<String>,
 }
 
-/// How many replicas a drive holds for its size. Cohorts divide the rows by hash, so their replicas
-/// grow to about the same size.
+/// A drive's replica count relative to its capacity. The count is a fair measure of usage, because
+/// rows are partitioned by hash and all replicas grow to about the same size.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DriveShare {
     pub(crate) replicas: usize,

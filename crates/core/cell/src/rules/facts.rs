@@ -14,8 +14,8 @@ const BYTES_MAX: usize = 3000;
 /// An upper bound on gossip's overhead per attribute, beyond the name and value.
 const OVERHEAD_BYTES: usize = 12;
 
-/// The keys of the node attributes that peers publish about themselves. All values but one are
-/// text.
+/// The keys of the node attributes that peers publish about themselves. All values are text, except
+/// for `DISK_FREE`.
 pub(crate) mod fact {
     /// The peer's HTTP address, as `host:port`.
     pub(crate) const HTTP: &str = "http";
@@ -111,7 +111,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), FactError> {
     if fact::is_reserved(name) { Err(FactError::Reserved) } else { Ok(()) }
 }
 
-/// Checks that these names and encoded values fit on one host.
+/// Checks that these attribute names and encoded values are within the per-host limits.
 pub(crate) fn check_room<'a>(facts: impl Iterator<Item = (&'a str, &'a Bytes)>) -> Result<(), FactError> {
     let sizes: Vec<usize> = facts.map(|(name, value)| name.len() + value.len() + OVERHEAD_BYTES).collect();
     if FACTS_MAX < sizes.len() {

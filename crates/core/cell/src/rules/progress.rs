@@ -161,7 +161,7 @@ mod tests {
             (0, Some(2000), 0, Some(20))
         );
         assert!(status.waits_for.unwrap().contains("quorum of every cohort"));
-        // A replica that was added but has no log entries yet makes no difference.
+        // A replica that was added but has no log entries yet does not count towards the progress.
         let added = led(vec![replica(2, false, Some(500), None), replica(3, false, None, None)]);
         let status = of_move(&growing(), Some(&added)).unwrap();
         assert_eq!((status.bytes, status.rows, status.seconds_left), (0, 0, None));

@@ -157,7 +157,7 @@ impl Envelope {
 pub(crate) struct RowCall {
     /// The cohort's group.
     pub(crate) group: RaftGroupId,
-    /// How long the sender waits.
+    /// How long the sender will wait for a response.
     pub(crate) timeout: Duration,
     /// The version of the users and permissions against which the sender checked the request.
     pub(crate) access: u64,
@@ -204,13 +204,13 @@ pub(crate) enum RowRequest {
     Promise(Option<TxClock>, Slice),
     /// Reads the next rows of a scan.
     Chunk {
-        /// The rows.
+        /// The rows and versions to scan.
         spec: Spec,
-        /// Where to start.
+        /// The position at which the chunk starts.
         position: Position,
         /// The maximum number of rows.
         rows: u32,
-        /// The approximate size in bytes.
+        /// The approximate size limit for the response, in bytes.
         bytes: u32,
     },
     /// Asks the cohort to participate in a multi-cohort transaction attempt.
@@ -244,24 +244,24 @@ pub(crate) enum RowRequest {
     Cut(CutRequest),
     /// Reads a chunk, but only if all versions after `since` are still kept.
     History {
-        /// The rows.
+        /// The rows and versions to scan.
         spec: Spec,
-        /// Where to start.
+        /// The position at which the chunk starts.
         position: Position,
         /// The maximum number of rows.
         rows: u32,
-        /// The approximate size in bytes.
+        /// The approximate size limit for the response, in bytes.
         bytes: u32,
     },
     /// Asks for recent writes to watched rows.
     Changes {
-        /// The rows.
+        /// The rows being watched.
         watched: Watched,
         /// Where the last response ended.
         at: ChangesAt,
         /// The maximum number of rows.
         rows: u32,
-        /// The approximate size in bytes.
+        /// The approximate size limit for the response, in bytes.
         bytes: u32,
         /// How long to wait for a write.
         hold: Duration,
@@ -270,9 +270,9 @@ pub(crate) enum RowRequest {
     Handoff(HandoffRequest),
     /// Counts the next rows of a scan.
     Count {
-        /// The rows.
+        /// The rows and versions to count.
         spec: Spec,
-        /// Where to start.
+        /// The position at which counting starts.
         position: Position,
     },
     /// Reads one row from an in-memory table.
@@ -314,33 +314,33 @@ pub(crate) enum HandoffRequest {
     Export(ChangeLogScope),
     /// Reads the next rows, from the host that returned [`HandoffResponse::Exporting`].
     Extract {
-        /// The rows.
+        /// The rows being exported.
         of: ChangeLogScope,
         /// The ID of the change log.
         change_log: u64,
-        /// Only versions after this timestamp.
+        /// Export only versions after this timestamp.
         since: TxClock,
-        /// Where to start.
+        /// The position at which to resume the export.
         from: Bytes,
-        /// The approximate size in bytes.
+        /// The approximate size limit for the response, in bytes.
         bytes: u32,
     },
-    /// Reads the change log, from the same host.
+    /// Reads the change log from the host that is exporting the rows.
     ChangeLog {
-        /// The rows.
+        /// The rows being exported.
         of: ChangeLogScope,
         /// The ID of the change log.
         change_log: u64,
-        /// The first item.
+        /// The position of the first change log item to return.
         from: u64,
-        /// The approximate size in bytes.
+        /// The approximate size limit for the response, in bytes.
         bytes: u32,
     },
     /// Freezes the rows, so that the old cohort no longer serves them.
     Freeze(ChangeLogScope),
-    /// Returns the rows to the old cohort.
+    /// Cancels the export, so that the old cohort resumes serving the rows.
     CancelExport {
-        /// The rows.
+        /// The slice whose export is cancelled.
         slice: Slice,
         /// The group that has abandoned the import.
         to: RaftGroupId,
@@ -473,7 +473,7 @@ pub(crate) enum RowResponse {
     Changed {
         /// The versions, in timestamp order.
         rows: Vec<Row>,
-        /// All versions up to here are included.
+        /// The position up to which all changes are included.
         upto: ChangesAt,
     },
     /// The response to [`RowRequest::Changes`] when the requested writes are no longer buffered.
@@ -488,7 +488,8 @@ pub(crate) enum RowResponse {
         /// Where to continue; `None` at the end.
         next: Option<Position>,
     },
-    /// The response to [`RowRequest::WriteInMemory`], with the result of a change.
+    /// The response to [`RowRequest::WriteInMemory`]. Includes the resulting value if the operation
+    /// modified the value in place.
     WrittenInMemory(TxOutcome, Option<Value>),
     /// The response to [`RowRequest::Tables`].
     Tables(Vec<TableId>),
@@ -508,7 +509,7 @@ impl From<Changes> for RowResponse {
 /// The progress of a row import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ImportStatus {
-    /// The rows.
+    /// The slice being imported.
     pub(crate) slice: Slice,
     /// The number of rows that have arrived.
     pub(crate) rows: u64,

@@ -15,8 +15,8 @@ use std::time::Duration;
 const LOOK_UP_WITHIN: Duration = Duration::from_secs(2);
 /// The interval between attempts to look up this peer's own name.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// Addresses reserved for documentation (RFC 5737, RFC 3849). The route to them is the default
-/// route. Nothing is sent.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849), used to look up the default route. No
+/// packets are sent to them.
 const ANYWHERE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
@@ -29,11 +29,12 @@ pub(crate) struct AdvertisedAddr {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// The source address of packets to a hailed peer.
+    /// The source address used to reach this seed peer.
     Toward(IpAddr),
-    /// The source address of packets to any other machine.
+    /// The source address of the default route.
     Default,
-    /// There is no default route, and multicast may find peers on the network of this address.
+    /// The address of a local interface on whose network multicast may discover peers. Used when
+    /// there is no default route.
     Interface,
     /// There is no route to another machine.
     Nowhere,
@@ -87,7 +88,7 @@ impl Job for ResolveOwnAddress {
 /// indicates whether multicast discovery is enabled.
 pub(crate) async fn choose(listen: IpAddr, hail: &[String], finds: bool) -> AdvertisedAddr {
     let found = hail.iter().map(|name| async {
-        // A name that is unknown now is looked up again later.
+        // Skip names that do not resolve yet. They are looked up again later.
         let found = tokio::time::timeout(LOOK_UP_WITHIN, skein_transport::addresses_of(name)).await;
         found.into_iter().flatten().flatten().map(|addr| addr.ip()).collect::<Vec<_>>()
     });

@@ -67,7 +67,7 @@ impl PeerState {
         let state = self.catalog_state();
         let me = self.me();
         if state.is_bootstrapped() && !state.members.contains_key(&me.host) {
-            // With these addresses, this peer finds the cell again after a restart without
+            // Save the addresses, so that this peer can find the cell after a restart even without
             // `--hail`.
             self.keep_addrs(&state).await;
             let join = Command::Join { host: me.host, store: me.store };

@@ -20,7 +20,7 @@ impl Job for CountRows {
                 skein_storage::blocking(move || rows.count_some()).await??;
             }
         }
-        // Counting takes at most a twentieth of one core.
+        // Pause for long enough that counting uses at most 5 % of one CPU core.
         Ok(Next::After(Duration::from_millis(500).max(20 * began.elapsed())))
     }
 }

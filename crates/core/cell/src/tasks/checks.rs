@@ -27,10 +27,10 @@ const PERIOD: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_secs(2);
 /// The timeout for a peer's response. A connected peer that is slower still counts as up.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(1);
-/// Connected peers are probed every tenth round, because idle connections are closed.
+/// Connected peers are probed every tenth round, so that their connections are not closed as idle.
 const ASK_EVERY: u64 = 10;
-/// How long after a remote leader was last seen that requests can still be expected to reach it or
-/// its successor.
+/// How long a remote cohort is assumed to be available, under the same or a new leader, after its
+/// leader was last seen.
 const LEADER_KEPT: Duration = Duration::from_secs(5);
 /// The number of hosts that each peer monitors in addition to those that share a group with it.
 /// Each host is monitored by the same number of peers, so the per-peer cost is independent of cell
@@ -161,7 +161,8 @@ fn faults(look: &HealthInputs) -> Faults {
             hosts.iter().copied().filter(|host| look.unreachable.contains_key(host)).collect();
         let led = match look.replicas.get(group) {
             Some(led) if hosts.contains(me) => *led,
-            // Only the replicas of a moving cohort know its voters.
+            // Assume that a moving cohort has a leader, because only its own replicas know who the
+            // voters are.
             _ if state.position(*group).is_some_and(|at| !state.atlas.cohorts[at].is_settled()) => true,
             _ => decide(hosts, &hosts.difference(&down).copied().collect()),
         };
@@ -200,13 +201,14 @@ fn faults(look: &HealthInputs) -> Faults {
         fault(AlertKind::HostMissing, host.to_string(), detail.to_owned());
     }
     for (host, (addr, why)) in look.unanswered.iter().filter(|it| !state.peer_keys.is_revoked(*it.0)) {
-        // The unreachable member has an alert of its own.
+        // Avoid a duplicate alert: an unreachable member is already reported separately.
         if !(look.unreachable.contains_key(host) && state.members.contains_key(host)) {
             let detail = format!("does not respond at {addr}, which was set with --hail: {why}");
             fault(AlertKind::HailUnanswered, host.to_string(), detail);
         }
     }
-    // A failed log stops all replicas, although their data is intact.
+    // If the log has failed, do not also report each replica. They have all stopped, but their data
+    // is intact.
     for (group, why) in look.failed.iter().filter(|_| look.log.is_none()) {
         let detail = format!("{why}; next: stop the peer, then run skein doctor DIR");
         fault(AlertKind::ReplicaFailed, format!("{} on {me}", state.group_name(*group)), detail);
@@ -229,8 +231,9 @@ pub(super) fn listed(hosts: &BTreeSet<HostId>) -> String {
 impl PeerState {
     /// Why this peer cannot serve any row. `None` if it can.
     ///
-    /// One reachable cohort is enough. If a cohort has lost its majority, no peer can serve it. A
-    /// load balancer that skipped all of them would make the other cohorts unreachable, too.
+    /// One reachable cohort is enough for the peer to count as serving. A cohort without a majority
+    /// is unavailable through every peer, and if a load balancer removed all peers for that reason,
+    /// the healthy cohorts would become unreachable too.
     pub(crate) fn not_serving(&self) -> Option<String> {
         if let Some(conflict) = *self.catalog.conflict().borrow() {
             return Some(conflict.to_string());
@@ -301,10 +304,11 @@ impl PeerState {
         let now = same.or(leaders.first().copied()).map(|host| (host, Instant::now()));
         self.check_results.set(unreachable.keys().copied().collect(), now.or(leader));
         replicas.insert(RaftGroupId::CATALOG, self.catalog.group().is_led());
-        // A replica that has stopped, or is new, knows no leader, while the others may have one.
+        // Ignore stopped and new replicas, which may not know the leader even though the group has
+        // one.
         replicas.retain(|group, led| !self.is_rebuilding(*group) && (*led || self.votes(*group)));
         let failed = state.known_groups().filter(|it| !self.is_rebuilding(it.group));
-        // A failed drive has an alert of its own.
+        // Skip replicas on failed drives, because a drive failure has its own alert.
         let failed = failed.filter(|it| self.drive_set.of(it.group).is_ok());
         let failed = failed.filter_map(|it| Some((it.group, self.groups.failure(it.group)?)));
         HealthInputs {
@@ -391,7 +395,7 @@ mod tests {
         assert_eq!(found(&look), []);
         look.unreachable.insert(HostId(3), "refused".into());
         assert_eq!(found(&look), [(AlertKind::PeerDown, "0x3".into())]);
-        // Its place in the atlas is still empty.
+        // After the host is forgotten, the atlas still lists it, so it is reported as missing.
         Arc::make_mut(&mut look.state).members.remove(&HostId(3));
         assert_eq!(found(&look), [(AlertKind::HostMissing, "0x3".into())]);
     }

@@ -55,7 +55,8 @@ impl PeerState {
             }
         }
         let until = Instant::now() + WITHIN;
-        // A leader remembers its own closed timestamps.
+        // For cohorts led by this peer, close a timestamp locally. The leader records the result
+        // itself.
         let led = join_all(led.iter().map(|cohort| cohort.close_time(until)));
         let asked = by_host.into_iter().flat_map(|(host, groups)| {
             let chunks: Vec<_> = groups.chunks(GROUPS_MAX).map(<[_]>::to_vec).collect();

@@ -49,7 +49,7 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DiskFault {
     Hangs,
-    /// The typical duration of a write.
+    /// The disk is slow. Contains its typical write latency.
     Slow(Duration),
 }
 
@@ -78,7 +78,8 @@ impl SlowDiskDetector {
         SlowDiskDetector { own: 0.0, looks: 0.0, aside: None, rest: REST_MIN, ended: None }
     }
 
-    /// Whether the detector needs to know what entries are waiting for.
+    /// Whether the disk is slow enough that the detector needs to know what uncommitted entries are
+    /// waiting for.
     fn needs_waits(pace: DiskPace) -> bool {
         pace.typical.is_some_and(|typical| SLOW_MIN <= typical)
     }
@@ -151,7 +152,7 @@ impl Job for DetectSlowDisk {
         while let Some(done) = self.handovers.try_join_next() {
             match done {
                 Ok(group) => drop(self.leaving.remove(&group)),
-                // The failed group is not known, so all are tried again.
+                // A failed task does not identify its group, so allow all transfers to be retried.
                 Err(_) => self.leaving.clear(),
             }
         }
@@ -203,7 +204,7 @@ impl PeerState {
             }
             None => self.alerts.clear(AlertKind::DiskSlow, me),
         }
-        // A failed log accepts nothing until a restart.
+        // A failed log accepts no writes until the peer restarts.
         let failed = self.log.health().is_err() || !self.drive_set.stranded().is_empty();
         let bad = judge.aside.is_some() || failed || self.has_full_drive();
         self.disk_health.set(bad, waiting.map(|waiting| (pace.waiting, waiting)));
@@ -280,8 +281,8 @@ mod tests {
     }
 
     impl Bench {
-        /// Observes, for `millis`, a disk whose writes take `typical`. Returns whether the peer
-        /// gives up leadership in the end.
+        /// Simulates `millis` milliseconds with a write latency of `typical`. Returns whether the
+        /// peer should then give up leadership.
         fn watch(&mut self, millis: u64, typical: u64, waits: &[CommitWait]) -> bool {
             let typical = Some(Duration::from_millis(typical));
             for _ in 0..millis / 100 {

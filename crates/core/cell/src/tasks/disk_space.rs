@@ -20,7 +20,7 @@ impl Job for PublishDiskSpace {
 
     async fn step(&mut self, cell: &Cell, _: &JobReport) -> JobResult {
         let peer = &cell.peer;
-        // Rounded down to 64 MiB, so that not every write causes a message.
+        // Round down to a multiple of 64 MiB, so that small changes do not trigger gossip messages.
         let free = peer.drive_set.free_bytes().and_then(|free| i64::try_from(free >> 26 << 26).ok());
         peer.gossip.publish_bytes(fact::DISK_FREE, free.map(|free| Value::int(free).to_bytes()));
         Ok(Next::Every(PERIOD))

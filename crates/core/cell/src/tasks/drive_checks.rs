@@ -41,7 +41,8 @@ impl Job for CheckDrives {
         }
         for drive in peer.drive_set.working().into_iter().skip(1) {
             let waiting = self.running.get(&drive.id).map(Instant::elapsed);
-            // A check may also wait for the data directory.
+            // While the drive table is being written, a check may be blocked by the data directory,
+            // so do not attribute that delay to this drive.
             let own = waiting.filter(|_| !peer.drive_set.is_writing()).unwrap_or_default();
             if DEAD_AFTER <= drive.log.pace().waiting.max(own) {
                 peer.drive_set.fail_hung(drive);

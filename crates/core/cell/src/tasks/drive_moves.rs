@@ -1,8 +1,9 @@
 //! Moves replicas between this peer's drives, one at a time, and detaches drained drives.
 //!
-//! A move copies the rows while the replica runs, stops it, copies the rest of its log and its
-//! vote, and switches with one write of the drive table. Only the copy that the table names is ever
-//! opened. The other one is deleted, even after a crash.
+//! A move copies the rows while the replica is running. It then stops the replica, copies the rest
+//! of the log and the Raft vote, and switches drives with a single write to the drive table. Only
+//! the copy listed in the drive table is ever opened. The other copy is deleted, even after a
+//! crash.
 
 use crate::peer::drives::{Drive, in_words};
 use crate::peer::handle::Cell;
@@ -70,7 +71,8 @@ impl PeerState {
             }
         }
         if table.rebalancing && stuck.is_empty() && !*self.stopping.borrow() {
-            // A change during the round may call for more moves. A failed write is retried.
+            // End the rebalancing, unless the placement or the drives changed during this round and
+            // more moves may be needed. If this write fails, the next round retries it.
             let ended = self.drive_set.run(move |set| {
                 set.change(|now| {
                     now.rebalancing = now.placed != table.placed || now.additional() != table.additional()
@@ -163,7 +165,8 @@ impl PeerState {
             _ => return Ok(()),
         };
         let _guard = self.guard(group).await?;
-        // A replica that was removed or replaced meanwhile has stopped.
+        // Check that the replica is still running. It will have stopped if it was removed or
+        // replaced in the meantime.
         cohort.failure().map_or(Ok(()), Err)?;
         let wanted = || is_due() && !set.table().is_draining(to.id);
         let copy = async {
@@ -186,7 +189,7 @@ impl PeerState {
         probe::reached(Probe::ReplicaRelocated);
         metrics::counter!("skein_drive_moves_total").increment(1);
         tracing::info!(%group, from = %from.path.display(), to = %to.path.display(), ?pause, "moved a replica");
-        // Closing a store may block.
+        // Drop on a blocking thread, because closing a store may block.
         skein_storage::blocking(move || drop((copy, cohort))).await?;
         self.unless_failed(&[from.id], async { Ok(from.clear(group).await?) }).await
     }

@@ -44,7 +44,7 @@ impl Job for ExpireRows {
                 let mut deleted = 0;
                 match cohort.delete_expired(&mut cursor, draw, || Instant::now() + WITHIN, &mut deleted).await
                 {
-                    // The cohort has changed, or there is too much to do. The next round continues.
+                    // The cohort has changed or is overloaded. The next round resumes the work.
                     Ok(())
                     | Err(RequestError::NotLeader { .. } | RequestError::Moved { .. })
                     | Err(RequestError::Closing | RequestError::Overloaded { .. }) => {}
@@ -57,8 +57,8 @@ impl Job for ExpireRows {
         // One slow cohort must not delay the others.
         self.reached = join_all(rounds.collect::<Vec<_>>()).await.into_iter().collect();
         if starts_again {
-            // The rows of emptied and dropped tables stay in the list for a long time, and there
-            // may be many.
+            // Scale the rescan interval with its cost. Rows of emptied and dropped tables stay in
+            // the expiry list for a long time, so there may be many to scan.
             self.start_again = Some(began + START_AGAIN.max(100 * began.elapsed()));
         }
         Ok(Next::Every(PERIOD))

@@ -1,9 +1,9 @@
 //! DNS-based seed discovery: identifies the hosts for `--hail` and `--hail-file` entries that have
 //! no host ID.
 //!
-//! The task resolves each name and asks every address to identify itself. It never ends, because a
-//! name may gain its addresses one by one, as in a Kubernetes StatefulSet. An address that has
-//! responded once is left to gossip.
+//! The task resolves each name and asks the peer at every address for its host ID. It runs
+//! indefinitely, because addresses may be added to a name over time, as in a Kubernetes
+//! StatefulSet. Once an address has responded, gossip keeps track of it.
 
 use crate::peer::gossip::HAIL_ADDRS_MAX;
 use crate::peer::hail_file::HailFile;
@@ -101,7 +101,8 @@ impl PeerState {
     async fn hail_name(&self, name: &str, answered: &BTreeSet<SocketAddr>) -> Result<Vec<Hailed>, String> {
         let found = timeout(WITHIN, skein_transport::addresses_of(name)).await;
         let mut addrs = found.map_err(|_| "the name server is not responding".to_owned())??;
-        // In a large cell, the same few addresses are hailed in every round.
+        // Sort before truncating, so that a peer in a large cell contacts the same few addresses in
+        // every round.
         addrs.sort_by_key(|addr| (!answered.contains(addr), *addr));
         addrs.dedup();
         let hailed = addrs.into_iter().take(HAIL_ADDRS_MAX).map(|addr| async move {
@@ -117,7 +118,8 @@ impl PeerState {
             Ok(host) if host == self.me().host => return Ok(()),
             Ok(host) => host,
             Err(why) => {
-                // A member that is down has an alert of its own.
+                // Do not report an error if the address belongs to a known member, because an
+                // unreachable member has its own alert.
                 let (view, state) = (self.gossip.look(), self.catalog_state());
                 let mut peers = view.peers.iter();
                 let member = peers.find(|(host, it)| it.addr == addr && state.members.contains_key(host));

@@ -70,7 +70,8 @@ impl SearchLan {
         }
         self.due = Instant::now() + RELAXED;
         let unfound = match self.lan.ask().await {
-            // The other members of the cell have alerts of their own.
+            // Finding no peers is not an error in this case, because unreachable members have their
+            // own alerts.
             Ok(found) if found.is_empty() && (is_in_cell || self.has_found) => None,
             Ok(found) => {
                 let hailed = hail(peer, found).await;
@@ -90,7 +91,8 @@ async fn hail(peer: &PeerState, found: impl IntoIterator<Item = (HostId, SocketA
         hosts.entry(host).or_default().push(addr);
     }
     let mut hosts = Vec::from_iter(hosts);
-    // Hosts that gossip does not know come first, because they may lead to the rest of the cell.
+    // Try hosts that are unknown to gossip first, because they may be connected to the rest of the
+    // cell.
     hosts.sort_by_cached_key(|(host, _)| peer.gossip.look().peers.contains_key(host));
     hosts.truncate(HAIL_ADDRS_MAX);
     let hailed: Vec<_> = hosts.into_iter().map(|(host, addrs)| hail_host(peer, host, addrs)).collect();

@@ -43,7 +43,7 @@ impl Job for LeadCohorts {
 }
 
 impl PeerState {
-    /// One round for one cohort.
+    /// Runs one reconciliation round for a cohort.
     async fn lead_cohort(&self, group: RaftGroupId, cohort: &Cohort, preferred: Option<HostId>) {
         // A draining peer does not wait for a membership change, which may never finish. The next
         // leader continues it.
@@ -72,8 +72,8 @@ impl PeerState {
         }
         let facts = &state.cohorts[position];
         let term = cohort.leader().borrow().term;
-        // The target changed during the move. Until all peers know the new target, the members stay
-        // as they are instead of moving back first.
+        // The target changed during the move. Keep the current membership until all peers know the
+        // new target, instead of first reverting to the origin hosts.
         if matches!(state.atlas.cohorts[position], skein_model::Cohort::Issuing { .. })
             && !facts.lingering_voters.is_empty()
         {

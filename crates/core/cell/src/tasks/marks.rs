@@ -14,8 +14,8 @@ use tokio::time::Instant;
 /// The interval between marks. A peer persists received marks along with its own next mark, so it
 /// can detect a copy made at least two intervals before it lost contact.
 ///
-/// An idle peer adds marks as well: the peer that must recognise the copy may be gone by the time
-/// of the next write.
+/// Marks are added even while the peer is idle. If they were added only on writes, the peer that
+/// needs to detect a rollback might be offline by then.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// The job `mark-directory`.
@@ -48,8 +48,8 @@ impl Job for MarkDirectory {
             }
             report.error(format!("cannot save the rollback detection marks: {error}"));
         } else if !witnesses.is_empty() {
-            // A data directory that is recovered from a drive must not be mistaken for an older
-            // copy.
+            // Include the new mark in the recovery copies, so that a data directory recovered from
+            // them is not mistaken for a rolled-back copy.
             peer.update_recovery_copies().await;
             peer.send_mark(&witnesses);
         }
@@ -58,8 +58,8 @@ impl Job for MarkDirectory {
 }
 
 impl PeerState {
-    /// The connected peers that remember this peer's marks. Their number does not grow with the
-    /// cell, and they include all that share a group with it.
+    /// The connected peers that store this peer's marks. They include every peer that shares a Raft
+    /// group with this peer, and their number does not grow with the size of the cell.
     fn witnesses(&self) -> Vec<HostId> {
         let watched = watched(&self.catalog_state(), self.me().host);
         let connected = self.client.connected().into_iter().map(|peer| peer.identity.host);

@@ -34,7 +34,7 @@ use tokio::time::Instant;
 
 /// The timeout for responses from other replicas.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
-/// Why a diverged replica waits for the operator.
+/// The message explaining why a diverged replica needs operator intervention.
 const DIVERGED: &str =
     "the replica is preserved, because it has acknowledged writes that the other replicas lack";
 /// Corruption that recurs within this time is attributed to the drive, and requires operator
@@ -42,7 +42,8 @@ const DIVERGED: &str =
 const DAMAGED_AGAIN: Duration = Duration::from_secs(600);
 /// How long a replica may wait for a leader, or fail to receive its copy, before that is reported.
 const MISSED_AFTER: Duration = Duration::from_secs(30);
-/// A single copy may fail, for example because the leader changes.
+/// The number of failed snapshot transfers required for an alert. A single failure is normal, for
+/// example during a leader change.
 const FAILED_MIN: u32 = 2;
 
 /// Why a replica has persistently failed to receive the data that it lacks. `unled` is the instant
@@ -73,8 +74,8 @@ enum RebuildStep {
     Waits(RebuildWait),
 }
 
-/// What a replica waits for while no leader confirms that the group can do without it. `others` is
-/// the number of other replicas.
+/// Describes what a replica is waiting for when no leader has confirmed that it can safely be
+/// deleted. `others` is the number of other replicas.
 fn wait_for_others(advice: &RebuildAdvice, others: usize) -> RebuildWait {
     let could_vote = others - advice.stopped.len();
     if advice.absent.is_empty() && 2 * could_vote <= others + 1 {
@@ -233,8 +234,8 @@ impl PeerState {
         others
     }
 
-    /// Finds the replicas that must not vote any more, and records them. Returns the others that
-    /// must be rebuilt: their log is complete, but their rows are damaged.
+    /// Finds and records the replicas that must no longer vote. Returns the additional replicas
+    /// that need rebuilding because their rows are corrupt, even though their logs are complete.
     async fn find_lost(&self) -> BTreeMap<RaftGroupId, String> {
         let (mut lost, mut damaged, mut unreadable) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut sort = |group: RaftGroupId, failure: Option<Failure>| match failure {
@@ -289,7 +290,7 @@ impl PeerState {
         let (others, open) = (self.others(group), self.groups.get(group));
         let distrust = self.marks.distrust_of(group);
         if let Some(distrust) = &distrust {
-            // The replica may just have been opened when the loss was found.
+            // Stop the replica again, in case it was being opened when the data loss was detected.
             self.distrust(group, &distrust.why);
         }
         let condition = distrust.map(|it| it.condition);
@@ -297,7 +298,7 @@ impl PeerState {
         let is_unknown = others.is_empty() && !self.hosts(group).contains(&self.me().host);
         if protects && condition == Some(ReplicaCondition::Diverged) {
             if is_unknown {
-                // `skein recover` shows and discards only open replicas.
+                // Open the replica, because `skein recover` lists and discards only open replicas.
                 self.stored_lineage(group).await?;
             }
             return Ok(RebuildStep::Waits(RebuildWait::Operator(DIVERGED)));
@@ -333,7 +334,8 @@ impl PeerState {
             }
             return Ok(RebuildStep::Waits(wait_for_others(&advice, others.len())));
         };
-        // An older copy may have committed entries with other stale replicas before it was noticed.
+        // Check for divergence: before its rollback was detected, this replica may have committed
+        // entries together with other stale replicas.
         if protects && summary.is_some_and(|it| it.committed.conflicts_with(confirmed)) {
             self.note_divergence(group).await?;
             return Ok(RebuildStep::Waits(RebuildWait::Operator(DIVERGED)));

@@ -26,7 +26,7 @@ const KNOWN_WITHIN: Duration = Duration::from_millis(500);
 /// The delay before retrying a store that had insufficient disk space.
 const ROOM_PAUSE: Duration = Duration::from_secs(10);
 
-/// Decides when a reclaim of one keyspace is worth the cost. Pure.
+/// Decides when reclaiming a keyspace is worth the cost. Performs no I/O.
 #[derive(Debug, Default, Clone, Copy)]
 struct Wait {
     /// The accumulated cost of the garbage: its size in bytes multiplied by its age in seconds.
@@ -43,9 +43,11 @@ impl Wait {
         at_once_bytes: u64,
         elapsed: Duration,
     ) -> bool {
-        /// A reclaim also syncs all trees of the store.
+        /// The fixed cost of a reclaim, expressed in bytes. It accounts for syncing all of the
+        /// store's trees.
         const FIXED: f64 = (4 << 20) as f64;
-        /// Larger keyspaces are rewritten less often, in proportion to their size.
+        /// Keyspaces above this size in bytes are rewritten less often, in proportion to their
+        /// size.
         const LARGE: f64 = (1 << 30) as f64;
         /// The amount of garbage assumed for a newly opened store that has not been measured yet.
         const UNCOUNTED_MIN: u64 = 64 << 10;
@@ -70,7 +72,8 @@ impl Wait {
 /// The temporary disk space that a reclaim needs, which is the size of the retained data.
 fn room_for(keyspace: Keyspace, garbage: Reclaimable, disk_bytes: u64) -> u64 {
     let all = garbage.freed + garbage.kept;
-    // The heads of live rows are not counted.
+    // Assume the full size if the retained size is unknown. The garbage statistics do not count
+    // live rows in the head keyspace.
     if keyspace == Keyspace::Head || !garbage.counted || all == 0 {
         return disk_bytes;
     }
@@ -79,8 +82,9 @@ fn room_for(keyspace: Keyspace, garbage: Reclaimable, disk_bytes: u64) -> u64 {
 
 /// The pause before a store of this size is reclaimed again, which limits the duty cycle to 10 %.
 ///
-/// A reclaim runs at low priority, so on a busy machine it mostly waits for a CPU. To avoid
-/// multiplying that wait, its duration is capped at the time that a slow disk would need.
+/// A reclaim runs at low priority, so on a busy machine it spends most of its time waiting for a
+/// CPU. To keep that wait from inflating the pause, `took` is capped at the time that a slow disk
+/// would need.
 fn rest_after(took: Duration, bytes: u64) -> Duration {
     const SLOW_DISK_BYTES_PER_SECOND: u64 = 16 << 20;
     took.min(Duration::from_secs(1 + bytes / SLOW_DISK_BYTES_PER_SECOND)) * 10
@@ -169,8 +173,8 @@ impl Job for ReclaimSpace {
         let state = peer.catalog_state();
         let mut due = Vec::new();
         for (group, cohort) in replicas {
-            // The retention may just have been shortened to free space, so the horizons must rise
-            // first.
+            // Delay a requested reclaim until the horizons have had time to advance, because the
+            // operator may just have shortened the retention period to free space.
             let asked = peer.reclaims.asked(group, interval + KNOWN_WITHIN);
             self.stores.entry(group).or_default().delete_dead_files(group, &cohort).await;
             // Resharding takes priority for disk access, and also reads the history.
@@ -208,7 +212,8 @@ impl Job for ReclaimSpace {
                 *store = Store { not_before: Some(Instant::now() + rest), ..Store::default() };
                 store.lacked_room = !has_room;
             }
-            // Other work gets at least half of the time, however many stores there are.
+            // Pause for as long as the reclaim took, so that reclaims run at most half of the time,
+            // however many stores there are.
             let _ = tokio::time::timeout(took, stopped(&mut peer.stopping.subscribe())).await;
             report.progress(format_args!("last compacted group {}, in {took:.1?}", due.group));
         }
@@ -226,7 +231,8 @@ async fn after_checkpoint(
     done.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// The sizes of a replica's store. If the store is writing tables, the call waits for that.
+/// Returns the size statistics of a replica's store. Waits if the store is currently writing table
+/// files.
 async fn stats(cohort: &Cohort) -> EngineStats {
     let rows = cohort.rows();
     skein_storage::blocking(move || rows.stats()).await.unwrap_or_default()
@@ -244,7 +250,8 @@ impl PeerState {
         let Due { group, cohort, .. } = due;
         let Ok(drive) = self.drive_set.of(*group) else { return true };
         self.reclaims.change(*group, |it| (it.asked, it.running, it.trouble) = (None, true, None));
-        // Compactions remove data only up to horizons that are durable.
+        // Checkpoint first, because compaction removes data only up to the horizons that have been
+        // persisted.
         let checkpoint = cohort.checkpoint().await.map_err(|error| error.to_string());
         let before = stats(cohort).await;
         let (keyspaces, trouble) = with_room(due, &before, &drive.space);

@@ -10,9 +10,10 @@
 //! requested confirmation, the replica reports that it is leaving, so that it is not added back to
 //! the group.
 //!
-//! Before any removal, the replica's committed entries are compared with those of the group's
-//! leader. If a resharding has replaced the group, that leader first saves their lineage in the
-//! catalog. A replica with other entries is kept as diverged.
+//! Before a replica is removed, its committed entries are compared with those of the group's
+//! leader. If a resharding has replaced the group, the leader first saves the lineage of its
+//! entries in the catalog for this purpose. A replica with conflicting entries is marked as
+//! diverged and kept.
 
 use crate::peer::drives::Drive;
 use crate::peer::handle::Cell;
@@ -169,12 +170,15 @@ impl PeerState {
         }
     }
 
-    /// `None` if a new replica must wait for the next round.
+    /// Opens a replica on its assigned drive. Returns `None` if a new replica cannot be placed
+    /// until the next round.
     async fn open_on_its_drive(&self, group: RaftGroupId) -> Result<Option<Cohort>, RequestError> {
         let (me, state) = (self.me(), self.catalog_state());
         let founder =
             state.known_groups().any(|it| it.group == group && it.founders.get(&me.host) == Some(&me.store));
-        // A founder's replica ID is fixed, so an empty replica would vote in place of a lost one.
+        // Do not act as an initial member if a rollback may have erased this replica. Initial
+        // members have fixed replica IDs, so the new, empty replica would vote in place of the lost
+        // one.
         let founder = founder && !self.marks.may_have_forgotten(group);
         let Some(drive) = self.prepare_drive(group, founder).await? else { return Ok(None) };
         Cohort::open(self.cohort_options(group, founder, &drive)).await.map(Some)
@@ -223,9 +227,9 @@ impl PeerState {
                 continue;
             }
             match self.groups.get(facts.group) {
-                // While a cancelled move is undone, the atlas is ahead of the members. This replica
-                // needs the others, and cannot wait for them here, where the peer has not started
-                // its tasks yet.
+                // While a cancelled move is being undone, the Raft group has members that are no
+                // longer in the atlas. The replica needs their votes, but cannot wait for them now,
+                // because the peer's background tasks have not started yet.
                 Some(replica) if replica.status().members.iter().any(|it| it.replica != self.me()) => {}
                 Some(replica) => {
                     // If there is still no leader, the peer starts anyway, and the health check
@@ -277,13 +281,15 @@ impl PeerState {
             if needed && let Some(replica) = self.groups.get(group) {
                 replica.retire(false);
             }
-            // A replica that must not vote may have diverged, so `tasks/rebuild.rs` decides first.
+            // Keep a replica that is barred from voting until `tasks/rebuild.rs` has handled it,
+            // because it may have diverged.
             let needed = needed || self.marks.distrust_of(group).is_some();
             if needed || removing.get(&group).is_some_and(|until| Instant::now() < *until) {
                 removing.retain(|it, _| *it != group || !needed);
                 continue;
             }
-            // The lineage is about to arrive with the next version of the catalog.
+            // Wait for the retired group's lineage, which will arrive with the next catalog
+            // version.
             if self.groups.get(group).is_some() && self.catalog_state().ended.get(&group) == Some(&None) {
                 continue;
             }
@@ -367,7 +373,8 @@ impl PeerState {
             self.note_divergence(group).await?;
             return Ok(false);
         }
-        // The operator may still choose this peer's catalog, which includes the local replica.
+        // Keep the replica if this peer's catalog has diverged, because the operator may still
+        // choose that catalog, which lists the replica.
         Ok(!self.has_diverged(RaftGroupId::CATALOG))
     }
 

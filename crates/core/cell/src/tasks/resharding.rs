@@ -12,10 +12,10 @@
 //! new replicas ([`skein_raft::CopyThrottle`]). Copying the change log is not, because it must
 //! outpace the writes.
 //!
-//! Memory: one chunk for each importing cohort. A peer imports a few slices at a time, because the
-//! old cohort keeps a change log for each. That log is small, and copying the stored rows may take
-//! hours. So the change log is copied during all that time, even for rows that have not arrived
-//! yet. The versions of a row are a set, so their order of arrival does not matter.
+//! Memory use is one chunk per importing cohort. A peer imports only a few slices at a time,
+//! because the old cohort keeps a change log for each. The change log has a small capacity, whereas
+//! copying the stored rows may take hours, so it is drained throughout the copy, even for rows that
+//! have not arrived yet. This is safe because a row's versions can be applied in any order.
 
 use crate::peer::handle::Cell;
 use crate::peer::jobs::JobReport;
@@ -51,14 +51,15 @@ const WITHIN: Duration = Duration::from_secs(5);
 /// for the log entry that carries the chunk: a chunk four times as large quadrupled their
 /// 99th-percentile latency.
 const CHUNK_BYTES: u32 = 64 << 10;
-/// The approximate size of one chunk of the change log, for the same reason.
+/// The approximate size of one change log chunk. Like `CHUNK_BYTES`, it is kept small to limit
+/// write latency.
 const CHANGE_LOG_BYTES: u32 = 64 << 10;
-/// The old cohort freezes the slice when no more than this is left in the change log.
+/// The old cohort freezes the slice once the change log backlog is at most this many bytes.
 const NEARLY: u64 = 64 << 10;
 /// The maximum number of cohorts for which a peer runs imports concurrently.
 const SIDE_BY_SIDE: usize = 4;
-/// The maximum time for which a chunk waits for writers, so that the old cohort does not drop the
-/// change log.
+/// The maximum time for which a chunk is throttled in favour of client writes. After a longer
+/// delay, the old cohort might drop the change log.
 const HELD_BACK_MAX: Duration = Duration::from_secs(10);
 /// The delay before retrying a request that is blocked by pending transactions.
 const HELD_PAUSE: Duration = Duration::from_millis(3);
@@ -66,7 +67,7 @@ const HELD_PAUSE: Duration = Duration::from_millis(3);
 /// cutover. Transactions that need the frozen rows cannot finish until a cohort serves those rows
 /// again.
 const FROZEN_FOR: Duration = Duration::from_millis(500);
-/// How long a cohort waits for its turn before it reads the change log again.
+/// How long a cohort waits for the cutover permit before reading the change log again.
 const TURN_WITHIN: Duration = Duration::from_secs(1);
 /// How often the change log is checked while stored rows are copied.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -75,7 +76,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const LEFT_MAX: u64 = 512 << 10;
 /// How long the freeze may take to appear in the change log. No cohort serves the rows meanwhile.
 const FREEZE_WITHIN: Duration = Duration::from_secs(1);
-/// How long new transactions are admitted again after they were blocked for too long.
+/// If the cutover has blocked new transactions for too long, they are admitted for this long before
+/// the next attempt.
 const LET_IN_FOR: Duration = Duration::from_secs(1);
 
 /// Why an import was interrupted. It is retried, and continues from where it stopped.
@@ -130,8 +132,8 @@ impl Job for Reshard {
         ));
         for new in &change.cohorts {
             let group = new.group;
-            // If a new cohort is lost, its frozen rows are returned by the leader of the old cohort
-            // that held its first slice.
+            // If a new cohort is lost, the leader of the old cohort that held its first slice is
+            // responsible for unfreezing its slices.
             let first = || {
                 state
                     .slice_moves()
@@ -205,7 +207,8 @@ impl PeerState {
             }
             ReshardPhase::Cancelled if cohort.owned().imported.is_empty() => {
                 let epoch = cohort.cancel_import(change.since, step_deadline()).await?;
-                // The cohort may have taken over a slice just before this request.
+                // Check again, because the cohort may have taken over a slice just before the
+                // import was cancelled.
                 if cohort.owned().imported.is_empty() {
                     self.return_slices(&slice_moves, epoch).await?;
                     self.report_opened(state, group, cohort, &slice_moves, Some(change.since)).await;
@@ -225,7 +228,8 @@ impl PeerState {
             state.slice_moves().into_iter().filter(|slice_move| slice_move.to == group).collect();
         if change.phase == ReshardPhase::Cancelled && !change.dropped.contains(&group) {
             self.return_slices(&slice_moves, last_epoch(change.since)).await?;
-            // Takes precedence over all reports from the lost group's leaders.
+            // Use the maximum term, so that this report overrides all reports from the lost group's
+            // leaders.
             let report = Report::of(group, u64::MAX, state.version, None);
             self.report_cohort(Report { dropped: Some(change.since), ..report }).await;
         }
@@ -327,8 +331,8 @@ impl PeerState {
         };
         tracing::debug!(group = %to, slice = slice_move.number, epoch, settled = %export.settled, whole, "the export has started");
         let mut from = ExportSource { slice_move, of, host, export: &export, position: 0 };
-        // If the first pass continues an interrupted one, a second pass copies what was written
-        // after either began.
+        // If the first pass resumes an interrupted copy, a second pass is needed for the versions
+        // written after either attempt began.
         for pass in [!whole, true] {
             if pass {
                 self.copy_rows(change, cohort, &mut from).await?;
@@ -339,7 +343,8 @@ impl PeerState {
         let until = Instant::now() + FROZEN_FOR;
         loop {
             match cohort.open_import(epoch, ceiling, &export.horizons, step_deadline()).await {
-                // In the next epoch, the old cohort serves the rows again.
+                // Restart the import. This begins a new epoch, in which the old cohort serves the
+                // rows again.
                 Err(RequestError::TransactionsPending { .. }) if until <= Instant::now() => {
                     probe::reached(Probe::FreezeUndone);
                     return Err(Interrupted::Anew);
@@ -441,8 +446,8 @@ impl PeerState {
             return Ok(chunk);
         }
         if !chunk.items.is_empty() {
-            // The outcome of a transaction that is pending here may be recorded in the frozen
-            // slice, where no cohort can be asked for it.
+            // Use a short deadline once the slice is frozen. A pending transaction's outcome may be
+            // recorded in that slice, and cannot be looked up while no cohort serves it.
             let until = if chunk.frozen.is_some() { Instant::now() + FROZEN_FOR } else { step_deadline() };
             retry_while_pending(until, || {
                 cohort.import_changes(of.epoch, chunk.items.clone(), step_deadline())
@@ -490,8 +495,8 @@ impl PeerState {
                 return Ok((ceiling, asked, turn));
             }
             if turn.is_none() && chunk.behind <= LEFT_MAX {
-                // The change log grows during a long wait, which does not mean that this import is
-                // stuck.
+                // Reset the backlog tracking after waiting for the permit. The change log grows
+                // during the wait, but that does not mean that the import is stuck.
                 turn = tokio::time::timeout(TURN_WITHIN, self.opening_slices.acquire())
                     .await
                     .ok()
@@ -524,7 +529,8 @@ impl PeerState {
                         Err(Interrupted::Failed(RequestError::TransactionsPending { .. })) => {
                             tokio::time::sleep(HELD_PAUSE).await
                         }
-                        // However long the request took, no cohort serves the rows now.
+                        // On success the slice is frozen, and no cohort serves its rows, however
+                        // long the request took.
                         answer => {
                             answer?;
                             probe::reached(Probe::SliceFrozen);

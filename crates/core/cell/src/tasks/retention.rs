@@ -28,9 +28,10 @@ const RAISE_WITHIN: Duration = Duration::from_secs(10);
 /// The interval between warnings about the same problem.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
-/// Replication link progress is updated many times a second, and only recent versions are read.
+/// The retention for replication link progress. It is short because progress is updated many times
+/// a second, and only recent versions are read.
 const PROGRESS_RETAIN: Retain = Retain::Micros(600_000_000);
-/// Only backups read event history.
+/// The retention for app tables. It is short because only backups read the event history.
 const APPS_RETAIN: Retain = Retain::Micros(10_000_000);
 
 /// The `apply-retention` job.
@@ -51,7 +52,8 @@ impl Job for ApplyRetention {
         let state = peer.catalog_state();
         let mut tables: BTreeMap<TableId, Retain> =
             state.schema.tables().map(|(_, table)| (table.id, table.retain)).collect();
-        // TTL repair needs these records for as long as it can read the rows.
+        // Keep bulk deletion records for the longest retention period of any table, because TTL
+        // repair needs them for as long as it can read the rows.
         let reach = |retain: &Retain| retain.readable_until(TxClock::ZERO).unwrap_or(TxClock::MAX);
         let longest =
             tables.values().copied().filter(|it| reach(&Retain::default()) < reach(it)).max_by_key(reach);
@@ -61,15 +63,18 @@ impl Job for ApplyRetention {
             .extend(APP_TABLES.iter().filter(|_| state.apps.version != 0).map(|table| (*table, APPS_RETAIN)));
         for (table, config) in state.schema.configs() {
             tables.extend(config.indexes.iter().map(|index| (index.rows, state.schema.retain(*table))));
-            // A time-travel query checks that its index was ready at the read timestamp.
+            // Keep the history of index states forever, because a time-travel query checks that its
+            // index was ready at the read timestamp.
             tables.insert(INDEX_STATES, Retain::Forever);
         }
         for chunks in cohorts.iter().flat_map(|(_, cohort)| cohort.rows().chunks_tables()) {
             let owner = chunks.owner_of_chunks().filter(|owner| state.schema.has(*owner));
-            // An unnamed table keeps its own horizon, if it has one.
+            // Chunk tables inherit the retention of their owning table. If the owner is not in the
+            // schema, any existing horizon is left as it is.
             tables.extend(owner.map(|owner| (chunks, state.schema.retain(owner))));
         }
-        // A resharding is identified by the version in which it began.
+        // Reshardings are identified by the catalog version at which they began. If none is in
+        // progress, all reshardings up to the current version have finished.
         let over = if state.resharding.is_none() { state.version } else { 0 };
         let (clock, now) = (peer.clocks.settled(), self.began.get_or_insert_with(Instant::now).elapsed());
         let (pinned, keeps_for_groups) = (peer.pinned_history(), peer.keeps_history_for_groups());
@@ -83,8 +88,8 @@ impl Job for ApplyRetention {
             }
             let ages = &self.ages[&group];
             if cohort.ownership().is_changing() || state.new_cohort(group).is_some() {
-                // A cohort that is importing rows does not know which history clients are reading
-                // in the old cohort.
+                // Do not advance the horizons during an import, because this cohort does not know
+                // which history clients are still reading in the old cohort.
                 continue;
             }
             if cohort.leader().borrow().leading {
@@ -97,7 +102,8 @@ impl Job for ApplyRetention {
                     let table = table.map(|table| table.owner_of_chunks().unwrap_or(table));
                     let is_backed_up =
                         table.is_none_or(|it| it != GEO_PROGRESS && state.schema.is_backed_up(it));
-                    // The origin index uses the default horizon.
+                    // Replication groups also hold back the default horizon (where `table` is
+                    // `None`), because the origin index uses it.
                     let groups = state.geo.of_table(table).filter(|_| keeps_for_groups).map(|group| {
                         group.pinned.max(oldest(Retain::Micros(group.document.kept_for().as_micros() as u64)))
                     });
@@ -170,8 +176,8 @@ async fn purge_old_tables(
             rows.newest(DROPPED_TABLES, &key)?.and_then(|version| Some((version.time, version.value?)));
         let Some((time, value)) = record else { continue };
         let table = DroppedTable::decode(time, &value)?;
-        // A table that has a name is either about to be restored or awaiting the administrator's
-        // decision.
+        // Do not purge a dropped table that is still named in the schema. It is either about to be
+        // restored or awaiting an administrator's decision.
         if oldest(table.kept) < time || peer.catalog_state().schema.name_of(id).is_some() {
             continue;
         }

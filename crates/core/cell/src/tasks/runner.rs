@@ -102,8 +102,8 @@ pub enum Next {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnStop {
     Cancel,
-    /// For steps that do disk I/O on other threads, which would continue even if the future were
-    /// dropped.
+    /// The step runs to completion. Use this for steps that perform disk I/O on other threads,
+    /// which would continue even if the future were dropped.
     Finish,
 }
 

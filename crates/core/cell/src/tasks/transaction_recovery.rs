@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 /// The interval between checks of one cohort.
 const PERIOD: Duration = Duration::from_millis(100);
-/// An attempt younger than this is left alone.
+/// The minimum age of a pending attempt before recovery examines it.
 const TIMEOUT: Duration = Duration::from_millis(300);
 /// After this timeout, the first attempt is rejected where possible. The timeout doubles with each
 /// attempt, because an attempt that waits for many rows takes longer.
@@ -72,7 +72,8 @@ pub(crate) async fn run(
 
 impl PeerState {
     async fn recover_transactions(&self, group: RaftGroupId, cohort: &Cohort) {
-        // A cohort that imports or exports rows waits for all pending transactions.
+        // Skip the usual delay during an import or export, which must wait for all pending
+        // transactions.
         let hurry = cohort.ownership().is_changing();
         let due = |it: &Undecided| match it.intent.committed {
             Some(_) => hurry || CONFIRM_AFTER <= it.age,
@@ -136,7 +137,8 @@ impl PeerState {
                 return false;
             }
         };
-        // The anchor already knows the result. This message resolves the rows in this cohort.
+        // The anchor already has the outcome. Send it to this cohort as well, to resolve the locked
+        // rows.
         let row = intent.rows.first().map(|((table, key), _)| row_hash(*table, key));
         if case.anchor.group != group
             && let about = row.unwrap_or(intent.id.anchor())
@@ -148,11 +150,11 @@ impl PeerState {
         true
     }
 
-    /// The status of a transaction that is not recorded as committed. A removed record looks the
-    /// same as one that never existed.
+    /// Returns the status of a transaction that has no commit record. Fails if the transaction is
+    /// old enough for its record to have been removed, because it may then have committed.
     fn aborted(&self, id: &TxId) -> Result<TxStatus, RequestError> {
-        // The clock that created the ID may have been ahead, and so may the clock that removed the
-        // record.
+        // Allow for clock skew twice: both the clock that generated the ID and the clock that
+        // removed the record may have been ahead.
         let ahead = |time: u64| TxClock(time.saturating_add(SKEW_MAX_MICROS));
         let oldest = ahead(Retain::default().oldest_readable(ahead(self.wall())).0);
         let oldest = oldest.max(self.catalog_state().backups.outcomes_from());
@@ -175,7 +177,7 @@ impl PeerState {
         let routes = self.router.routes(deadline).await?;
         let anchor = place_of(self, &routes, id.anchor())?;
         let case = PendingTx { id, fingerprint: 0, attempt: 1, anchor };
-        // This is the only request about an attempt that does not require the transaction's
+        // Use `Prepared`, the only query about an attempt that does not require the transaction's
         // contents.
         let question = TxRequest::Prepared { attempt: 1, prevent: false, division: 0 };
         match case.ask(self, &case.anchor, id.anchor(), question, deadline).await? {

@@ -295,8 +295,9 @@ async fn coordinate(
                 if staged && let Some(outcome) = call_off(peer, &plan, core.attempt(), trying).await {
                     break End::Decided(outcome);
                 }
-                // A cohort does not stage attempts while it is waiting to take over rows, and the
-                // current owner of those rows may be waiting for the first attempt's locks.
+                // Release the first attempt's locks to avoid a deadlock. A cohort does not stage
+                // attempts while it is waiting to take over rows, and the current owner of those
+                // rows may be waiting for these locks.
                 if staged {
                     unreleased = None;
                 } else if let Some(first) =
@@ -500,8 +501,8 @@ pub(crate) struct Settle {
 /// Records the commit at the anchor, notifies all participants, and then lets the anchor forget
 /// them. Returns whether every step succeeded. If not, transaction recovery does the rest.
 ///
-/// The anchor comes first, because it tracks the participants until all of them know the outcome,
-/// so the outcome cannot be lost before then.
+/// The anchor is updated first. It retains the transaction record until all participants know the
+/// outcome, so the outcome cannot be lost before then.
 pub(crate) async fn settle_all(peer: &PeerState, settle: &Settle, deadline: Instant) -> bool {
     let router = &peer.router;
     let question = TxRequest::Settle { attempt: settle.attempt, commit: Some(settle.time) };

@@ -79,7 +79,8 @@ async fn a_batch_is_written_at_one_time_in_all_cohorts_or_refused_in_all() {
     ops[3].op = WriteOp::Create(value("8"));
     let refused = peers.cell(3).write(batch(peers.cell(3), ops.clone()), soon()).await.unwrap();
     assert_eq!(refused, TxOutcome::Refused(Refusal::Collision { op: 3 }));
-    // One changed row is also enough. The returned timestamp is the latest of all rows.
+    // One changed row is also enough to reject the batch. The returned timestamp is the latest
+    // among all its rows.
     ops[3] = op(&keys[3], WriteOp::Hold);
     let later = peers.put(1, &keys[0], "9").await;
     let stale = Transaction { condition: Some(time), ..batch(peers.cell(3), ops.clone()) };
@@ -114,11 +115,11 @@ async fn a_transaction_is_known_by_its_id_on_every_peer_and_an_id_is_good_for_on
         let other = Transaction { ops: vec![update(&keys[0], "2"), update(&keys[1], "3")], ..tx.clone() };
         let reused = peers.cell(2).write(other, soon()).await;
         assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");
-        // The same applies if the other batch belongs to a single cohort.
+        // Reusing the ID is also rejected if the second batch involves only one cohort.
         let other = Transaction { ops: vec![update(&keys[0], "2")], ..tx };
         let reused = peers.cell(2).write(other, soon()).await;
         assert!(matches!(reused, Err(RequestError::IdReused { .. })), "{reused:?}");
-        // The first status query fixes the transaction's outcome.
+        // Querying the status of an unknown transaction aborts it permanently.
         let unknown = TxId::from_be_bytes(&[0xCD, number]);
         assert_eq!(peers.cell(2).tx_status(unknown.clone(), soon()).await.unwrap(), TxStatus::Aborted);
         let ops = keys.iter().map(|key| update(key, "4")).collect();

@@ -342,7 +342,8 @@ async fn a_data_directory_that_dies_at_any_sync_of_a_move_is_recovered_with_the_
     let images = std::mem::take(&mut *images.lock().unwrap());
     assert!(10 < images.len(), "{}", images.len());
     for (image, written) in images {
-        // The drained drive may be erased before the other one has learned that it is detached.
+        // The drained drive may be erased before the other drive's recovery copy records that it
+        // was detached.
         let cell = start(&recover(&image, &[]).or_else(|_| recover(&image, &["/c"])).unwrap()).await;
         assert_rows(&cell, written).await;
         stop(cell).await;

@@ -256,7 +256,7 @@ async fn a_peer_that_drains_hands_over_although_a_host_of_the_cohort_is_gone() {
     let successor = (1..=3).find(|host| ![leader, gone].contains(host)).unwrap();
     peers.kill(gone).await;
     peers.cell(leader).admin().forget(skein_model::HostId(gone), soon()).await.unwrap();
-    // The cohort cannot reach its target membership.
+    // Draining must transfer leadership even though the cohort cannot reach its target membership.
     peers.cell(leader).admin().drain(true);
     peers.until_leads("the other one leads", |leads| leads[successor as usize - 1] == 1).await;
     assert!(peers.get(successor, "a").await.is_some());
@@ -395,7 +395,8 @@ async fn reading_at_the_current_time_of_a_follower_does_not_advance_the_clock() 
         cell.read(TABLE, "a".into(), Some(cell.current_time()), soon()).await.unwrap();
         peers.put(follower, "a", "1").await;
     }
-    // An election may add three seconds. Reads at the ceiling would add fifteen.
+    // An election may advance timestamps by three seconds. If the reads had used the timestamp
+    // ceiling, they would have advanced them by fifteen seconds.
     assert!(lead(peers.put(1, "a", "2").await) < before + 7_000_000);
     peers.stop().await;
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 
 pub const TABLE: TableId = TableId(1);
-/// Longer than any successful operation takes.
+/// The timeout for test operations, which is longer than any successful operation takes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A scan of the latest version of every row, as of the given timestamp or the current time.
@@ -99,8 +99,8 @@ impl Peers {
     }
 
     async fn open(&mut self, host: u64, solo: bool) {
-        // The founder has no seed addresses. The other hosts hail the first host, which hails the
-        // second after a restart.
+        // The first host initially has no seed addresses. The other hosts use it as their seed, and
+        // after a restart it uses the second host.
         let others: &[u64] = if self.drives.is_empty() { &[] } else { &[1, 2] };
         let (store, drives) =
             self.drives.entry(host).or_insert_with(|| (StoreId(100 + host), MemDrives::new())).clone();
@@ -315,8 +315,7 @@ impl Peers {
 
     pub async fn put_atlas(&self, host: u64, cohorts: &[&[u64]]) {
         let until = Instant::now() + PATIENCE;
-        // Hosts that have discovered each other may not have joined yet, in which case the error
-        // reports that.
+        // Retry, because hosts that have discovered each other may not have joined the cell yet.
         while let Err(error) = self.cell(host).admin().put_atlas(hosts(cohorts), None, soon()).await {
             assert!(Instant::now() < until, "{error}");
             tokio::time::sleep(Duration::from_millis(50)).await;

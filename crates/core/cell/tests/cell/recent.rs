@@ -45,9 +45,9 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
                         return false;
                     }
                 }
-                // This includes the cohorts that the peer leads, for which it has served reads
-                // without any closed timestamp. A scan of the current state may also be quick, but
-                // has a later timestamp.
+                // Also wait for closed timestamps in the cohorts that this peer leads, where the
+                // reads above did not need any. Check the scan's timestamp, because a scan of the
+                // current state may be just as fast but has a later timestamp.
                 let closed = last..cell.wall();
                 let scan = cell.scan_recent(whole_table(None), LONG, soon()).await;
                 scan.is_ok_and(|scan| closed.contains(&scan.until()))
@@ -76,7 +76,8 @@ async fn a_replica_that_has_lost_its_leader_still_reads_the_past_and_what_is_rec
     assert_eq!(scanned, times);
     let at = times[19].1;
     let (_, half) = rows(cell.scan(whole_table(Some(at)), soon()).await.unwrap()).await;
-    // After a leader change, a cohort's timestamps run ahead of the other cohorts'.
+    // Select the expected rows by timestamp, not write order, because a cohort's timestamps run
+    // ahead of the others' after a leader change.
     let there: Vec<_> = times.iter().filter(|(_, time)| *time <= at).cloned().collect();
     assert_eq!(half, there);
     // Once the last lease has expired, no peer serves current reads, or reads at timestamps that

@@ -10,7 +10,7 @@ use skein_storage::rows::{ChunkBudget, ScanRow};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The interval at which a leader closes timestamps while a watcher waits.
+/// How often a leader advances the closed timestamp while a watcher is waiting for changes.
 const CLOSE_EVERY: Duration = Duration::from_millis(100);
 
 impl Cohort {
@@ -19,14 +19,15 @@ impl Cohort {
         self.inner.shared.arrivals.listen(slice)
     }
 
-    /// The writes to the watched rows after `at`, up to the latest closed timestamp. Returns as
-    /// soon as there are any, or at `until`. Any replica can serve this request. The leader closes
-    /// timestamps itself.
+    /// Returns the writes to the watched rows after `at`, up to the latest closed timestamp. If
+    /// there are none, waits until one arrives or until the deadline `until`. Any replica can serve
+    /// this request. On the leader, the call also advances the closed timestamp.
     ///
     /// # Errors
     ///
-    /// [`RequestError::Gone`] if the history after `at` is incomplete; [`RequestError::Moved`] if
-    /// another cohort owns the rows now; or a corruption error.
+    /// Returns [`RequestError::Gone`] if the history after `at` is incomplete,
+    /// [`RequestError::Moved`] if another cohort now owns the rows, or an error if the replica is
+    /// corrupt.
     pub async fn changes(
         &self,
         watched: &Watched,
@@ -43,8 +44,8 @@ impl Cohort {
             if let Some(failure @ RequestError::Damaged { .. }) = shared.failure() {
                 return Err(failure);
             }
-            // Every write applied after this point is either recorded or has a timestamp at or
-            // before `max_exposed_time`.
+            // Start buffering recent writes. Every write applied from now on is either buffered or
+            // has a timestamp at or before `max_exposed_time`.
             locked(&shared.recent).want(shared.max_exposed_time(), Instant::now());
             if self.leader().borrow().leading {
                 self.close_for_watchers(at.whole(), &mut closing, until).await;
@@ -56,15 +57,16 @@ impl Cohort {
             if closed < at.whole() {
                 // This replica lags behind the others, so it returns no changes.
             } else {
-                // A replica that knows of a timestamp closed after a freeze also knows of the
-                // freeze.
+                // Check ownership again. If the timestamp was closed after the slice was frozen for
+                // export, this replica has also applied the freeze, so the check fails.
                 self.answers_for(watched.slice)?;
                 let names = locked(&shared.recent).names(watched, &at, closed, budget.rows.max(1));
                 let oldest = rows.horizon(watched.table);
                 if at.whole() < oldest {
                     return Err(RequestError::Gone { oldest });
                 }
-                // Rows deleted by truncating the table appear only in the history.
+                // The recent-writes buffer does not list rows deleted by a table truncation, so the
+                // watcher must read them from the history.
                 let state = rows.usable_table(watched.table, at.whole())?;
                 if let Some(floor) = state.map(|state| state.emptied_by(closed))
                     && at.whole() < floor
@@ -81,7 +83,8 @@ impl Cohort {
                 }
                 at = upto;
                 if at.time < closed && Instant::now() < until {
-                    // There are more keys to check.
+                    // The search stopped before the closed timestamp. Yield, then check the
+                    // remaining keys.
                     tokio::task::yield_now().await;
                     continue;
                 }
@@ -90,13 +93,13 @@ impl Cohort {
                 return Ok(Changes::Written { rows: Vec::new(), upto: at });
             }
             let wait = until.min(Instant::now() + CLOSE_EVERY);
-            // The loop checks for changes in either case.
+            // Ignore a timeout, because the next iteration checks for changes regardless.
             let _ = tokio::time::timeout_at(wait, news.changed()).await;
         }
     }
 
-    /// Closes a timestamp for this leader's watchers. Any timestamp that requires no waiting is
-    /// closed immediately. Periodically the current timestamp is closed too, which may raise the
+    /// Advances the closed timestamp for this leader's watchers, as far as is possible without
+    /// waiting. Periodically also closes the current timestamp, which may require raising the clock
     /// ceiling.
     async fn close_for_watchers(&self, at: TxClock, last: &mut Option<Instant>, until: Instant) {
         if last.is_some_and(|last| last.elapsed() < CLOSE_EVERY) || self.closed() < at {
@@ -130,7 +133,8 @@ impl Cohort {
                 return Ok((out, Some(cut)));
             }
             let found = rows.read(table, &key, time).map_err(|e| self.rows_error(e))?;
-            // A missing version is a tombstone that is about to be removed.
+            // If the version is missing, it was a tombstone that is being garbage-collected, so
+            // report a deletion.
             let version = found.filter(|version| version.time == time);
             let (value, info) =
                 version.map_or_else(Default::default, |version| (version.value, version.info));

@@ -11,19 +11,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a leader tries to return a fresh closed timestamp.
+/// How long a leader tries to close the current timestamp before falling back to an older one.
 const WHOLE_WITHIN: Duration = Duration::from_millis(500);
 
 impl Cohort {
-    /// Closes a timestamp on the leader: the current timestamp if that can be done quickly,
-    /// otherwise the latest timestamp that can be promised.
+    /// Closes a timestamp on the leader, which guarantees that no future write commits at or before
+    /// it. Uses the current timestamp if that can be done quickly, and otherwise the latest
+    /// timestamp for which the guarantee can be given.
     ///
-    /// Writes a log entry if the ceiling is too low. In an otherwise idle cohort, this happens
-    /// about once a second while requests keep arriving.
+    /// If the clock ceiling is too low, writes a log entry to raise it. In an otherwise idle
+    /// cohort, this happens about once a second while requests keep arriving.
     ///
     /// # Errors
     ///
-    /// [`RequestError::NotLeader`], or an error if the replica is corrupt or shutting down.
+    /// Returns [`RequestError::NotLeader`] if this replica is not the leader. Also fails if the
+    /// replica is corrupt or shutting down.
     pub async fn close_time(&self, deadline: Instant) -> Result<Closed, RequestError> {
         let asked = Instant::now();
         let present = self.settled_time(None, deadline.min(Instant::now() + WHOLE_WITHIN)).await;
@@ -54,8 +56,9 @@ impl Cohort {
     /// replica.
     fn closes_at(&self, time: TxClock, fresh: bool, asked: Instant) -> Closed {
         let shared = &self.inner.shared;
-        // The order matters. Any unapplied write at or before this timestamp belongs to an
-        // undecided transaction. All applied writes are below the log position, which is read last.
+        // Read the locks before the log position, so that no write is missed. A write at or before
+        // this timestamp either belongs to an undecided transaction and appears in the locks, or
+        // has been applied and is covered by the position.
         let undecided = shared.locks().earliest();
         let time = undecided.map_or(time, |given| time.min(given.prev()));
         let position = locked(&shared.closed).position();
@@ -87,9 +90,10 @@ impl Cohort {
         self.inner.shared.closed_watch.subscribe()
     }
 
-    /// An instant such that local reads at the closed timestamp `at` include every write
-    /// acknowledged before that instant. `None` if it is unknown, or if the machine has since been
-    /// suspended, which would make the instant appear more recent than it is.
+    /// Returns how fresh a local read at the closed timestamp `at` is: it includes every write
+    /// acknowledged before the returned instant. Returns `None` if the instant is unknown, or if
+    /// the machine has since been suspended, which would make the instant appear more recent than
+    /// it is.
     pub fn closed_shows(&self, at: TxClock) -> Option<Instant> {
         let since = locked(&self.inner.shared.closed).shows(at);
         since.filter(|since| self.inner.group.awake_since(*since))
@@ -108,15 +112,17 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::Gone`], [`RequestError::Damaged`].
+    /// Returns [`RequestError::Gone`] if `at` precedes the retained history, or
+    /// [`RequestError::Damaged`] if the replica is corrupt.
     pub fn read_closed(&self, table: TableId, key: &[u8], at: TxClock) -> Result<Option<Read>, RequestError> {
         if self.check_owned(|owned| owned.has(row_hash(table, key))).is_err() {
             return Ok(None);
         }
         let Some(rows) = self.rows_closed_at(at) else { return Ok(None) };
         let version = rows.read(table, key, at).map_err(|e| self.rows_error(e))?;
-        // A timestamp closed before a freeze stays valid forever. A replica that knows a later
-        // closed timestamp also knows of the freeze.
+        // A local ownership check is sufficient. A timestamp that was closed before the slice was
+        // frozen for export stays valid, and a replica that knows a later closed timestamp has also
+        // applied the freeze.
         if self.check_owned(|owned| owned.has(row_hash(table, key))).is_err() {
             return Ok(None);
         }
@@ -126,8 +132,8 @@ impl Cohort {
     /// Like [`Cohort::scan_chunk`], but reads at a closed timestamp, on either a leader or a
     /// follower. Returns `None` if the timestamp is not closed on this replica.
     ///
-    /// This does not pin any history, because only the leader raises horizons. A scan must
-    /// therefore request a chunk from the leader periodically.
+    /// This call does not protect the scan's history from garbage collection, which only the leader
+    /// controls. A scan must therefore request a chunk from the leader periodically.
     pub async fn scan_chunk_closed(
         &self,
         spec: ScanSpec,

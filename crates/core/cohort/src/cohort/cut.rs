@@ -30,12 +30,12 @@ impl Cohort {
         })
     }
 
-    /// This leader's current timestamp, which is at or after every timestamp that it has issued or
-    /// promised.
+    /// This leader's current timestamp. It is at or after every timestamp that the leader has
+    /// issued to a write or promised to a reader.
     ///
     /// # Errors
     ///
-    /// [`RequestError::NotLeader`].
+    /// Returns [`RequestError::NotLeader`] if this replica is not the leader.
     pub fn present(&self) -> Result<TxClock, RequestError> {
         let shared = &self.inner.shared;
         let leader_state = shared.leader_state();
@@ -53,7 +53,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::NotLeader`], or any error that prevents raising the ceiling.
+    /// Returns [`RequestError::NotLeader`] if this replica is not the leader, or any error that
+    /// prevents raising the clock ceiling.
     pub async fn raise_to(
         &self,
         at: TxClock,
@@ -88,9 +89,10 @@ impl Cohort {
     /// after the call. Returns false if the leader cannot determine this or is in a different term.
     ///
     /// A multi-cohort transaction may be acknowledged, with a timestamp from another cohort, before
-    /// this cohort learns of it. If every cohort that could have assigned the timestamp is queried,
-    /// one of them knows. `beyond` indicates that some cohorts are not queried. In that case this
-    /// method waits for all transactions that may have received their timestamp from those cohorts.
+    /// this cohort learns of the commit. If the caller queries every cohort that could have
+    /// assigned the timestamp, one of them reports it. `beyond` indicates that some cohorts are not
+    /// queried. In that case this method waits for all transactions that may have received their
+    /// timestamp from those cohorts.
     ///
     /// # Errors
     ///
@@ -118,7 +120,7 @@ impl Cohort {
         } else {
             Vec::new()
         };
-        // This confirms that the state read above belonged to the latest term.
+        // Confirm leadership, to prove that no newer leader existed when the state above was read.
         self.confirm(&leadership, deadline).await?;
         let is_open = |locks: &AppliedLocks, id: &TxId| {
             locks.get(id).is_some_and(|held_intent| held_intent.attempt.prepared.is_some())

@@ -20,7 +20,8 @@ const ROWS_MAX: usize = 1000;
 pub struct ExpiryCursor {
     /// The last row examined.
     after: Option<ExpiredRow>,
-    /// When the cohort last opened a slice. The rows of a new slice may sort before the cursor.
+    /// When the cohort last took ownership of an imported slice. Tracked because the imported rows
+    /// may sort before the cursor.
     opened: Option<Instant>,
 }
 
@@ -62,8 +63,8 @@ impl Cohort {
     /// Deletes all rows after the cursor whose values have expired, the earliest first. A row that
     /// was written again in the meantime is kept. Adds the number of deleted rows to `deleted`.
     ///
-    /// `draw` generates an ID for a transaction whose anchor has the given hash, and `deadline`
-    /// returns its deadline.
+    /// `draw` generates a transaction ID that routes to the cohort that owns the given hash.
+    /// `deadline` returns the deadline for each transaction.
     pub async fn delete_expired(
         &self,
         cursor: &mut ExpiryCursor,
@@ -76,10 +77,12 @@ impl Cohort {
             *cursor = ExpiryCursor { after: None, opened };
         }
         let shared = &self.inner.shared;
-        // An unapplied write may expire before the current time, but not before this timestamp.
+        // Stop just before the first unapplied write instead of at the current time, because that
+        // write may add a row that has already expired.
         let until = shared.leader_state().clock.applied_time(shared.wall());
-        // A prepared transaction may write a row that expires before `until`. It can stay undecided
-        // for a long time, so it holds back only the cursor and the rows that it has locked.
+        // A prepared transaction may write a row that expires before `until`, so the cursor must
+        // not pass its prepare timestamp. The transaction can stay undecided for a long time, so
+        // rows that it has not locked are still deleted.
         let mut settled = shared.locks().earliest().map_or(until, |prepared| until.min(prepared.prev()));
         let mut after = cursor.after.clone();
         loop {
@@ -112,7 +115,7 @@ impl Cohort {
         let rows = self.rows();
         let mut ops = Vec::new();
         for row in ended {
-            // Rows that have moved to another cohort expire there.
+            // Skip rows that have moved to another cohort. Their new owner deletes them.
             if self.check_owned(|owned| owned.has(row_hash(row.table, &row.key))).is_err() {
                 continue;
             }
@@ -138,7 +141,8 @@ impl Cohort {
             let tx =
                 Transaction { id, id_from_client: false, condition: None, author: None, ops: ops.to_vec() };
             match self.write(tx, false, deadline).await {
-                // Index updates and trigger events increase the size of a deletion.
+                // Index updates and trigger events can make the transaction too large. Retry with
+                // fewer rows.
                 Err(RequestError::TooLarge { .. }) if 1 < ops.len() => at_once = ops.len() / 2,
                 // The transaction cannot be rejected, because each of its operations can be
                 // skipped.

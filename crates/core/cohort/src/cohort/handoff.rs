@@ -1,6 +1,6 @@
-//! The cohort's interface for resharding (moving rows between cohorts): the calls that the import
-//! makes to the leaders of the importer and the exporter. [`crate::rules::ownership`] explains why
-//! they are safe in any order and when retried.
+//! The cohort's interface for resharding (moving rows between cohorts). An import makes these calls
+//! on the leaders of the destination cohort (the importer) and the source cohort (the exporter).
+//! [`crate::rules::ownership`] explains why the calls can safely be reordered and retried.
 
 use crate::cohort::Submitted;
 use crate::cohort::{At, Cohort};
@@ -30,8 +30,8 @@ pub struct ExportStart {
     pub change_log: u64,
     /// The exported chunks include every write at or before this timestamp.
     pub settled: TxClock,
-    /// The oldest readable timestamps, per table and (`None`) for all other tables. They stay fixed
-    /// during the export.
+    /// The oldest readable timestamp for each table; the `None` entry applies to all unlisted
+    /// tables. These timestamps do not advance during the export.
     pub horizons: Vec<(Option<TableId>, TxClock)>,
     /// The approximate total number of rows in the exporter, including those outside the slice.
     pub rows: u64,
@@ -62,7 +62,7 @@ pub struct Attempt {
 }
 
 impl Cohort {
-    /// The cohort's ownership, as far as this replica knows.
+    /// The slices that the cohort owns, imports and exports, as far as this replica knows.
     pub fn ownership(&self) -> Arc<Ownership> {
         self.inner.shared.ownership()
     }
@@ -76,18 +76,18 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::Moved`].
+    /// Returns [`RequestError::Moved`] if the cohort does not own the whole slice.
     pub fn answers_for(&self, slice: Slice) -> Result<(), RequestError> {
         self.check_owned(|owned| owned.covers(slice))
     }
 
-    /// Records the import of a slice under a new epoch for the target atlas numbered `command`.
-    /// Rows that were copied before are kept, and the import continues from there.
+    /// Starts importing a slice under a new epoch. `command` is the number of the target atlas
+    /// (shard map). Rows copied by earlier attempts are kept, and the import resumes after them.
     ///
     /// # Errors
     ///
-    /// [`RequestError::StaleHandoff`] if another import or any export is in progress, if the cohort
-    /// already owns the slice, or if it knows of a later target.
+    /// Returns [`RequestError::StaleHandoff`] if another import or any export is in progress, if
+    /// the cohort already owns the slice, or if it knows of a later target atlas.
     pub async fn start_import(
         &self,
         slice: Slice,
@@ -98,8 +98,8 @@ impl Cohort {
         self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
         self.put_step(OwnershipStep::StartImport { slice, from, epoch }, deadline).await?;
-        // Ownership must not be read any earlier, because a chunk from the previous epoch may have
-        // been in flight.
+        // Read the import position only after the new epoch has taken effect. Until then, an
+        // in-flight chunk from the previous epoch could still advance it.
         let ownership = self.ownership();
         let import =
             ownership.import.as_ref().filter(|it| it.epoch == epoch).ok_or(RequestError::StaleHandoff)?;
@@ -150,8 +150,8 @@ impl Cohort {
         self.change_ownership(OwnershipCommand::Step { step, records }, deadline).await
     }
 
-    /// Opens the imported slice, which the cohort owns from now on. The caller has imported all
-    /// changes up to the freeze, which recorded this ceiling.
+    /// Takes ownership of (opens) the imported slice. The caller must have imported all changes up
+    /// to the exporter's freeze, and passes the clock ceiling that the freeze recorded.
     ///
     /// # Errors
     ///
@@ -169,12 +169,13 @@ impl Cohort {
         self.change_ownership(OwnershipCommand::Open { step, ceiling, horizons }, deadline).await
     }
 
-    /// Cancels the import and rejects any other import, except for a later target. Returns the
-    /// epoch of the cancellation. Copied rows stay in the store without an owner.
+    /// Cancels the import, and returns the epoch of the cancellation. Further imports are rejected
+    /// unless they are for a later target atlas. Rows that were already copied stay in the store,
+    /// but the cohort does not own them.
     ///
     /// # Errors
     ///
-    /// [`RequestError::StaleHandoff`] if the cohort knows of a later target.
+    /// Returns [`RequestError::StaleHandoff`] if the cohort knows of a later target atlas.
     pub async fn cancel_import(&self, command: u64, deadline: Instant) -> Result<u64, RequestError> {
         self.observe()?;
         let epoch = epoch_of(command, self.ownership().epoch).ok_or(RequestError::StaleHandoff)?;
@@ -213,28 +214,31 @@ impl Cohort {
         if !noted(&self.ownership())
             && let Err(error) = self.put_step(OwnershipStep::StartExport { slice, to, epoch }, deadline).await
         {
-            // The response to an earlier request was lost.
+            // Ignore `StaleHandoff` if the export is now recorded: an earlier request succeeded,
+            // but its response was lost.
             if error != RequestError::StaleHandoff || !noted(&self.ownership()) {
                 return Err(error);
             }
         }
         let shared = &self.inner.shared;
-        // Everything applied from now on is in the change log, and everything applied before is in
-        // the rows.
+        // Start the change log. It captures every write applied from now on; earlier writes are
+        // already in the row store.
         let change_log = shared.change_logs.begin(of, frozen(&self.ownership(), &of), Instant::now());
-        // A freeze that was applied in between is not in the change log yet.
+        // Check again, because the change log misses a freeze that was applied while it was being
+        // created.
         if let Some(ceiling) = frozen(&self.ownership(), &of) {
             shared.change_logs.frozen(slice, to, epoch, ceiling);
         }
         let (now, rows) = self.read_time(At::Present, deadline).await?;
-        // An undecided transaction may still commit at or after its prepare timestamp.
+        // Keep `settled` below the earliest prepare timestamp, because an undecided transaction may
+        // still commit at or after that timestamp.
         let undecided = shared.locks().earliest();
         let settled = undecided.map_or(now, |earliest| now.min(earliest.prev()));
         let meta = rows.meta();
         let own = meta.horizons.tables.iter().map(|(table, time)| (Some(*table), *time));
         let mut horizons: Vec<_> = own.collect();
         horizons.sort_unstable();
-        // The default must come last.
+        // The default horizon must be listed after the per-table horizons.
         horizons.push((None, meta.horizons.default));
         let rows = rows.stats().entries_of(skein_storage::engine::Keyspace::Head);
         Ok(ExportStart { change_log, settled, horizons, rows })
@@ -259,7 +263,8 @@ impl Cohort {
         let from = ExtractPosition::decode(&from).ok_or(RequestError::StaleHandoff)?;
         let rows: Rows = self.rows();
         let extract = Extract { slice: given.slice, of: given.of, since };
-        // The rows include everything that is in the change log now.
+        // Record the change log's length first. The rows read below already reflect all of these
+        // items.
         let logged = self.inner.shared.change_logs.items(change_log);
         let (began, start) = (Instant::now(), from.clone());
         let read = blocking(move || rows.extract(&extract, &from, bytes_max)).await;
@@ -297,7 +302,8 @@ impl Cohort {
         let chunk = self.inner.shared.change_logs.fetch(change_log, from, bytes_max, Instant::now());
         let mut chunk = chunk.ok_or(RequestError::StaleHandoff)?;
         if chunk.frozen.is_some() && !planted::is(Bug::LostTableEvent) {
-            // No further event can commit until a cohort owns the slice again.
+            // Send the table events with the final chunk. The list is complete, because no table
+            // event can commit while the slice is frozen and has no owner.
             chunk.items = with_table_events(&chunk.items, &self.rows());
         }
         Ok(chunk)
@@ -310,7 +316,8 @@ impl Cohort {
         if of == Some(given) { Ok(()) } else { Err(RequestError::StaleHandoff) }
     }
 
-    /// Freezes the exported slice. The cohort gives up ownership unless the importer cancels.
+    /// Freezes the exported slice. The cohort stops owning it, and regains it only if the importer
+    /// cancels its attempt.
     ///
     /// # Errors
     ///
@@ -363,8 +370,8 @@ impl Cohort {
             return match tokio::time::timeout_at(deadline, answer).await {
                 Ok(Ok(Reply::OwnershipChanged)) => Ok(()),
                 Ok(Ok(Reply::Reread)) => continue,
-                // This request is not a transaction, so it has no status to query. The caller
-                // rechecks the ownership.
+                // An ownership change is not a transaction, so its status cannot be queried. The
+                // caller must reread the ownership to learn the outcome.
                 Ok(Ok(Reply::Failed(RequestError::Unknown { .. }))) => {
                     Err(self.failure().unwrap_or(RequestError::NotLeader { leader: leader() }))
                 }
@@ -384,12 +391,14 @@ fn epoch_of(command: u64, last: u64) -> Option<u64> {
     (epoch < first.saturating_add(EPOCHS_PER_TARGET)).then_some(epoch)
 }
 
-/// The last epoch of a target. Used to cancel an import for an importer that is gone permanently.
+/// The last epoch in a target atlas's range. Used to cancel an import on behalf of an importer that
+/// is permanently gone.
 pub fn last_epoch(command: u64) -> u64 {
     command.saturating_add(1).saturating_mul(EPOCHS_PER_TARGET).saturating_sub(1)
 }
 
-/// The ceiling, if the slice is frozen for exactly this scope.
+/// Returns the clock ceiling recorded by the freeze, if the slice is frozen for exactly this
+/// importer and epoch.
 fn frozen(ownership: &Ownership, of: &ChangeLogScope) -> Option<TxClock> {
     let exports = ownership.exports(of.slice, of.to).filter(|it| it.epoch == of.epoch)?;
     match exports.state {
@@ -398,8 +407,8 @@ fn frozen(ownership: &Ownership, of: &ChangeLogScope) -> Option<TxClock> {
     }
 }
 
-/// Merges the horizons of the importer and the exporter. When raised in this order, they never
-/// permit a read before either cohort's horizon.
+/// Merges the importer's and the exporter's horizons (oldest readable timestamps). Applying them in
+/// the returned order never permits a read before either cohort's horizon.
 fn joined(here: &Horizons, given: &[(Option<TableId>, TxClock)]) -> Vec<(Option<TableId>, TxClock)> {
     let of = |table: Option<TableId>| given.iter().find(|(it, _)| *it == table).map(|(_, time)| *time);
     let default = of(None).unwrap_or(TxClock::ZERO);

@@ -1,10 +1,10 @@
 //! The read phase (*lookup*) of a transaction: reads its rows, applies its patches and extracts its
 //! index keys, so that the sequencer only has to compare and append.
 //!
-//! All of that is charged to one [`Budget`]. A lookup starts on the caller's thread with a small
-//! budget. If that is exhausted, it is repeated on a blocking thread with a larger one, whose
-//! memory is first reserved in the peer's [`LookUpPool`]. If the largest budget is exhausted too,
-//! the sequencer rejects the transaction.
+//! This work is charged to one [`Budget`]. A lookup starts on the caller's thread with a small
+//! budget. If the budget is exhausted, the lookup is rerun on a blocking thread with a larger
+//! budget, whose memory is first reserved in the peer's [`LookUpPool`]. If the largest budget is
+//! also exhausted, the sequencer rejects the transaction.
 
 use super::Cohort;
 use super::writes::{check_not_forgotten, latest_possible};
@@ -101,7 +101,8 @@ pub(super) struct Allowance {
     /// An index into [`TIERS`].
     tier: usize,
     memory: Option<OwnedSemaphorePermit>,
-    /// The operation at which the last budget was exhausted. That work is not repeated.
+    /// The index of the operation that exhausted the largest budget, recorded so that the lookup is
+    /// not run again.
     over_budget: Option<u32>,
 }
 
@@ -136,7 +137,8 @@ impl Cohort {
             looked_up = Box::pin(self.look_up_slowly(request, allowance, observed, deadline)).await;
         }
         match looked_up {
-            // A rejection is valid only if this replica is still the leader afterwards.
+            // Confirm leadership before returning the rejection, because a deposed leader may have
+            // read stale rows.
             Err(error) if !error.is_fatal() => {
                 Box::pin(self.confirm(leadership, deadline)).await.and(Err(error))
             }
@@ -197,8 +199,9 @@ impl Cohort {
             let used;
             (*observed, used, allowance.memory) = done.await.map_err(unfinished)??;
             if is_last || observed.over_budget.is_none() {
-                // Other cohorts may have finished in the meantime. A failure in this cohort stops
-                // the others too.
+                // Recheck the transaction's total cost, because its lookups in other cohorts may
+                // have finished in the meantime. An exceeded budget is recorded as an unlimited
+                // cost, so that those lookups stop too.
                 let others = record(if observed.over_budget.is_some() { Cost::UNLIMITED } else { used });
                 if others != Cost::default() && !others.plus(used).is_within(Cost::TRANSACTION) {
                     observed.reject(observed.over_budget.unwrap_or(0));
@@ -212,7 +215,8 @@ impl Cohort {
             }
             allowance.tier += 1;
         }
-        // A request that waits for memory must not hold any memory.
+        // Release the current reservation first: a request must not hold memory while waiting for
+        // more.
         (*observed, allowance.memory) = (Observed::default(), None);
         allowance.memory = Some(pool.reserve(TIERS[allowance.tier], deadline).await?);
         Ok(false)

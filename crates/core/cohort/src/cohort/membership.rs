@@ -18,7 +18,8 @@ impl Cohort {
     }
 
     /// Sets whether this replica is about to be deleted; see [`skein_raft::Group::retire`]. A
-    /// replica must retire before it asks for permission with [`skein_raft::may_remove`].
+    /// replica must retire before it calls [`skein_raft::may_remove`] to ask the leader for
+    /// permission to be deleted.
     pub fn retire(&self, on: bool) {
         self.inner.group.retire(on);
     }

@@ -29,7 +29,8 @@ impl Cohort {
         let (_, epoch) = self.epoch(table)?;
         let mut version = tables.read(epoch, table, key, now);
         if version.info.ttl.is_some_and(|ttl| ttl.needs_extension(version.time, now)) {
-            // An earlier holder of the lock may have found the row expired, at a later timestamp.
+            // Use a fresh timestamp, because the previous lock holder may already have seen the row
+            // as expired at a timestamp later than `now`.
             tables.extend_ttl(table, key, self.now());
             version = tables.read(epoch, table, key, now);
         }

@@ -6,12 +6,12 @@
 //! not affected. A read at or after p of a row that the attempt writes waits for the attempt to
 //! finish.
 //!
-//! A current read first waits for the attempt that it finds on its row, because the transaction may
-//! already have been acknowledged. Only then does it choose its timestamp, which is t or later
-//! because the outcome has been applied here. An attempt prepared in the meantime was
-//! unacknowledged when the read began, so the read uses a timestamp just before that attempt's p
-//! and does not wait again. A request for a scan timestamp likewise waits once, for all attempts
-//! that it finds.
+//! A current read first waits for any attempt that has locked its row, because that transaction may
+//! already have been acknowledged. The read then chooses its timestamp, which is t or later because
+//! the outcome has been applied here. An attempt prepared in the meantime was unacknowledged when
+//! the read began, so the read uses a timestamp just before that attempt's p and does not wait
+//! again. A request for a scan timestamp likewise waits only once, for all attempts that are
+//! prepared when it arrives.
 
 use crate::cohort::look_up::{Allowance, LookUpRequest};
 use crate::cohort::{At, Cohort, has_all};
@@ -93,7 +93,8 @@ impl Cohort {
             }
             let command = Command::Begin { begin: begin.clone(), given_up, observed };
             match self.put(&leadership, command, until, deadline, id).await? {
-                // An unrecorded rejection is valid only if it was based on the latest row versions.
+                // The rejection was not written to the log, so confirm leadership to prove that it
+                // was based on the latest row versions.
                 Some(standing @ TxState::Refused(_)) => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(standing);
@@ -110,7 +111,8 @@ impl Cohort {
         let TxQuery { id, fingerprint, question, about, .. } = &asked;
         loop {
             let (leadership, rows, observed) = self.observe_of(|owned| owned.has(*about))?;
-            // Components other than the coordinator may know only the transaction's ID.
+            // Compare fingerprints only for some request types, because senders other than the
+            // coordinator may know only the transaction's ID.
             let of_its_own =
                 matches!(question, TxRequest::Staged { .. } | TxRequest::Decide { owner: Some(_) });
             let meant = of_its_own.then_some(*fingerprint);
@@ -131,7 +133,8 @@ impl Cohort {
             };
             let command = Command::Ask { asked: asked.clone(), given_up, observed };
             match self.put(&leadership, command, deadline, deadline, id).await? {
-                // A negative response is valid only while this replica is the leader.
+                // Confirm leadership first, because a deposed leader may not know the transaction's
+                // latest state.
                 Some(standing @ (TxState::Nothing { .. } | TxState::Busy)) => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(standing);
@@ -201,7 +204,8 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<(TxClock, Rows), RequestError> {
         if at.is_none() && self.inner.shared.has_locks() {
-            // Transactions that are prepared later were not acknowledged before this call.
+            // Wait only for the transactions that are prepared now. Those prepared later cannot
+            // have been acknowledged before this call.
             let waited_for = self.inner.shared.locks().prepared();
             let hinders = |locks: &AppliedLocks| waited_for.iter().any(|id| locks.is_prepared(id));
             self.wait_for_locks(hinders, deadline).await?;
@@ -222,8 +226,9 @@ impl Cohort {
         if at.is_none() && shared.has_locks() {
             let found = shared.locks().writer(table, key).map(|(_, id)| id.clone());
             if let Some(found) = found {
-                // The wait lasts until the clock counts the write as applied. By then, another
-                // transaction may already have locked the row.
+                // Wait for this specific transaction instead of for the row to be unlocked. By the
+                // time the clock counts the write as applied, another transaction may have locked
+                // the row.
                 let hinders = |locks: &AppliedLocks| locks.is_prepared(&found);
                 self.wait_for_locks(hinders, deadline).await?;
             }
@@ -236,7 +241,8 @@ impl Cohort {
             if at.is_none() {
                 let prepared = shared.locks().writer(table, key).map(|(prepared, _)| *prepared);
                 let Some(prepared) = prepared else { return Ok((time, rows)) };
-                // A running scan will see this write if it commits.
+                // Read just before the prepared write, unless a running scan would see that write
+                // once it commits. In that case, wait for the outcome.
                 if shared.leader_state().clock.cut() < prepared {
                     probe::reached(Probe::ReadBefore);
                     return Ok((time.min(prepared.prev()), rows));
@@ -277,7 +283,7 @@ impl Cohort {
                 return Err(RequestError::TimedOut { waited: started.elapsed() });
             }
             let until = deadline.min(Instant::now() + LOOK);
-            // The loop checks the locks in either case.
+            // Ignore a timeout, because the next iteration rechecks the locks regardless.
             let _ = tokio::time::timeout_at(until, applied.changed()).await;
         }
         Ok(waited)

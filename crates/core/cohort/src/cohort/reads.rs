@@ -16,7 +16,8 @@ use tokio::time::Instant;
 /// How long a replica with an expired lease tries to confirm its leadership before redirecting
 /// readers to another replica.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-/// The delay before retrying a current read whose timestamp was overtaken by a horizon.
+/// The delay before retrying a current read whose timestamp has fallen outside the retained
+/// history.
 const GONE_PAUSE: Duration = Duration::from_millis(5);
 /// The interval between checks for a renewed lease.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(5);
@@ -24,8 +25,8 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(5);
 impl Cohort {
     /// Reads a row at timestamp `at`, or at the current time.
     ///
-    /// The cohort advances its clock to every timestamp that it is given, here and in scans and
-    /// conditions. The caller must not pass future timestamps.
+    /// The cohort advances its clock to any timestamp passed to a read, a scan or a write
+    /// condition, so the caller must not pass future timestamps.
     pub async fn read(
         &self,
         table: TableId,
@@ -43,8 +44,9 @@ impl Cohort {
             self.check_owned(|owned| owned.has(row_hash(table, key)))?;
             return match found {
                 Ok(version) => Ok(Read::found(read_time, version)),
-                // The horizon overtook the read timestamp, which was either current when the read
-                // began or the latest that can be promised while writes are impossible.
+                // The read timestamp has fallen outside the retained history, so retry with a new
+                // one. The timestamp was either current when the read began, or the latest one
+                // available while the cohort cannot write.
                 Err(RequestError::Gone { .. }) if at.is_none() && Instant::now() < deadline => {
                     tokio::time::sleep(GONE_PAUSE).await;
                     continue;
@@ -99,7 +101,8 @@ impl Cohort {
                     }
                     let until = deadline.min(Instant::now() + LOOK);
                     let waited = self.wait_applied(&leadership, sequence, until).await;
-                    // Without a quorum, this call returns the error.
+                    // If the wait failed because the quorum was lost, confirming leadership reports
+                    // that error.
                     self.confirm(&leadership, deadline).await?;
                     match waited {
                         Ok(()) => return Ok((time, rows)),
@@ -120,11 +123,12 @@ impl Cohort {
                         self.raise(&leadership, Rise { floor: time, ..Rise::default() }, deadline).await,
                         at,
                     ) {
-                        // The ceiling now covers the moment at which the request arrived.
+                        // The clock ceiling now covers the request's arrival time, so it need not
+                        // be raised again.
                         (Ok(()), _) => wait = Wait::ForScans,
                         (Err(error @ RequestError::NotLeader { .. }), _) => return Err(error),
-                        // No timestamp has ever been promised. The read would use timestamp zero,
-                        // at which no later read could continue.
+                        // The clock ceiling has never been raised. Fail instead of falling back to
+                        // timestamp zero, which a follow-up read could not use.
                         (Err(error @ RequestError::TimedOut { .. }), _)
                             if shared.leader_state().clock.ceiling() == TxClock::ZERO =>
                         {
@@ -172,7 +176,7 @@ impl Cohort {
                 Ok(Ok(())) if Instant::now() < deadline => tokio::time::sleep(CONFIRM_PAUSE).await,
                 Ok(Err(GroupError::NotLeader { leader })) => return Err(RequestError::NotLeader { leader }),
                 Ok(Err(GroupError::Stopped(_))) if reads_alone(shared, group) => return Ok(()),
-                // The others may have elected a leader that this replica cannot reach.
+                // The other replicas may have elected a leader that this replica cannot reach.
                 Ok(_) | Err(_) => return Err(RequestError::NotLeader { leader: None }),
             }
         }

@@ -32,7 +32,8 @@ impl Cohort {
     ) -> Result<ReplicaCopy, RelocationError> {
         let (target, id) = (drives.clone(), self.inner.id);
         let rows = blocking(move || Ok::<_, RequestError>(Rows::open(target.open(id)?)?)).await??;
-        // The copy only applies entries. It has no clients, so it needs no clock and no budgets.
+        // The copy only applies entries and serves no clients, so its clock and resource limits are
+        // placeholders.
         let (scans, pins) = (Arc::new(Semaphore::new(0)), Pins::new(Duration::ZERO));
         let shared = Arc::new(Shared::new(Arc::new(|| 0), rows, scans, ChangeLogs::new(0), pins));
         let machine = RowsMachine::open(id, 0, drives, shared)?;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub struct ScanOptions {
     /// The table.
     pub table: TableId,
-    /// How to choose among versions.
+    /// Which versions of each row to return.
     pub pick: Pick,
     /// The exclusive lower bound on version timestamps.
     pub since: TxClock,
@@ -97,7 +97,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::NotLeader`], [`RequestError::Moved`].
+    /// Returns [`RequestError::NotLeader`] if this replica is not the leader, or
+    /// [`RequestError::Moved`] if the cohort does not own the whole slice.
     pub async fn promise(
         &self,
         at: Option<TxClock>,
@@ -108,8 +109,9 @@ impl Cohort {
         let began = Instant::now();
         let time = self.settled_time(at, deadline).await?.0;
         if at.is_none() && time == TxClock::ZERO {
-            // Nothing was ever written here, and nothing can be written now. A row can be read at
-            // timestamp zero, but a horizon might overtake a scan there.
+            // The cohort has never been written to and cannot write now. Timestamp zero works for a
+            // single-row read, but could fall outside the retained history during a scan, so report
+            // a timeout.
             return Err(RequestError::TimedOut { waited: began.elapsed() });
         }
         // As with a single-row read, check ownership after choosing the timestamp.
@@ -121,9 +123,9 @@ impl Cohort {
     /// position, and the position to resume from (`None` at the end). An empty chunk does not imply
     /// the end of the scan.
     ///
-    /// The history at that timestamp stays readable for [`crate::KEPT_FOR`], which is all that the
-    /// replica remembers of the scan. The next leader can therefore resume the scan. Larger chunks
-    /// are read on a blocking thread ([`blocking`]), so that a long scan does not delay writes.
+    /// The history at that timestamp stays readable for [`crate::KEPT_FOR`]. The replica keeps no
+    /// other state for the scan, so a new leader can resume it. Large chunks are read on a blocking
+    /// thread ([`blocking`]), so that a long scan does not delay writes.
     ///
     /// A leader has promised the timestamp with [`Cohort::promise`], in this cohort or in another
     /// cohort of the same scan. It may therefore be arbitrarily far ahead of this machine's wall
@@ -131,8 +133,8 @@ impl Cohort {
     ///
     /// # Errors
     ///
-    /// [`RequestError::Gone`] when the history at that timestamp is no longer kept,
-    /// [`RequestError::NotLeader`].
+    /// Returns [`RequestError::Gone`] if the history at the scan's timestamp is no longer retained,
+    /// or [`RequestError::NotLeader`] if this replica is not the leader.
     pub async fn scan_chunk(
         &self,
         spec: ScanSpec,
@@ -165,8 +167,8 @@ impl Cohort {
     ) -> Result<Vec<TableId>, RequestError> {
         self.check_opened(|owned| owned.covers(slice))?;
         let (_, rows) = self.read_time(At::Promised(at), deadline).await?;
-        // The locks are read first, because a transaction releases them only after it has reached
-        // the store.
+        // Read the locks before the store, so that no table is missed: a transaction releases its
+        // locks only after its writes have reached the store.
         let mut tables: Vec<TableId> = self.inner.shared.locks().written_tables().collect();
         tables.extend(rows.chunks_tables());
         let listed = rows.clone();
@@ -181,7 +183,8 @@ impl Cohort {
         Ok(tables)
     }
 
-    /// Calls `read` once the rows are complete up to the scan's timestamp, and keeps their history.
+    /// Calls `read` once all writes up to the scan's timestamp are applied, and protects the
+    /// history at that timestamp from garbage collection.
     async fn with_chunk<T, F>(
         &self,
         mut spec: ScanSpec,
@@ -215,7 +218,8 @@ impl Cohort {
         let (out, next) = read(rows, spec, from).await?;
         self.check_owned(|owned| owned.covers(slice))?;
         if next.is_some() {
-            // If there are too many scans, this one continues only until a horizon passes it.
+            // Retaining the history fails if there are too many scans. This scan can then continue
+            // only until its timestamp falls outside the retention window.
             let _ = pin.keep(Instant::now());
         }
         Ok((out, next))
@@ -267,12 +271,13 @@ pub(crate) async fn read_chunk(
         match next.map_err(|error| shared.note(error))? {
             Some(next) if out.is_empty() => from = next,
             next => {
-                // A row that exceeds the budget is returned immediately. Otherwise every scan could
-                // load such a row before any of them had accounted for its memory.
+                // Return a row that exceeds the budget without yielding. Otherwise, many scans
+                // could each load an oversized row before any of them had accounted for the memory.
                 let value = out.last().and_then(|row| row.value.as_ref());
                 let is_oversized = value.is_some_and(|value| budget.bytes < value.bytes.len());
                 if next.is_some() && out.len() < budget.rows && !is_oversized {
-                    // Matching rows are rare here, so yield to other tasks first.
+                    // Few of the scanned rows matched, so yield to other tasks before the caller
+                    // requests more.
                     tokio::task::yield_now().await;
                 }
                 return Ok((out, next));

@@ -32,11 +32,13 @@ impl Cohort {
         let deadline = Instant::now() + grace;
         let leadership = self.inner.shared.leader_state().leadership;
         if let Some(leadership) = leadership {
-            // Once this last entry is applied, so is everything proposed before it.
+            // Propose a final entry as a barrier: once it is applied, all earlier proposals have
+            // been applied too.
             let started = Instant::now();
             let last = tokio::select! {
                 raised = self.raise(&leadership, Rise::default(), deadline) => raised,
-                // The other replicas may have been stopped before this one.
+                // Stop waiting if there is no quorum, because the other replicas may already have
+                // shut down.
                 () = self.inner.group.without_quorum() => {
                     Err(RequestError::TimedOut { waited: started.elapsed() })
                 }

@@ -27,7 +27,8 @@ pub struct CohortOptions {
     pub group: RaftGroupId,
     /// The address of this replica.
     pub me: ReplicaAddr,
-    /// Whether the group's initial members include this store. Its replica then needs no random ID.
+    /// Whether this store is one of the group's initial members, whose replicas do not need a
+    /// random replica ID.
     pub founder: bool,
     /// The group's log.
     pub log: GroupLog,
@@ -41,7 +42,7 @@ pub struct CohortOptions {
     pub heartbeats_from: Instant,
     /// Throttles the snapshots that this replica sends; `None` for no limit.
     pub throttle: Option<Arc<dyn Throttle>>,
-    /// Reports how long the machine has been suspended; `None` where that cannot happen.
+    /// Reports how long the machine has been suspended; `None` if the machine cannot be suspended.
     pub suspend_clock: Option<SuspendClock>,
     /// See [`GroupOptions::confirm_reads`].
     pub confirm_reads: bool,
@@ -81,8 +82,8 @@ pub struct CohortOptions {
 }
 
 impl Cohort {
-    /// Opens the replica's store and starts Raft, which applies the entries after the store's
-    /// position that are known to be committed.
+    /// Opens the replica's store and starts Raft, which replays the entries that are known to be
+    /// committed but are missing from the store.
     ///
     /// Returns even if the cohort has no leader yet. A new replica waits until it is
     /// [initialised](Cohort::initialise) or a leader adds it.

@@ -19,9 +19,10 @@ use tokio::time::Instant;
 impl Cohort {
     /// Runs a transaction and returns when its outcome is durable.
     ///
-    /// `again` indicates that the transaction may have been submitted before, here or at another
-    /// replica, or may be submitted again. If it already has an outcome, that is returned, and
-    /// every new outcome is recorded. Without `again`, this applies only to IDs chosen by a client.
+    /// `again` indicates that the transaction may have been submitted before, to any replica, or
+    /// may be submitted again. The call is then idempotent: it returns the recorded outcome if
+    /// there is one, and records any new outcome. Without `again`, the call is idempotent only if a
+    /// client chose the transaction ID.
     pub async fn write(
         &self,
         tx: Transaction,
@@ -29,8 +30,8 @@ impl Cohort {
         deadline: Instant,
     ) -> Result<Outcome, RequestError> {
         let fingerprint = if tx.id_from_client { fingerprint(&tx) } else { 0 };
-        // A transaction that holds a reservation for too long is aborted, and must detect the
-        // abort.
+        // A transaction that holds a unique-key reservation for too long is aborted. Treat it as a
+        // retry, so that it checks for a recorded abort.
         let reserves = |op: &RowOp| op.expect.iter().any(|it| matches!(it, Expect::Reserved(_)));
         let mut again = again || tx.ops.iter().any(reserves);
         let (mut first, mut allowance) = (None, Allowance::default());
@@ -39,7 +40,8 @@ impl Cohort {
             let about = |owned: &OwnedSlices| has_all(owned, &tx, true);
             let (leadership, rows, mut observed) = self.observe_of(about)?;
             if *first.get_or_insert(leadership.first) != leadership.first {
-                // Another leader may have received the same request since.
+                // Leadership was interrupted, so another leader may have received the same request
+                // in the meantime.
                 return Err(RequestError::NotLeader { leader: self.inner.shared.leader_state().leader });
             }
             let recorded_always = (again || tx.id_from_client) && !planted::is(Bug::ForgottenOutcome);
@@ -58,17 +60,18 @@ impl Cohort {
             let submitted = self.submit(&leadership, command, deadline)?;
             let since = submitted.since;
             match self.answer(submitted, deadline, &tx.id).await? {
-                // An unrecorded rejection is valid only if it was based on the latest row versions.
+                // The rejection was not written to the log, so confirm leadership to prove that it
+                // was based on the latest row versions.
                 Reply::Done(outcome @ Outcome::Refused(_)) if !recorded_always => {
                     self.confirm(&leadership, deadline).await?;
                     return Ok(outcome);
                 }
                 Reply::Done(outcome) => return Ok(outcome),
-                // The lookup took a while. Meanwhile a duplicate may have been submitted and
-                // completed.
+                // The lookup is stale. Repeat it as a retry, because a duplicate request may have
+                // completed in the meantime.
                 Reply::Reread => again = true,
                 Reply::Stands(_) | Reply::OwnershipChanged => return Err(RequestError::Closing),
-                // The request timed out while waiting.
+                // The request timed out while waiting for row locks.
                 Reply::Failed(RequestError::RowsLocked) => {
                     return Err(RequestError::Waited { waited: since.elapsed(), locked: true });
                 }
@@ -95,7 +98,8 @@ impl Cohort {
             let leader_state = self.inner.shared.leader_state();
             let time = match outcome {
                 Outcome::Committed(time) | Outcome::Refused(Refusal::Stale { latest: time, .. }) => *time,
-                // The conflicting row was written at some timestamp that has been exposed by now.
+                // The rejection does not include the conflicting row's timestamp, so use the latest
+                // exposed timestamp as an upper bound.
                 Outcome::Refused(Refusal::Collision { .. } | Refusal::Change { .. }) => {
                     self.inner.shared.max_exposed_time()
                 }
@@ -134,15 +138,16 @@ impl Cohort {
         }
     }
 
-    /// Raises the oldest readable timestamps to the values that `oldest` returns for each table and
-    /// retention. A horizon rises in steps of [`Retain::step_micros`], or earlier if that frees
-    /// space. Returns whether any horizon advanced. A cohort that has never had a leader before
-    /// immediately advances its horizon to its creation time, which frees no space.
+    /// Advances each table's horizon (oldest readable timestamp) to the value that `oldest` returns
+    /// for the table and its retention setting. A horizon advances in steps of
+    /// [`Retain::step_micros`], or sooner if that frees space. Returns whether any horizon
+    /// advanced. A cohort's first leader immediately advances the horizon to the cohort's creation
+    /// time, which frees no space.
     ///
-    /// `tables` are the tables with their own retention; all others follow the default. A horizon
-    /// never decreases, and never passes a running scan. A new leader does not know the scans of
-    /// its predecessor until they resume, so it raises no horizon for as long as their history is
-    /// kept: [`scans_kept_for`](crate::CohortOptions::scans_kept_for).
+    /// `tables` lists the tables with their own retention setting; all others use the default. A
+    /// horizon never decreases, and never passes the timestamp of a running scan. A new leader
+    /// learns of its predecessor's scans only when they resume, so it does not advance any horizon
+    /// until [`scans_kept_for`](crate::CohortOptions::scans_kept_for) has elapsed.
     ///
     /// `over` is the latest target atlas (see [`Cohort::start_import`]) up to which the caller
     /// knows all targets to be complete. Horizons do not advance while this cohort is involved in a
@@ -161,8 +166,8 @@ impl Cohort {
         {
             return Ok(false);
         }
-        // Either rows are being moved, or this cohort is unaware of scans that started on the
-        // previous owner.
+        // Do not advance horizons while rows are being moved, or shortly after an import, when
+        // scans that started on the previous owner may still resume here.
         let shared = &self.inner.shared;
         if shared.ownership().keeps_horizons(over)
             || shared.opened().is_some_and(|at| at.elapsed() < shared.pins.kept_for())
@@ -184,8 +189,8 @@ impl Cohort {
                     horizons.push((Some(*table), wanted.max(present)));
                 }
             }
-            // The default comes last: a table with a longer retention needs its own horizon before
-            // the default rises.
+            // Advance the default horizon last, because a table with a longer retention must get
+            // its own horizon first.
             let default = oldest(None, Retain::default()).min(pinned);
             if rows.default_horizon() < default {
                 horizons.push((None, default));
@@ -285,8 +290,8 @@ pub(super) fn latest_possible(
     op: &RowOp,
     condition: Option<TxClock>,
 ) -> TxClock {
-    // Tombstones at or before the horizon are also invisible to readers, whether or not compaction
-    // has removed them.
+    // Treat a tombstone at or before the horizon as missing, as readers do, whether or not
+    // compaction has removed it.
     let found = if !live && found <= rows.horizon(op.table) { TxClock::ZERO } else { found };
     let not_after = |expect: &Expect| match expect {
         Expect::NotAfter(time) => Some(*time),

@@ -23,7 +23,8 @@ struct QueuedRequest<T> {
     request: T,
 }
 
-/// The number of waiting requests that write a row, and the number that hold it.
+/// The number of waiting requests that will write a row, and the number that only require it to
+/// stay unchanged.
 #[derive(Default, Clone, Copy)]
 struct Wanted {
     writers: u32,
@@ -158,7 +159,7 @@ mod tests {
         // The first request is still blocked. The third has no rows in common with it.
         let admitted = queue.admit(now, |request| *request == 1, |_| true);
         assert_eq!((admitted.ready, admitted.late), (vec![3], vec![]));
-        // The second follows only after the first has been admitted.
+        // The second request is admitted only after the first.
         assert_eq!(queue.admit(now, |_| false, |_| true).ready, [1]);
         assert_eq!(queue.admit(now, |_| false, |_| true).ready, [2]);
         assert!(queue.is_empty() && queue.bytes == 0 && queue.wanted.is_empty());

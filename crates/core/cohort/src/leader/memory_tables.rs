@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 /// The memory overhead of a row in addition to its key and value: its node, its map slot, and
 /// rounding.
 const ROW_BYTES: u64 = 256;
-/// Recorded outcomes may use at most this fraction of the row memory limit.
+/// Outcomes recorded for retries may use at most `1 / RECORDED_SHARE` of the row memory limit.
 const RECORDED_SHARE: u64 = 8;
 
 /// A write to one row of an in-memory table.
@@ -103,7 +103,8 @@ impl MemoryTables {
         self.evicted
     }
 
-    /// Shrinks each table to its currently configured size, and drops tables that have no size.
+    /// Shrinks each table to its currently configured size limit, and drops tables for which `size`
+    /// returns `None`.
     pub fn resize(&mut self, size: impl Fn(TableId) -> Option<u64>) {
         self.tables.retain(|id, table| size(*id).map(|size| self.evicted += table.shrink_to(size)).is_some());
     }
@@ -156,7 +157,8 @@ impl MemoryTables {
             _ => {}
         }
         let written = self.write_row(epoch, write, time, apply)?;
-        // A rejected or skipped write has no effect.
+        // Record the outcome only if the row was written. A rejected or skipped write has no
+        // effect, so it can safely run again.
         if self.table(write.op.table).rows.peek(&write.op.key[..]).is_some_and(|(_, it)| it.time == time) {
             let record = Recorded { epoch, fingerprint, written: written.clone() };
             self.recorded_bytes += record.bytes();
@@ -183,7 +185,7 @@ impl MemoryTables {
         };
         let before = self.read(epoch, op.table, &op.key, time.prev());
         let latest = Latest { time: before.time, live: before.value.is_some(), ..Latest::default() };
-        // A condition of zero denotes a row that was never written.
+        // A condition timestamp of zero means "never written", which any missing row satisfies.
         match latest.refuses(op, condition.filter(|it| latest.live || *it != TxClock::ZERO), time) {
             (true, _) => return refused(Refusal::Collision { op: 0 }),
             (_, true) => return refused(Refusal::Stale { op: 0, latest: latest.time }),

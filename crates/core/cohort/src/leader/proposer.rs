@@ -65,14 +65,14 @@ pub(crate) struct Proposer {
 
 /// The proposer's own state.
 pub(crate) struct ProposerState {
-    /// The current leadership, if there is one.
+    /// The current leadership period, if this replica is the leader.
     leadership: Option<OwnLeadership>,
     /// The previous leadership period in the current term, kept until its entries are resolved.
     settling: Option<OwnLeadership>,
     /// The term of the most recent leadership period.
     last_term: Option<u64>,
-    /// The term in which this replica is waiting out its predecessor's ceiling, and when the wait
-    /// ends.
+    /// The term in which this replica is waiting for the wall clock to pass the previous leader's
+    /// clock ceiling, and when the wait ends.
     starts: Option<(u64, Instant)>,
     /// The last sequence number used.
     last: u64,
@@ -98,8 +98,7 @@ struct OwnLeadership {
     in_flight: Arc<Semaphore>,
     /// Whether an entry was rejected.
     broken: Arc<AtomicBool>,
-    /// The time until which multi-cohort transactions are paused for a pending slice freeze or
-    /// opening.
+    /// The time until which multi-cohort transactions are paused so that a slice can change owner.
     paused_until: Option<Instant>,
 }
 
@@ -258,8 +257,9 @@ impl Proposer {
         if self.state.leadership.is_none() && role.leading {
             let max = self.in_flight_max;
             let settling = self.state.settling.take_if(|leadership| {
-                // An entry from this term has been applied, so all entries from earlier terms are
-                // resolved.
+                // The previous period is settled if it has no entries in flight or belongs to an
+                // earlier term. In the latter case, applying an entry from this term has resolved
+                // all of its entries.
                 leadership.term != role.term || max <= leadership.in_flight.available_permits()
             });
             drop(settling);
@@ -328,7 +328,8 @@ impl Proposer {
             Pipelining::Overlapping => 1,
             Pipelining::Alone => max,
         };
-        // The task acquired all permits, but keeps only one.
+        // Without pipelining, the task acquires every permit in order to wait for earlier entries.
+        // It keeps only one for the new entry.
         let one = |mut permit: OwnedSemaphorePermit, took| match permit.split(1) {
             Some(one) => ProposalPermit::Granted(one, took),
             None => ProposalPermit::Look,

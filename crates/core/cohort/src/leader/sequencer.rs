@@ -76,8 +76,8 @@ impl Observed {
     }
 
     /// The sequencer's budget for reapplying patches to rows that were written after the lookup.
-    /// Their results may exceed [`Observed::bytes`], so an entry that may be nearly full gets no
-    /// budget.
+    /// The new results may be larger than [`Observed::bytes`], so the budget is zero if the entry
+    /// may be nearly full.
     fn budget_for_repeats(&self) -> Budget {
         const BYTES_MAX: usize = 24 << 20;
         Budget::new(if self.bytes() <= BYTES_MAX { Cost::INLINE } else { Cost::default() })
@@ -160,8 +160,8 @@ pub enum Verdict {
         /// The entry that contains the ownership change.
         sequence: u64,
     },
-    /// Undecided transactions are blocking the ownership change. No new transactions of this kind
-    /// start on the same rows until they finish.
+    /// Undecided multi-cohort transactions are blocking the ownership change. Until they finish, no
+    /// new multi-cohort transactions start on the same rows.
     TransactionsPending {
         /// The number of blocking transactions.
         held: usize,
@@ -225,7 +225,8 @@ pub struct Sequencer {
     applied: u64,
     /// Cached state up to and including this entry has been evicted.
     forgotten: u64,
-    /// The last entry with a table event. Earlier lookups are invalid.
+    /// The last entry that contains a table event. Lookups made before that entry was applied must
+    /// be repeated.
     table_event: u64,
     rows: HashMap<(TableId, Bytes), ProposedRow>,
     /// The results of recent patches, so that the next patch to the same row need not wait for the
@@ -305,7 +306,7 @@ impl Sequencer {
         }
     }
 
-    /// The sequence number of the leadership's first entry.
+    /// The sequence number of the first entry in this leadership period.
     pub fn first(&self) -> u64 {
         self.leadership.first
     }
@@ -323,14 +324,13 @@ impl Sequencer {
     /// Validates a transaction and, unless the lookup must be repeated, adds it to the entry being
     /// built.
     ///
-    /// `issue` returns the timestamp for a write in the entry with the given sequence, later than
-    /// another given timestamp; see
-    /// [`CohortClock::issue`](crate::rules::clock::CohortClock::issue). It is called for a
-    /// transaction that commits, and for one whose rows have values that expire.
+    /// `issue` takes an entry's sequence number and a lower bound, and returns a write timestamp
+    /// later than that bound; see [`CohortClock::issue`](crate::rules::clock::CohortClock::issue).
+    /// It is called if the transaction commits, or if any of its rows has a TTL.
     ///
     /// `again` indicates that the transaction may have been submitted before, or may be submitted
-    /// again. Its outcome is then always recorded, as for every ID chosen by a client. Otherwise a
-    /// client could receive a rejection that a delayed duplicate then contradicts.
+    /// again. Its outcome is then always recorded, as it is for client-chosen IDs. Without the
+    /// record, a delayed duplicate could commit after the client had received a rejection.
     pub fn write(
         &mut self,
         mut issue: impl FnMut(u64, TxClock) -> TxClock,
@@ -369,8 +369,8 @@ impl Sequencer {
             Err(Stop::Refused { refusal, newest_entry }) => {
                 let outcome = Outcome::Refused(refusal);
                 if !recorded {
-                    // There is nothing to record, but the versions that caused the rejection must
-                    // be applied first.
+                    // The rejection is not logged, but the response must wait until the versions
+                    // that caused it are applied.
                     return Verdict::Decided { outcome, sequence: newest_entry };
                 }
                 return self.record(&tx.id, fingerprint, outcome);
@@ -421,7 +421,8 @@ impl Sequencer {
         if row.0 == MARKERS {
             self.table_event = self.sequence;
         }
-        // An earlier result must be discarded even if it is from the same entry.
+        // Discard the row's cached value and index keys, even if they were computed for the same
+        // entry.
         self.forget_results(&row);
         if let Some(value) = computed {
             self.values.insert(row.clone(), value.clone(), self.sequence, self.applied);
@@ -446,8 +447,8 @@ impl Sequencer {
         })
     }
 
-    /// Raises horizons. If none are given, only ensures that there is an entry to carry the
-    /// ceiling. Returns the sequence number of the entry.
+    /// Adds new horizons to the entry being built, and returns the entry's sequence number. With no
+    /// horizons, this only ensures that an entry is proposed, which replicates the clock ceiling.
     pub fn touch(&mut self, horizons: &[(Option<TableId>, TxClock)]) -> u64 {
         self.open().0.horizons(horizons);
         self.sequence
@@ -562,7 +563,8 @@ impl Sequencer {
             judged.ends |= stored.ttl.is_some();
             let latest = stored.at(at);
             judged.latest = judged.latest.max(latest.time);
-            // A client write that overwrites a replicated version must supersede it in every cell.
+            // Commit after the replicated write's origin timestamp, so that a later client write to
+            // the row supersedes it in every cell.
             if let Some(origin) = op.origin.filter(|_| !planted::is(Bug::ClockNotRaised)) {
                 judged.latest = judged.latest.max(origin.time);
             }
@@ -585,7 +587,8 @@ impl Sequencer {
                 stale.get_or_insert(position as u32);
             }
         }
-        // A collision takes precedence over a failed condition.
+        // If a create collides with an existing row, report that in preference to a failed
+        // condition.
         judged.refusal = collision
             .map(|op| Refusal::Collision { op })
             .or(stale.map(|op| Refusal::Stale { op, latest: judged.latest }));
@@ -615,7 +618,8 @@ impl Sequencer {
         };
         match computed {
             Some(result) => Ok(result.clone()),
-            // Expensive patches are deferred to the next lookup.
+            // If the patch is too expensive for the sequencer, repeat the lookup and apply the
+            // patch there.
             None => patch.apply(old, budget).map_err(|OverBudget| self.look_after(entry)),
         }
     }
@@ -680,7 +684,8 @@ impl Plan {
         self.added.extend(triggers::events(&observed.fired, &tx.ops, time, written));
     }
 
-    /// Replaces the operations on placeholders with events that are due at `time`.
+    /// Replaces each operation that writes to a placeholder event key with an event that is due at
+    /// `time`.
     fn stamp_events(&mut self, tx: &Transaction, time: TxClock) {
         for (position, op) in tx.ops.iter().enumerate() {
             if let Some(event) = triggers::stamped(position, op, time) {

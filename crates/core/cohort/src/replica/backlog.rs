@@ -13,7 +13,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub(crate) struct Backlog {
     epoch: Instant,
-    /// In microseconds since `epoch`, plus one; 0 if the queue is empty.
+    /// The arrival time in microseconds since `epoch`, plus one; 0 if the queue is empty.
     first: AtomicU64,
 }
 

@@ -2,11 +2,11 @@
 //! to another cohort. The source replica keeps the changes in memory until the importer has fetched
 //! them.
 //!
-//! A change log begins before the first chunk is read. From then on it records every applied change
-//! in log order, up to the freeze. Chunks and change log come from the same replica, so together
-//! they are complete, whichever replica leads. If the replica is lost, or its change logs exceed
-//! their limit before they are fetched, the importer starts a new one. It then makes another pass
-//! over the rows for everything later than the beginning of the last change log.
+//! A change log is created before the first chunk is read, and records every applied change in log
+//! order until the slice is frozen. The chunks and the change log come from the same replica, so
+//! together they contain all of the data even if the leader changes. If the replica is lost, or its
+//! unfetched changes exceed the size limit, the importer starts a new change log. It then rescans
+//! the rows for everything written since the previous change log was created.
 //!
 //! The chunks already contain the versions that were written before their rows were read, so the
 //! change log omits them. Otherwise the importer would have to insert each of them below later
@@ -156,8 +156,8 @@ pub struct ChangeLogScope {
 /// For each chunk, the position up to which rows were read and the number of items logged before
 /// the read.
 ///
-/// If a chunk is requested twice, the importer may have received the first result. From then on,
-/// the positions are unknown.
+/// If a chunk is requested twice, the exporter cannot know which result the importer used, so the
+/// positions are treated as unknown from then on.
 #[derive(Default)]
 struct ReadProgress {
     chunks: Vec<(ExtractPosition, u64)>,
@@ -193,7 +193,7 @@ impl ReadProgress {
         }
     }
 
-    /// Whether the chunks contain the version of this item.
+    /// Whether the exported chunks already contain this write from the given change log item.
     fn has(&self, item: u64, time: TxClock, write: &Write) -> bool {
         let before = self.chunks.partition_point(|(until, _)| !until.is_past(write.table, &write.key));
         self.since < time && self.chunks.get(before).is_some_and(|(_, items_before)| item < *items_before)
@@ -207,7 +207,7 @@ struct ChangeLog {
     /// The number of items that were fetched and removed.
     fetched: u64,
     bytes: usize,
-    /// The exporter's ceiling, if the slice is frozen. No items follow.
+    /// The exporter's clock ceiling, set when the slice is frozen. No items are added afterwards.
     frozen: Option<TxClock>,
     /// Whether the change log exceeded its limits and is unusable.
     lost: bool,
@@ -347,8 +347,8 @@ impl ChangeLogs {
             .map_or(0, |change_log| change_log.fetched + change_log.items.len() as u64)
     }
 
-    /// Records that the importer's chunk between two positions was read, with all versions later
-    /// than `since`, when the change log had received this many items.
+    /// Records that a chunk was read for the importer: its start and end positions, the lower bound
+    /// `since` on its versions, and the length of the change log at the time of the read.
     pub(crate) fn read(
         &self,
         number: u64,

@@ -32,7 +32,7 @@ struct State {
     times: BTreeMap<TxClock, usize>,
     /// The timestamps that are kept readable, with their expiry times.
     kept: BTreeMap<TxClock, Instant>,
-    /// Horizons that were proposed and may be in force before the next scan begins.
+    /// Proposed horizons, which may take effect before the next scan begins.
     intended: BTreeMap<Option<TableId>, TxClock>,
 }
 
@@ -59,10 +59,11 @@ impl Pins {
         locked(&self.state)
     }
 
-    /// Keeps `table` readable at `time`. The error is the oldest timestamp that is still readable.
+    /// Keeps `table` readable at `time`. If that is no longer possible, returns the oldest readable
+    /// timestamp as the error.
     ///
-    /// `present` is the horizon in force, and `own` indicates whether it belongs to the table
-    /// itself rather than being the default.
+    /// `present` is the table's current horizon, and `own` indicates whether it is a per-table
+    /// horizon rather than the default.
     pub(crate) fn pin(
         &self,
         table: TableId,

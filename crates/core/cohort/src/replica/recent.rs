@@ -29,7 +29,7 @@ const LOOKED_AT_MAX: usize = 16 << 10;
 pub struct ChangesAt {
     /// The timestamp.
     pub time: TxClock,
-    /// A key within a transaction.
+    /// The last key delivered at `time`, if the position is in the middle of a transaction.
     pub key: Option<Bytes>,
 }
 
@@ -77,7 +77,8 @@ pub enum Changes {
         /// The position to resume from. All earlier changes have been returned.
         upto: ChangesAt,
     },
-    /// The last request was too long ago. Read the history, at least up to `floor`.
+    /// The requested changes are no longer buffered. The watcher must read them from the history,
+    /// at least up to `floor`.
     Forgotten {
         /// Writes after this timestamp are still buffered.
         floor: TxClock,
@@ -152,9 +153,9 @@ impl Recent {
         *self = Recent { wanted, bytes_max: self.bytes_max, ..Recent::default() };
     }
 
-    /// The names of watched rows after `at` and at or before `until`, limited to `max`, and the
-    /// position up to which they are complete. The error is the timestamp after which names are
-    /// recorded.
+    /// Returns up to `max` watched keys that were written after `at` and at or before `until`, and
+    /// the position up to which the list is complete. If the buffer does not reach back to `at`,
+    /// the error holds the timestamp after which writes are buffered.
     pub(crate) fn names(
         &self,
         watched: &Watched,
@@ -174,8 +175,8 @@ impl Recent {
             if until < *time {
                 break;
             }
-            // The current name may belong to another table. Everything before its timestamp is
-            // complete.
+            // At the work limit, stop just before this timestamp. The current key cannot serve as
+            // the resume position, because it may belong to another table.
             if LOOKED_AT_MAX <= looked_at && *at < ChangesAt::after(time.prev()) {
                 names.retain(|(written, _)| written < time);
                 return Ok((names, ChangesAt::after(time.prev())));
@@ -234,7 +235,7 @@ mod tests {
     #[test]
     fn changes_are_told_in_the_order_of_time_each_once_however_they_are_cut() {
         let mut recent = recent(&[(12, "b"), (12, "a"), (15, "a"), (20, "c")]);
-        // This write was decided late.
+        // This write is added out of timestamp order, because its transaction was decided late.
         recent.add(TxClock(14), T, b"late");
         recent.add(TxClock(14), TableId(2), b"elsewhere");
         let all: Vec<(u64, String)> =

@@ -1,9 +1,9 @@
 //! Replica IDs. An ID is valid for the lifetime of the replica's store.
 //!
-//! The ID is durable before the replica sends any message under it. A deleted replica leaves a
-//! marker, so the next replica in the same directory gets a new ID. The marker is written first,
-//! then the log is discarded, then the store is deleted. After a crash in between, the rest is done
-//! when the next replica starts, or when the peer cleans up its stores.
+//! A replica persists its ID before sending any message. A deleted replica leaves a marker, so the
+//! next replica in the same directory gets a new ID. Deletion writes the marker, discards the log
+//! and deletes the store, in that order. If a crash interrupts it, the remaining steps run when the
+//! next replica starts or when the peer cleans up its stores.
 
 use crate::rules::error::RequestError;
 use skein_model::{RaftGroupId, ReplicaId, StoreId};

@@ -141,16 +141,16 @@ impl RowsMachine {
             self.shared.raise_exposed(latest);
         }
         if change.as_ref().is_some_and(OwnershipChange::opens) {
-            // This replica has no record of recent writes to rows that another cohort used to own.
-            // The entry's ceiling is not ahead of the clock, and is at least the exporter's
-            // ceiling.
+            // This replica has no record of recent writes to the imported rows, so use the entry's
+            // ceiling as an upper bound on their timestamps. That ceiling is at least the
+            // exporter's ceiling, and is not ahead of the clock.
             self.shared.raise_exposed(changes.ceiling.unwrap_or_default());
             locked(&self.shared.recent).forget();
         }
         rows.apply(changes).map_err(machine_error)?;
-        // A freeze becomes visible before any component is informed of it. An opening becomes
-        // visible only after the clock has risen above all earlier promises for the slice. A change
-        // log that begins now learns of the freeze from one of the two.
+        // Publish a freeze before notifying any component, so that a change log created
+        // concurrently sees either the published freeze or the notification. A newly opened slice
+        // is published later, once the clock has passed all timestamps previously promised for it.
         let opened = change.as_ref().map(|change| change.publish(&self.shared));
         if self.shared.change_logs.any() {
             record_changes(&self.shared, &joined, &steps, change.as_ref());
@@ -165,14 +165,15 @@ impl RowsMachine {
         };
         // Events are announced before any scan can find them.
         self.shared.arrivals.announce(commits());
-        // Do this before the clock counts the entry as applied, so that any timestamp closed
-        // afterwards refers to this position.
+        // Record the applied position before the clock counts the entry as applied, so that any
+        // timestamp closed afterwards refers to this position.
         let names = |recent: &mut Recent| {
             for (time, writes) in commits() {
                 writes.iter().for_each(|write| recent.add(time, write.table, &write.key));
             }
         };
-        // Prepared rows block readers before the clock permits any read at their timestamp.
+        // Publish new locks before the clock permits reads at their prepare timestamps, so that
+        // those reads wait.
         let (prepared, ended) = steps.locks.into_iter().partition::<Vec<_>, _>(|(_, intent)| {
             intent.as_ref().is_some_and(|intent| intent.attempt.prepared.is_some())
         });
@@ -227,7 +228,8 @@ impl Joined {
                 }
                 let entry = WriteEntry::decode(command.clone())
                     .map_err(|error| MachineError::Damaged(format!("log entry {}: {error}", at.index)))?;
-                // Imported rows refer to the state after the previous entry.
+                // Apply an entry with ownership steps in its own batch, because imported rows are
+                // merged with the stored state after the previous entry.
                 let alone = !entry.ownership_steps.is_empty();
                 if joined.count != 0 && alone {
                     break;
@@ -258,8 +260,9 @@ fn position_of(rows: &Rows) -> Result<u64, MachineError> {
     position_at(split_head(stored)?.1)
 }
 
-/// The last entry that the group's log must have held for these rows to have their state. `None` if
-/// the rows came as a snapshot or are empty. Used to inspect a replica that is not running.
+/// The last entry applied to these rows, which the group's log must therefore have reached. Returns
+/// `None` if the rows are empty or were received as a snapshot. Used to inspect a replica that is
+/// not running.
 ///
 /// # Errors
 ///
@@ -368,7 +371,7 @@ impl Machine for RowsMachine {
     type Staging = RowsStaging;
 
     fn place(&self) -> Option<Bytes> {
-        // [`RowsMachine::open`] reports an applied state that cannot be parsed.
+        // Ignore a parse error here, because [`RowsMachine::open`] reports it.
         self.shared.rows().meta().applied.and_then(|stored| Some(split_head(stored).ok()?.1))
     }
 
@@ -380,9 +383,9 @@ impl Machine for RowsMachine {
         self.apply_now(entries)
     }
 
-    /// Reads on this replica specify the position that they need, so they do not depend on the lag.
-    /// Change logs need every write immediately, as do clients that wait for entries from this
-    /// replica's leadership.
+    /// Applying entries may be delayed unless a change log is active or clients are waiting for
+    /// entries that this replica proposed. Reads are unaffected, because they request the log
+    /// position that they need.
     fn may_lag(&self) -> bool {
         !self.shared.change_logs.any() && !self.shared.awaits_entries()
     }
@@ -460,7 +463,8 @@ fn finish(
 ) -> Result<(Rows, Predecessor), MachineError> {
     let position = position_at(place.clone()).map_err(|e| MachineError::Refused(e.to_string()))?;
     let import = staged.import.take().ok_or_else(cut_short)?;
-    // The store contains the applied state of the replica from which it was copied.
+    // Take the last effective entry from the source replica's applied state, which was copied with
+    // the store.
     let counted = match import.applied() {
         Some(stored) => split_head(stored.clone())?.0,
         None => Predecessor::default(),
@@ -468,7 +472,8 @@ fn finish(
     import.finish(position, Some(with_head(counted, &place))).map_err(import_error)?;
     let rows = Rows::open(staged.engine).map_err(machine_error)?;
     drives.promote(group).map_err(|error| match machine_error_of(error.into()) {
-        // It is unknown whether this store is now the current store. A restart resolves this.
+        // It is unknown whether the staged store has replaced the old one, so treat the error as
+        // fatal. A restart resolves the ambiguity.
         MachineError::Full(detail) => MachineError::Failed(detail),
         other => other,
     })?;

@@ -47,11 +47,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-/// How long entries carry a ceiling that is not ahead of the clock, once a leadership transfer may
-/// begin. By the end of this period the group accepts no more entries.
+/// How long the clock ceiling is kept at the current time in preparation for a leadership transfer.
+/// By the end of this period, the group has stopped accepting entries.
 const RELEASED_FOR: Duration = Duration::from_millis(250);
-/// The minimum time that a leadership transfer waits for the proposal of an entry whose ceiling is
-/// not ahead of the clock.
+/// The minimum timeout for proposing the entry that lowers the clock ceiling to the current time
+/// before a leadership transfer.
 const RELEASE_WITHIN_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that returns microseconds since the Unix epoch.
@@ -85,7 +85,7 @@ pub(crate) struct Waiter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) term: u64,
-    /// The sequence number of the leadership's first entry.
+    /// The sequence number of the first entry in this leadership period.
     pub(crate) first: u64,
     /// When the leadership began.
     pub(crate) since: Instant,
@@ -153,10 +153,10 @@ pub(crate) struct Shared {
     /// The latest timestamp that this replica has exposed to any client, or is about to, according
     /// to the applied entries.
     max_exposed_time: AtomicU64,
-    /// Like `max_exposed_time`, but excluding ceilings that substitute for unknown timestamps. Some
-    /// leader's clock has reached this value.
+    /// Like `max_exposed_time`, but never estimated from a clock ceiling, so some leader's clock
+    /// has actually reached this value.
     max_applied_time: AtomicU64,
-    /// Asks the proposer for an entry whose ceiling is not ahead of the clock.
+    /// Asks the proposer for an entry that lowers the clock ceiling to the current time.
     pub(crate) release_wanted: Notify,
     /// Notified when the entry requested through `release_wanted` is proposed.
     pub(crate) released: Notify,
@@ -165,7 +165,7 @@ pub(crate) struct Shared {
     pub(crate) backlog: Backlog,
     /// The timestamp up to which this replica can be read, under any leader.
     pub(crate) closed: Mutex<ClosedTime>,
-    /// Recently written rows, for watchers. Locked after `closed` where both are needed.
+    /// Recently written rows, for watchers. Lock order: acquire `closed` before this lock.
     pub(crate) recent: Mutex<Recent>,
     pub(crate) arrivals: Arrivals,
     /// Notified when the closed timestamp may have advanced.
@@ -174,7 +174,7 @@ pub(crate) struct Shared {
     ownership: Mutex<Arc<Ownership>>,
     owned: Mutex<Arc<OwnedSlices>>,
     whole: AtomicBool,
-    /// When this replica last saw a slice being opened.
+    /// When this replica last saw the cohort take ownership of an imported slice.
     opened: Mutex<Option<Instant>>,
     /// Changes to rows that are being exported.
     pub(crate) change_logs: ChangeLogs,
@@ -216,7 +216,7 @@ impl Shared {
             locks: Mutex::new(AppliedLocks::default()),
             locks_held: watch::channel(0).0,
             any_locks: AtomicBool::new(false),
-            // Everything applied lies at or before the ceiling.
+            // Start from the clock ceiling, which is an upper bound on all applied timestamps.
             max_exposed_time: AtomicU64::new(ceiling.0),
             max_applied_time: AtomicU64::new(0),
             release_wanted: Notify::new(),
@@ -318,11 +318,11 @@ impl Shared {
         TxClock(self.max_applied_time.load(Ordering::Relaxed))
     }
 
-    /// Requests that the ceiling be lowered to the current time, so that a successor need not wait
-    /// for it.
+    /// Requests that the clock ceiling be lowered to the current time, so that the next leader need
+    /// not wait for the wall clock to reach it.
     pub(crate) async fn release_ceiling(&self) {
-        // The entry may have to queue behind earlier entries. Without it, the successor would be
-        // unable to serve requests until the ceiling had passed.
+        // Allow time for the entry to queue behind earlier entries. If it is not proposed, the next
+        // leader cannot serve requests until the wall clock passes the old ceiling.
         let ceiling = self.leader_state().clock.ceiling();
         let within = CohortClock::wait_for(ceiling, self.wall()).max(RELEASE_WITHIN_MIN);
         self.leader_state().released_until = Some(Instant::now() + within + RELEASED_FOR);
@@ -450,12 +450,12 @@ impl Shared {
         *locked(&self.owned) = Arc::new(owned);
     }
 
-    /// Records that a slice was opened.
+    /// Records that the cohort has taken ownership of an imported slice.
     pub(crate) fn slice_opened(&self) {
         *locked(&self.opened) = Some(Instant::now());
     }
 
-    /// When a slice was last opened.
+    /// When the cohort last took ownership of an imported slice.
     pub(crate) fn opened(&self) -> Option<Instant> {
         *locked(&self.opened)
     }

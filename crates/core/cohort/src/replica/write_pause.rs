@@ -48,7 +48,7 @@ mod tests {
         write_pause.begin(at(0), Duration::from_secs(3_600));
         assert_eq!(write_pause.until(at(0)), Some(at(200)));
         assert_eq!(write_pause.until(at(200)), None);
-        // If every scan could cause a pause, no writer would make progress.
+        // Pauses are rate-limited, because writers would starve if every scan could start one.
         write_pause.begin(at(999), Duration::from_millis(10));
         assert_eq!(write_pause.until(at(999)), None);
         write_pause.begin(at(1_000), Duration::from_millis(10));

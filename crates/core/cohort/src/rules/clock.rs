@@ -1,5 +1,6 @@
-//! The cohort's hybrid logical clock. It determines which timestamps may be issued and promised,
-//! and which writes a read must wait for.
+//! The cohort's hybrid logical clock. It *issues* timestamps to writes, *promises* readers that no
+//! future write will commit at or before their timestamp, and determines which writes a read must
+//! wait for.
 //!
 //! The clock has four components:
 //! * `hybrid`: the latest timestamp issued or promised. It never decreases.
@@ -14,10 +15,10 @@
 //!   timestamp, applied or not, and nothing later. A subsequent current read must see at least the
 //!   same writes, so it waits for them.
 //!
-//! **The clock does not run ahead.** The ceiling leads the wall clock by one Raft lease, so it is
-//! in the past by the time that a successor is elected. A successor that is elected sooner waits
-//! for the ceiling to pass. To avoid that wait, the last entry before a leadership transfer,
-//! shutdown or slice handoff carries a ceiling with no lead.
+//! **The clock does not run ahead.** The ceiling is one Raft lease period ahead of the wall clock,
+//! so it is normally in the past by the time that a new leader is elected. A leader that is elected
+//! sooner waits for the ceiling to pass. To avoid that wait, the last entry before a leadership
+//! transfer, shutdown or slice handoff sets the ceiling to the current time.
 //!
 //! **The clock never stalls.** If the wall clock was ahead and is corrected, `hybrid` remains ahead
 //! of it and advances at half speed until the wall clock catches up. Closed timestamps therefore
@@ -33,7 +34,8 @@ use std::time::Duration;
 /// lease.
 pub const CEILING_LEAD_MICROS: u64 = 900_000;
 
-/// The ceiling's lead, in microseconds, for a cohort whose clock is ahead of the wall clock.
+/// How far ahead the ceiling is set, in microseconds, when the cohort's clock is already ahead of
+/// the wall clock.
 const CEILING_LEAD_MICROS_MIN: u64 = 300_000;
 
 /// The bounds on one clock step, in microseconds. The minimum avoids rounding errors, and the
@@ -51,9 +53,9 @@ pub struct CohortClock {
     proposed: VecDeque<(u64, TxClock)>,
     outstanding: VecDeque<(u64, TxClock)>,
     cut: TxClock,
-    /// The wall clock reading at the last step.
+    /// The wall clock reading when the clock was last advanced.
     wall: u64,
-    /// The latest timestamp issued or promised at the last step.
+    /// The latest timestamp that had been issued or promised when the clock was last advanced.
     stepped: TxClock,
 }
 
@@ -100,7 +102,8 @@ impl CohortClock {
     /// Creates a clock for a leader that knows the `last` timestamp issued or promised by any
     /// leader.
     pub fn resuming(last: TxClock, ceiling: TxClock) -> CohortClock {
-        // Everything issued before an earlier leader's cuts is applied by now.
+        // `cut` can start at zero, because all writes visible to scans under earlier leaders have
+        // been applied.
         CohortClock {
             hybrid: HybridClock::starting_after(last),
             ceiling,
@@ -127,8 +130,9 @@ impl CohortClock {
         if wall < self.wall || *STEP_MICROS.start() <= passed {
             self.wall = wall;
             if TxClock(wall) <= self.hybrid.last() {
-                // A timestamp from another cohort may already include this step. If each cohort
-                // added its own step, their clocks would drift away from the wall clock.
+                // Advance from the value at the previous step, because a timestamp received from
+                // another cohort may already include the elapsed time. If every cohort added that
+                // time again, their clocks would drift away from the wall clock.
                 let step = passed.min(*STEP_MICROS.end()) / 2;
                 self.hybrid.promise(TxClock(self.stepped.0.saturating_add(step)));
             }
@@ -164,9 +168,9 @@ impl CohortClock {
         ceiling
     }
 
-    /// Issues the timestamp of the next write, which belongs to entry `sequence`. The timestamp is
-    /// later than all timestamps issued and promised, than `after` and than the wall clock. From
-    /// now on, reads treat the entry as outstanding.
+    /// Issues the timestamp for the next write, which belongs to entry `sequence`. The timestamp is
+    /// later than `after`, the wall clock, and every timestamp issued or promised so far. From now
+    /// on, reads treat the entry as outstanding.
     pub fn issue(&mut self, sequence: u64, wall: u64, after: TxClock) -> TxClock {
         self.go_on(wall);
         let time = self.hybrid.issue(wall, after);
@@ -229,7 +233,8 @@ impl CohortClock {
             if wait == Wait::ForAll {
                 return ReadAt::RaiseCeiling { time };
             }
-            // Every acknowledged write has a timestamp at or below its own entry's ceiling.
+            // Reading at the ceiling still sees every acknowledged write, because a write's
+            // timestamp never exceeds its own entry's ceiling.
             time = self.ceiling;
         }
         self.promise(time);
@@ -248,8 +253,8 @@ impl CohortClock {
         time
     }
 
-    /// The current timestamp, or the timestamp just before the first unapplied write. Makes no
-    /// promise.
+    /// The current timestamp, or the timestamp just before the first unapplied write. This does not
+    /// close the timestamp to future writes.
     pub fn applied_time(&mut self, wall: u64) -> TxClock {
         self.go_on(wall);
         self.outstanding.front().map_or(self.hybrid.now(wall), |(_, first)| first.prev())
@@ -258,8 +263,8 @@ impl CohortClock {
     /// Prepares a read at the given timestamp. This advances the clock, so the caller must have
     /// checked that the wall clock or some leader's clock has reached the timestamp.
     pub fn read_at(&mut self, time: TxClock) -> ReadAt {
-        // This also applies to a timestamp that was issued already: its write may never become
-        // durable.
+        // The ceiling must cover the timestamp even if it has already been issued, because the
+        // entry with that write may never become durable.
         if self.ceiling < time {
             return ReadAt::RaiseCeiling { time };
         }
@@ -467,7 +472,7 @@ mod tests {
         let mut clock = CohortClock::starting_at(TxClock::ZERO);
         let first = clock.issue(1, WALL, TxClock::ZERO);
         assert_eq!(clock.read_present(WALL, Wait::ForAll), ReadAt::RaiseCeiling { time: first.prev() });
-        // If nothing can be written, there is nothing to read either.
+        // A cohort that has never been able to write is empty, so the read uses timestamp zero.
         assert_eq!(clock.read_present(WALL, Wait::ForNothing), ReadAt::Now(TxClock::ZERO));
         let ceiling = clock.propose(0, WALL, first.prev(), true);
         clock.applied(0, ceiling);

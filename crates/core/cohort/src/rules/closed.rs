@@ -8,13 +8,14 @@
 //! entries and the prepare timestamps of all undecided transactions. The leader sends it together
 //! with a log position, which a replica must have applied before using the promise.
 //!
-//! The ceiling binds all later leaders, so the promise holds even if its sender had been deposed
-//! without knowing it. Only one property needs the lease: that reads at the timestamp show
-//! *everything acknowledged before the leader was asked*. Such a promise is called *fresh*.
+//! All later leaders issue timestamps above the ceiling, so the promise holds even if its sender
+//! had been deposed without knowing it. The lease is needed only to guarantee that reads at the
+//! timestamp include *everything acknowledged before the leader was asked*. A promise with this
+//! guarantee is called *fresh*.
 //!
-//! A replica could derive more locally: the latest applied timestamp is closed, too, except for
-//! undecided transactions. But then it might expose a write before the leader has applied it, and
-//! cuts rely on the leader's knowledge of what was exposed (`cut.rs`).
+//! A replica could also treat its latest applied timestamp as closed, apart from undecided
+//! transactions. However, it might then expose a write before the leader has applied it, and
+//! consistent cuts require the leader to know what has been exposed (`cut.rs`).
 
 use serde::{Deserialize, Serialize};
 use skein_model::TxClock;
@@ -69,8 +70,8 @@ impl ClosedTime {
             self.reach(closed, asked);
             return;
         }
-        // The first promises become usable soonest, and the latest promise has the highest
-        // timestamp.
+        // If the queue is full, replace its last element. This keeps the earliest promises, which
+        // become usable soonest, and the new promise, which has the highest timestamp.
         if WAITING_MAX <= self.waiting.len() {
             self.waiting.pop_back();
         }

@@ -426,10 +426,10 @@ pub fn conclude(answers: &[Option<TxState>]) -> Conclusion {
 /// Whether a participant knows that the transaction is committed, judging by its reply to the
 /// commit notification.
 ///
-/// Every participant has prepared a transaction that the anchor records as committed, and keeps it
-/// prepared until it learns the outcome. So a participant that holds no intent for it has written
-/// its rows. It may not remember the outcome: the record may be too old, or may have stayed with
-/// the anchor's cohort in a resharding.
+/// If the anchor has recorded a commit, every participant has prepared the transaction, and keeps
+/// its intent until it learns the outcome. A participant without an intent has therefore written
+/// its rows. It may no longer have a record of the outcome, because the record may have expired or
+/// may have stayed with the anchor's cohort during resharding.
 pub fn knows_outcome(state: &TxState) -> bool {
     match state {
         TxState::Decided(_) | TxState::GivenUp(_) | TxState::Nothing { .. } => true,

@@ -30,7 +30,8 @@ pub use find::{CutError, find_cut};
 /// A request to a leader in the consistent cut protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CutRequest {
-    /// Requests the leader's current timestamp. The response makes no promise.
+    /// Requests the leader's current timestamp, without constraining the timestamps of future
+    /// writes.
     Present,
     /// Asks the leader to give every later write a timestamp after `at`. See
     /// [`Cohort::raise_to`](crate::Cohort::raise_to).

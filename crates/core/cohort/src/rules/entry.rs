@@ -22,12 +22,12 @@
 //! Replicas apply ownership steps first, then other steps, then decisions, and finally TTL
 //! extensions.
 //!
-//! An entry depends on the earlier entries of its proposer, because its conditions were checked
-//! against their writes. It is therefore valid only at its intended position. It must be appended
-//! in the term in which its proposer led, and either directly follow its predecessor or be the
-//! first of its leadership. Every replica treats any other entry as *void* and changes nothing.
-//! This matters when a replica loses and regains the leadership between two entries, or when the
-//! log rejects one entry and accepts the next.
+//! An entry depends on its proposer's earlier entries, because its conditions were checked against
+//! their writes. It is therefore valid only at its intended position: it must be appended in the
+//! term in which it was proposed, and must either directly follow its predecessor or be the first
+//! entry in its leadership period. Replicas treat any other entry as *void* and ignore it. This
+//! matters when a replica loses and regains leadership between two entries, or when the log rejects
+//! one entry and accepts the next.
 
 use crate::rules::ownership::OwnershipStep;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -90,7 +90,7 @@ pub struct Decision {
 pub struct EntryLeadership {
     /// The term in which the proposer was the leader.
     pub term: u64,
-    /// The sequence number of the leadership's first entry.
+    /// The sequence number of the first entry in this leadership period.
     pub first: u64,
 }
 
@@ -324,7 +324,7 @@ impl WriteEntry {
         self.leadership.term == term && (follows || self.sequence == self.leadership.first)
     }
 
-    /// This entry as the predecessor of the next one.
+    /// Returns the identifier against which the next entry's position is validated.
     pub fn as_predecessor(&self) -> Predecessor {
         Predecessor { proposer: self.proposer, sequence: self.sequence }
     }

@@ -1,10 +1,10 @@
 //! The lock table: an in-memory view of a cohort's intents, the rows that they lock, and the age of
 //! each lock.
 //!
-//! The values to write stay in the store. There are two tables. The sequencer's [`LockTable`]
-//! reflects the proposed entries and decides which transactions must wait. `AppliedLocks` in
-//! `shared` reflects the applied entries. It tells readers what to wait for, and the cell which
-//! transactions need recovery.
+//! The values to be written stay in the store. There are two lock tables. The sequencer's
+//! [`LockTable`] reflects the proposed entries and determines which transactions must wait.
+//! `AppliedLocks` in `shared` reflects the applied entries, and determines which reads must wait
+//! and which transactions need recovery.
 
 use crate::rules::entry::{Intent, Outcome};
 use crate::rules::two_phase::{TxAttempt, TxKnowledge};
@@ -17,7 +17,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A row.
+/// A row, identified by its table and key.
 pub type Row = (TableId, Bytes);
 
 /// How an attempt locks one of its rows.
@@ -165,7 +165,8 @@ impl LockTable {
             let Some(locked) = self.rows.get_mut(row) else { continue };
             match lock {
                 Lock::Hold => locked.holders.retain(|holder| holder != id),
-                // The next writer may have locked the row already.
+                // Release the write lock only if this transaction still owns it. The next writer
+                // may already have locked the row.
                 Lock::Write { .. } => locked.writer = locked.writer.take().filter(|writer| writer != id),
             }
             if locked.writer.is_none() && locked.holders.is_empty() {
@@ -177,8 +178,8 @@ impl LockTable {
         Some(intent)
     }
 
-    /// Whether a transaction other than `id` prevents `id` from writing the row, or from holding it
-    /// if `writes` is false.
+    /// Whether another transaction's lock prevents transaction `id` from locking the row:
+    /// exclusively if `writes` is set, and in shared mode otherwise.
     pub fn blocks(&self, row: &Row, writes: bool, id: &TxId) -> bool {
         if self.rows.is_empty() {
             return false;
@@ -286,7 +287,8 @@ impl AppliedLocks {
     /// The transaction that is going to write the row, and its prepare timestamp.
     pub(crate) fn writer(&self, table: TableId, key: &[u8]) -> Option<&(TxClock, TxId)> {
         let of_row = self.writes.get(&table).and_then(|keys| keys.get(key));
-        // Both locks exist only while the entry that releases the earlier lock is being applied.
+        // Use the later of the row lock and the table lock. They coexist only while the entry that
+        // releases the earlier lock is being applied.
         of_row.into_iter().chain(self.tables.get(&table)).max_by_key(|(time, _)| *time)
     }
 
@@ -362,7 +364,7 @@ mod tests {
         assert!(locks.blocks(&row("b"), true, &other) && !locks.blocks(&row("b"), false, &other));
         assert!(!locks.blocks(&row("a"), true, &me) && !locks.blocks(&row("b"), true, &me));
         assert!(!locks.blocks(&row("c"), true, &other));
-        // A second hold remains after the first is released.
+        // A second shared lock on the row remains after the first is released.
         locks.insert(intent(2, 6, &[("b", Lock::Hold)]));
         locks.remove(&me);
         assert!(locks.blocks(&row("b"), true, &me) && !locks.blocks(&row("b"), true, &other));

@@ -23,7 +23,8 @@
 //! later epoch or the cancellation ([`OwnershipStep::CancelImport`]). From then on it cannot open
 //! the earlier epoch. A late message belongs to an epoch that is over, and changes nothing.
 //!
-//! A cohort either imports or exports. An exporter is about to be removed.
+//! A cohort never both imports and exports, because only cohorts that are about to be removed
+//! export rows.
 //!
 //! **Multi-cohort transactions** do not move while they are undecided. A freeze waits until those
 //! that concern the slice have ended. Opening waits until all transactions that the importer has
@@ -47,7 +48,7 @@ const OWNERSHIP_VERSION: u8 = 1;
 /// The slices that a cohort owns, as reported to its callers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OwnedSlices {
-    /// Increases with each change.
+    /// A counter that increases whenever the owned slices change.
     pub version: u64,
     /// Whether the cohort owns only the slices in `imported`, not all rows.
     pub limited: bool,
@@ -157,7 +158,7 @@ pub enum OwnershipStep {
         slice: Slice,
         /// The exporter.
         from: RaftGroupId,
-        /// Greater than all earlier epochs.
+        /// The new epoch, which must be greater than all earlier epochs.
         epoch: u64,
     },
     /// Copies rows, in the order of an [`Extract`](skein_storage::rows::Extract).
@@ -189,7 +190,7 @@ pub enum OwnershipStep {
     },
     /// Cancels the import.
     CancelImport {
-        /// Greater than all earlier epochs.
+        /// The epoch of the cancellation, which must be greater than all earlier epochs.
         epoch: u64,
     },
     /// Starts exporting a slice, or resumes under a later epoch, which undoes any freeze from an
@@ -284,7 +285,8 @@ impl Ownership {
                 match self.export_mut(*slice, *to) {
                     Some(exports) if epoch <= exports.epoch => return false,
                     Some(exports) => (exports.epoch, exports.state) = (epoch, state),
-                    // A request to export the slice in an earlier epoch may still be in flight.
+                    // Record the cancellation even though there is no export, because an export
+                    // request from an earlier epoch may still be in flight.
                     None => self.exports.push(SliceExport { slice: *slice, to: *to, epoch, state }),
                 }
                 self.owned.version += 1;
@@ -362,9 +364,9 @@ impl Ownership {
     /// Whether this cohort has imported or exported rows, or was about to, for a target later than
     /// `command`.
     ///
-    /// This includes cancelled moves. The importer may have to import the rows again, on top of
-    /// those that it has. It would then miss a deletion that the exporter has already removed from
-    /// its history.
+    /// Cancelled moves count too, because the importer may later import the rows again on top of
+    /// its existing copy. It would then miss any deletion that the exporter had removed from its
+    /// history in the meantime.
     fn has_moved_after(&self, command: u64) -> bool {
         let epochs = self.exports.iter().map(|it| it.epoch).chain([self.epoch]);
         epochs.max().is_some_and(|epoch| command < epoch / EPOCHS_PER_TARGET)

@@ -103,7 +103,7 @@ pub fn fingerprint(tx: &Transaction) -> u64 {
                 Expect::NotAfter(time) => (4, std::slice::from_ref(time)),
                 Expect::Expired(time) => (5, std::slice::from_ref(time)),
                 Expect::Precedes(_) => (6, &[][..]),
-                // The server adds these, and they may differ between attempts.
+                // Exclude conditions that the server adds, because they may differ between retries.
                 Expect::Reserved(_) | Expect::NotBefore(_) | Expect::StandsFor(_) | Expect::NoTriggers => {
                     continue;
                 }
@@ -121,8 +121,8 @@ mod tests {
     use bytes::Bytes;
     use skein_model::{RowOp, TableId, TxClock, Value};
 
-    /// The fingerprint is stored with each outcome and compared with the one that a later release
-    /// computes; see `docs/format/store.md`.
+    /// Fingerprints must be stable, because a stored fingerprint may be compared with one computed
+    /// by a later release; see `docs/format/store.md`.
     #[test]
     fn the_fingerprint_of_a_transaction_is_the_same_in_every_release() {
         let row = |key: &'static str, op, expect| RowOp {

@@ -19,16 +19,17 @@
 //! * Some component has learned that a participant has durably and permanently rejected the
 //!   attempt. The record is then marked as abandoned.
 //!
-//! Two clients never receive different outcomes, because the anchor's record changes only once from
-//! an attempt to an outcome. Suppose the owner responded "committed" because all participants had
-//! prepared. Then no participant rejects that attempt, or ever will. So only the owner could
-//! abandon it, and it does not. If another component has recorded the outcome first, the owner
-//! learns that outcome instead.
+//! Two clients never receive different outcomes, because the anchor records an outcome only once.
+//! Suppose that the owner responded "committed" because all participants had prepared. No
+//! participant can then reject the attempt, so only the owner could abandon it, which it never does
+//! after responding. If another component has recorded the outcome first, the owner learns that
+//! outcome instead.
 //!
-//! Messages may be lost, delayed and duplicated. Each request names its attempt, and the cohort
-//! checks it against its durable state. A late message may leave a participant's rows locked. The
-//! transaction that has to wait for them, or after a while the cohort itself, then asks the anchor.
-//! The anchor knows of a later attempt or an outcome, or else ends the attempt.
+//! Messages may be lost, delayed and duplicated. Each request includes its attempt number, which
+//! the cohort checks against its durable state. A late message may leave a participant's rows
+//! locked. The anchor is then queried, either by a transaction that is blocked on those rows or,
+//! after a while, by the cohort itself. The anchor reports a later attempt or an outcome if it has
+//! one, and otherwise ends the attempt.
 //!
 //! The design follows CockroachDB's parallel commits (Taft et al., "CockroachDB: The Resilient
 //! Geo-Distributed SQL Database", SIGMOD 2020). It differs in its use of owners, attempts without
@@ -252,9 +253,10 @@ pub fn rule(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
             begin(present, attempt, stage, prepare, division)
         }
         TxRequest::Settle { attempt, commit } => match (present, commit) {
-            // A commit is never earlier than any prepare timestamp of its attempt. So this attempt
-            // was repeated after the end of the transaction, in a cohort that has the rows but not
-            // the transaction's record. Writing the versions again would hide later writes.
+            // The commit timestamp precedes this prepare timestamp, so the prepare was a duplicate
+            // that arrived after the transaction ended, in a cohort that has the rows but not the
+            // transaction's record. Do not write the versions again, because they would hide later
+            // writes.
             (Some(TxAttempt { number, staged: None, prepared: Some(prepared), .. }), Some(time))
                 if *number == attempt && time < *prepared =>
             {
@@ -276,8 +278,8 @@ pub fn rule(known: &TxKnowledge, question: &TxRequest) -> TxDecision {
             Some(TxAttempt { number, .. }) if attempt < *number => {
                 TxDecision::Answer(TxState::GivenUp(number - 1))
             }
-            // This includes the anchor's own record: a staged attempt is useless if it can never be
-            // prepared.
+            // Abandon the attempt even if this cohort has staged it as the anchor, because an
+            // attempt that can never be prepared cannot commit.
             _ if prevent => TxDecision::GiveUp(attempt),
             _ => TxDecision::Answer(TxState::Nothing { given_up }),
         },

@@ -4,7 +4,7 @@
 //! Reading order: `machine` (the environment of a cohort), `journal` (what its clients observed),
 //! `workload` (what they do), `survive` (the checks after a crash), then the scenarios.
 //! `SKEIN_SEEDS` sets the number of seeds for each seeded scenario.
-// Helpers are not tests themselves, but may unwrap like tests.
+// Allow `unwrap` in test helpers, as in the tests themselves.
 
 mod clocks;
 mod closing;

@@ -5,7 +5,7 @@
 //! Reading order: `network` (the messages between replicas), `world` (replicas on machines that
 //! crash), `clients` (their calls and results), then the scenarios. `SKEIN_SEEDS` sets the number
 //! of seeds for each seeded scenario.
-// Helpers are not tests themselves, but may unwrap like tests.
+// Allow `unwrap` in test helpers, as in the tests themselves.
 
 mod clients;
 mod closed;

@@ -46,7 +46,8 @@ const OWN: u8 = LINKS_MAX as u8;
 const LOST: u8 = OWN + 1;
 
 impl Kept {
-    /// `onward` is the message to forward, except that `hops` is still the hop count on arrival.
+    /// Creates a cache entry. `onward` is the message to forward, before its hop count is
+    /// incremented.
     pub fn new(onward: Gossip, fresh: bool, from: Option<Link>, pushed: LinkSet) -> Self {
         Self {
             came: 0,
@@ -112,7 +113,8 @@ impl Kept {
 /// The number of broadcasts in one allocation.
 const BLOCK: usize = 8;
 
-/// The maximum retention time. It keeps arrival times unambiguous despite their wrap-around.
+/// The maximum retention time. It is shorter than the period after which the 32-bit arrival times
+/// wrap around, so those times are never ambiguous.
 const AGE_MAX: Duration = Duration::from_secs(3_000);
 
 type Block = Box<[Option<Kept>; BLOCK]>;
@@ -185,7 +187,8 @@ impl Cache {
         self.blocks[at / BLOCK][at % BLOCK].as_mut()
     }
 
-    /// Whether other broadcasts with the same number are retained, but not this one.
+    /// Whether this broadcast is absent from the cache while a different broadcast with the same
+    /// sequence number is present.
     pub fn has_only_others(&self, short: Short) -> bool {
         self.place(short).is_none() && self.iter().any(|kept| kept.has_number_of(short))
     }
@@ -386,7 +389,8 @@ mod tests {
             let [one, _, own] = bring(2, seq, 10);
             assert_eq!((one, own), (4, 4));
         }
-        // Large payloads do not help the flooding neighbour either.
+        // The flooding neighbour cannot evict other neighbours' entries by sending large payloads
+        // either.
         for seq in 200..300 {
             let [one, flood, own] = bring(2, seq, 3_000);
             assert!((one, own) == (4, 4) && flood != 0, "{flood}");

@@ -10,8 +10,8 @@ pub enum Start {
     /// This is the original Plumtree behaviour. It is fast, but sends the payload over every link
     /// in both directions.
     Flood,
-    /// Push along one tree that all unknown origins share and repair, as Plumtree does for
-    /// everything.
+    /// Push along a single tree that is shared and repaired by all unknown origins. The original
+    /// Plumtree uses one shared tree for all broadcasts.
     Shared,
     /// Push to every neighbour for the first `eager_hops` links, where duplicates are rare. Beyond
     /// that, short announcements run ahead over every link, and each peer grafts itself to the
@@ -52,9 +52,9 @@ pub struct BroadcastConfig {
     /// How long an announcement waits to be batched with others, 0 to 100 ms.
     pub announce_after: Duration,
     /// How long to wait for the parent to deliver an announced message before grafting to an
-    /// announcer, 50 ms to 1 s. It must exceed the normal difference between paths. At 200 ms, some
-    /// peers behind a peer with 500 ms of delay do not find a faster path with the first message
-    /// and wait again with the second.
+    /// announcer, 50 ms to 1 s. It must exceed the normal latency difference between paths. With a
+    /// value of 200 ms, some peers downstream of a peer that adds 500 ms of latency do not find a
+    /// faster path during the first broadcast, so the second broadcast is also delayed.
     pub graft_after: Duration,
     /// How long to wait for a graft response before trying the next announcer, 100 ms to 3 s. It
     /// should exceed the round-trip time, and doubles after each pass through all announcers.
@@ -79,8 +79,8 @@ pub struct BroadcastConfig {
     /// The maximum number of announced messages awaited at once, 256 to 16 384; each takes 40 bytes
     /// while it is pending.
     pub wanted_max: usize,
-    /// The maximum number of awaited messages that one neighbour was the first to announce; a
-    /// quarter to all of `wanted_max`.
+    /// The per-neighbour limit on messages that have been announced but not received. Each message
+    /// counts against the neighbour that announced it first. Use 25% to 100% of `wanted_max`.
     pub wanted_share: usize,
 }
 

@@ -94,8 +94,8 @@ impl Broadcast {
                 ));
             }
             Sight::TooOld => return Err(Refused::Stale),
-            // With many origins, this one may have been evicted. If the payload is still retained,
-            // it is a duplicate nevertheless.
+            // If the duplicate detection table is full, this origin may have been evicted from it.
+            // Check the payload cache too, since a cached broadcast is also a duplicate.
             Sight::New => self.seen.len() < self.config.origins_max || self.cache.find(short).is_none(),
             // If two broadcasts share a number, one is forged. This peer cannot tell which, so it
             // delivers both.
@@ -113,7 +113,8 @@ impl Broadcast {
             return Ok(());
         }
         if !gossip.is_true_to_its_name() {
-            // The genuine payload is still expected from other neighbours.
+            // Keep waiting for this broadcast, because another neighbour may deliver the genuine
+            // payload.
             return Err(Refused::Implausible("the payload does not match its ID"));
         }
         let want = self.wanted.remove(short);
@@ -123,8 +124,8 @@ impl Broadcast {
 
     /// Asks the neighbour to stop pushing, because this peer already had the broadcast.
     fn prune(&mut self, from: Link, short: Short, cx: &mut Cx<'_>) {
-        // If both sides pushed to each other at once, the neighbour's own prune ends the other
-        // direction.
+        // This prunes only the incoming direction. If both peers pushed simultaneously, the
+        // neighbour prunes the outgoing direction itself.
         if self.cache.find(short).is_some_and(|kept| kept.fresh) {
             self.shared.remove(from);
         }
@@ -150,8 +151,8 @@ impl Broadcast {
             None => Default::default(),
         };
         let (key, onward) = self.onward_path(&gossip, from.is_none());
-        // If the origin itself has no children, its neighbours are new and it starts a tree again.
-        // Otherwise its broadcast would wait until a neighbour requests it.
+        // An origin with no children has only new neighbours, so it must build a new tree.
+        // Otherwise the broadcast would not be sent until a neighbour requested it.
         let fresh = self.trees.get(key).is_none_or(|tree| from.is_none() && tree.children.is_empty());
         let mut scouts = LinkSet::default();
         let mut eager = LinkSet::default();
@@ -162,8 +163,8 @@ impl Broadcast {
                 Start::Scout { eager_hops } if gossip.hops < eager_hops => {
                     eager = others.without(announcers);
                 }
-                // A neighbour that announced it first still gets a regular announcement later, so
-                // that it does not depend on a single sender.
+                // Send no scout to neighbours that have announced the broadcast. They still get a
+                // regular announcement later, so that they do not depend on a single sender.
                 Start::Scout { .. } => scouts = others.without(announcers).without(informed),
             }
         }
@@ -178,7 +179,7 @@ impl Broadcast {
             tree.children = eager;
         }
         wanted_by.iter().for_each(|link| tree.children.insert(link));
-        // A child that already has the broadcast has another parent.
+        // Remove children that already have the broadcast, since they have found another parent.
         tree.children = tree.children.without(holders);
         eager = tree.children.and(others);
         scouts = scouts.without(eager);
@@ -288,8 +289,8 @@ impl Broadcast {
             Keying::LastPeers(_) => None,
         };
         let parent = tree.and_then(|tree| tree.parent);
-        // Without a parent, or if the parent itself announced it, no neighbour is going to push the
-        // broadcast.
+        // No neighbour will push the broadcast if this peer has no parent, or if the parent only
+        // announced it.
         let by_tree = config.keying == Keying::Origin && config.start != Start::Shared;
         let orphan = by_tree && (parent.is_none() || parent == Some(from));
         if let Some(want) = self.wanted.get(short) {
@@ -422,7 +423,8 @@ impl Broadcast {
             (kept.id(), kept.fresh)
         });
         let Some(tree) = self.trees.get_mut(key).filter(|tree| tree.children.has(from)) else {
-            // The neighbour may have left the tree while this push was in flight.
+            // The neighbour is not a child, but it may have left the tree while a push to it was in
+            // flight. In that case, still report the push as declined.
             return match kept.filter(|_| pushed) {
                 Some((id, _)) => {
                     cx.out.broadcast.push_back(BroadcastEvent::Declined { id, link: from });

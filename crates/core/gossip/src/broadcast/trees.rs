@@ -13,7 +13,8 @@ pub struct Tree {
     pub children: LinkSet,
     /// The link on which broadcasts arrive; `None` at the origin or if the link is down.
     pub parent: Option<Link>,
-    /// The link that would recently have been faster than the parent.
+    /// The candidate to replace the parent: a link that would have delivered recent broadcasts
+    /// sooner.
     rival: Option<Link>,
     /// The number of consecutive times that `rival` was faster.
     wins: u8,

@@ -64,11 +64,12 @@ impl Facts {
             self.counters.gaps += back.have.len() as u64;
             let have = FactsMessage::Have { set: Set::Records, differ: false, elements: back.have };
             self.send_on(link, &have, cx);
-            // The neighbour may have the same gap and have requested the same changes.
+            // Also schedule an exchange, because the neighbour may still be waiting for the same
+            // changes and be unable to supply them.
             self.pace.again(link, cx.now, &self.config);
         }
-        // The sender of a broadcast only relays it; the next exchange reveals what the sender
-        // lacks.
+        // Send items back only during an exchange. A neighbour that delivers a broadcast is just a
+        // relay, and the next exchange will find any items that it lacks.
         if origin.is_none() && !back.items.is_empty() {
             let mut room = self.config.chunk_bytes;
             back.items.retain(|item| {
@@ -187,7 +188,8 @@ impl Facts {
     ) -> Result<(), Refused> {
         let place = place_of(host);
         if host == self.me {
-            // With no facts of its own, this peer loses nothing if it is believed to be gone.
+            // A report that this peer has left must be refuted only if this peer has published
+            // facts.
             self.own_record().ok_or(Refused::Stale)?;
             return self.hear_of_ourselves(version, true, &[], cx);
         }

@@ -1,15 +1,16 @@
 //! Detection of departed peers by round-robin probing, as in SWIM.
 //!
-//! With periodic heartbeat broadcasts, every peer would bear the cost of all the others. For ten
-//! thousand peers, even one heartbeat per hour would exceed all other idle traffic. Instead, each
-//! peer probes the others round-robin from a random starting point, one per `probe_every`, so the
-//! cost is independent of cell size. A peer that loses a link also probes the former neighbour.
-//! (Random probing is from Das, Gupta and Motivala, "SWIM", DSN 2002; round-robin probing is from
-//! section 4.3.)
+//! If liveness were tracked by broadcasting heartbeats, every peer would receive every other peer's
+//! heartbeats. For ten thousand peers, even one heartbeat per hour would exceed all other idle
+//! traffic. Instead, each peer probes the others round-robin from a random starting point, one per
+//! `probe_every`, so the cost is independent of cell size. A peer that loses a link also probes the
+//! former neighbour. (Random probing is from Das, Gupta and Motivala, "SWIM", DSN 2002; round-robin
+//! probing is from section 4.3.)
 //!
-//! A peer that fails to respond twice is reported as gone, with its last known version. It has
-//! `grace` to publish a newer one. After that all peers drop its facts and remember it as gone at
-//! that version for `horizon`, so that a peer that was isolated cannot bring the facts back.
+//! A peer that misses two probes is reported as gone, together with its last known version. It can
+//! refute the report by publishing a newer version within the `grace` period. Otherwise all peers
+//! drop its facts and keep a tombstone at that version for the `horizon` period, so that a
+//! previously isolated peer cannot reintroduce the facts.
 
 use super::config::FactsConfig;
 use super::item::Item;
@@ -183,8 +184,9 @@ impl Departed {
             .for_each(|probe| probe.due = now);
     }
 
-    /// The action for the next probe that is due. `version_now` returns the version of a peer that
-    /// is worth probing: one that is not a neighbour and has facts here.
+    /// Returns the action for the next probe that is due. `version_now` returns a peer's current
+    /// record version, or `None` if the peer need not be probed because it is a neighbour or has no
+    /// facts stored locally.
     pub fn take_probe(
         &mut self,
         now: Time,

@@ -128,7 +128,8 @@ impl<'a, E: Element> FactsResponse<'a, E> {
         }
     }
 
-    /// Responds to a version that the other side has.
+    /// Compares the remote version of an element with the local version, and sends or requests the
+    /// newer data as needed.
     pub fn weigh(&mut self, place: u64, theirs: Version, differ: bool, gone: impl Fn(u64) -> Option<Item>) {
         match self.forest.get(place) {
             Some(ours) if theirs < ours.version() => drop(self.give(ours.item(theirs))),

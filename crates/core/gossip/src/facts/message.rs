@@ -108,7 +108,8 @@ pub enum FactsMessage {
     Have {
         /// The set being compared.
         set: Set,
-        /// Whether the fingerprints differ, so that even an equal version must be sent.
+        /// Whether the fingerprints differ. If so, the receiver must send its element even if the
+        /// versions are equal.
         differ: bool,
         /// Hash positions and versions.
         elements: Vec<(u64, Version)>,

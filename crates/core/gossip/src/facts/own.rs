@@ -75,8 +75,9 @@ impl Facts {
         {
             let oldest = new.entries().filter(|it| it.value.is_none()).map(|it| it.counter).min();
             match oldest {
-                // If this change itself is discarded, the floor equals its counter. Peers that lack
-                // it are then below the floor and get the whole record.
+                // If the retraction being made is itself discarded, the floor rises to its counter.
+                // Peers that have not seen it then have a version below the floor, so they receive
+                // the full record.
                 Some(floor) => new = new.after(version, floor, &[]),
                 None if live > self.config.keys_max => {
                     return Err(Refused::TooMany { what: "facts", max: self.config.keys_max });

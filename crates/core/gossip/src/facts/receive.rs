@@ -60,8 +60,9 @@ impl Facts {
                     Ok(())
                 }
                 FactsMessage::Answer => Err(Refused::Stale),
-                // Link churn is highest when a peer rejoins, which is also when the items that it
-                // missed may be in flight.
+                // Accept items from a peer whose link went down during an exchange. Links change
+                // most often while a peer is rejoining, which is exactly when it is fetching the
+                // items that it missed.
                 FactsMessage::Items { items, .. }
                     if self.pace.take_cut_off(from.id, cx.now, &self.config) =>
                 {
@@ -157,7 +158,8 @@ impl Facts {
         Ok(())
     }
 
-    /// Applies the items at the end of an exchange. The other neighbours may lack them too.
+    /// Applies the items received at the end of an exchange, and schedules exchanges with the other
+    /// neighbours, which may also lack them.
     fn take_news(&mut self, items: Vec<Item>, link: Option<Link>, cx: &mut Cx<'_>) -> Result<(), Refused> {
         if self.take_items(items, None, link, cx)? > 0 {
             self.pace.pass_on(link, cx.links, cx.now, &self.config, cx.rng);

@@ -212,8 +212,8 @@ impl Record {
         Record::new(self.host, self.addr, version, floor, &body.finish())
     }
 
-    /// The same facts, all written at `version`, so that a peer with any older version needs the
-    /// whole record.
+    /// Returns a copy in which every fact is rewritten at `version`. A peer with any older version
+    /// must then fetch the full record.
     pub fn restated(&self, addr: Addr, version: Version) -> Record {
         let mut body = Writer::bare(self.body.len() + 8);
         for (key, value) in self.facts() {

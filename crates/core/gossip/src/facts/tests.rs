@@ -192,7 +192,8 @@ impl Net {
         self.enqueue(Duration::from_millis(10), at, What::Message { from, bytes });
     }
 
-    /// Delivers to all peers that are reachable over links, hop by hop with a delay, or not at all.
+    /// Simulates a broadcast to all peers that are reachable over links. Each hop adds a delay, and
+    /// deliveries may be lost.
     fn broadcast(&mut self, from: usize, payload: Bytes) {
         self.broadcasts += 1;
         let mut reached = vec![false; self.nodes.len()];

@@ -61,7 +61,8 @@ impl Case {
             State::Suspected => self.since + config.suspected_for,
             State::Avoided { until } => until,
             State::Trying => self.since + config.try_for,
-            // The case is removed at this time, which is later if the host has a failure history.
+            // A healthy host's record eventually expires. It is kept for longer if the host has a
+            // failure history.
             State::Healthy if self.avoided > 0 || self.refuted > 0 => self.touched + config.forgive_after,
             State::Healthy => self.touched + config.window,
         }

@@ -5,9 +5,10 @@ use std::time::Duration;
 /// Failure detector thresholds and timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthConfig {
-    /// How many different peers must accuse a peer before it is suspected; 2 to 8. With 1, any peer
-    /// could cause any other peer to be avoided. In an overlay of fewer than `quorum + 1` peers no
-    /// peer is ever suspected, and the owner must rely on its own attempts.
+    /// How many distinct peers must accuse a peer before it is suspected; 2 to 8. A quorum of 1
+    /// would let any single peer cause another to be avoided. In an overlay of fewer than `quorum +
+    /// 1` peers, no peer is ever suspected, so the application must detect failures from its own
+    /// requests.
     pub quorum: usize,
     /// How long an accusation remains valid; 10 s to 2 min.
     pub window: Duration,

@@ -51,10 +51,10 @@ pub struct MembershipConfig {
     pub retry_wait: Duration,
     /// The interval between attempts to reach doubtful contacts, 2 to 60 s.
     pub mend_wait: Duration,
-    /// How many times a peer moves within the overlay, once per `mend_wait`, if it admitted other
-    /// peers while it was joining itself, as about half of all peers do when they start together. 0
-    /// to 20. When 10,000 peers start at the same instant, the mean path length becomes 1.02 times
-    /// a random graph's with eight moves, 1.07 times with five, and 2.8 times with none.
+    /// How many times a peer moves within the overlay if it admitted other peers while it was still
+    /// joining, 0 to 20. Moves are `mend_wait` apart. About half of all peers move after a
+    /// simultaneous start. When 10,000 peers start at once, the mean path length relative to a
+    /// random graph is 1.02 with eight moves, 1.07 with five, and 2.8 with none.
     pub moves: u8,
     /// The shuffle interval while the address book is not full, and after a neighbour fails, 2 to
     /// 30 s.

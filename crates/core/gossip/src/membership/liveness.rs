@@ -8,9 +8,9 @@ use crate::links::Link;
 use crate::time::Time;
 use std::time::Duration;
 
-/// A heartbeat may be sent early by this fraction of its interval, so that one wake-up serves
-/// several links. With one half, the heartbeats of all links align after two wake-ups, whatever
-/// their phases were.
+/// A heartbeat may be sent early by up to the heartbeat interval divided by this value, so that one
+/// wake-up serves several links. With a value of 2, the heartbeats on all links are aligned after
+/// two wake-ups, regardless of their initial timing.
 const EARLIER: u32 = 2;
 
 impl Membership {
@@ -31,9 +31,9 @@ impl Membership {
         }
     }
 
-    /// Sends due heartbeats, probes silent neighbours and drops dead neighbours. Returns the number
-    /// of leading messages whose send times are already recorded, so that the caller can skip
-    /// [`Self::sent`] for them.
+    /// Sends due heartbeats, probes silent neighbours and drops dead neighbours. Returns a count
+    /// `n`: the first `n` messages queued by this call already have their send times recorded, so
+    /// the caller can skip [`Self::sent`] for them.
     pub(super) fn look_at_links(&mut self, step: &mut Step<'_>) -> usize {
         let before = step.out.effects.len();
         let now = step.now;

@@ -77,7 +77,7 @@ impl Refill {
     /// Ends the search: the peer has enough links.
     #[inline]
     pub(super) fn rest(&mut self) {
-        // A search in progress always has a deadline.
+        // If there is no deadline, no search is in progress and there is nothing to reset.
         if self.at.is_none() {
             return;
         }
@@ -109,8 +109,8 @@ impl Membership {
         if self.refill.deaths > 0 && step.now.since(self.refill.died_at) > DISASTER {
             self.refill.deaths = 0;
         }
-        // After the loss of a single link, a substitute often comes from another peer within
-        // moments.
+        // Delay the search if only one link was lost, because another peer often supplies a
+        // replacement shortly afterwards.
         let urgent = links * 2 <= active || self.refill.deaths > 1;
         let wait = if urgent { Duration::ZERO } else { self.config.dial_wait };
         let at = self.refill.at.unwrap_or(step.now + wait);

@@ -158,8 +158,9 @@ impl Membership {
         step: &mut Step<'_>,
     ) -> Result<(), Refused> {
         self.shuffle.returns = self.shuffle.returns.checked_sub(1).ok_or(Refused::Stale)?;
-        // Charged to the sender's quota, because other peers decide how often their shuffles end
-        // here. Contacts that this peer asked for are exempt.
+        // Charge these contacts to the sender's quota, because this peer cannot control how often
+        // other peers' shuffles end here. Contacts that this peer requested are exempt from the
+        // quota.
         self.learn(from, known, step, |this, addr, step| this.hear_from(link, addr, step));
         if link.is_none() {
             step.out.effects.push(Effect::Close { to: from.addr });
@@ -215,10 +216,10 @@ impl Membership {
         self.expect(1, step.now);
     }
 
-    /// Retries a random doubtful contact, and moves next to it in the overlay if it responds. As
-    /// the number of doubtful contacts grows, a trusted contact is tried instead more often,
-    /// because it may be on the other side of a partition. Scheduled moves go to any trusted
-    /// contact.
+    /// Retries a random doubtful contact, and moves next to it in the overlay if it responds. The
+    /// more doubtful contacts there are, the more often a trusted contact is tried instead, because
+    /// that contact may also be on the other side of a partition. Scheduled moves choose a random
+    /// trusted contact.
     pub(super) fn mend_if_due(&mut self, step: &mut Step<'_>) {
         if self.shuffle.mend_at > step.now {
             return;

@@ -1,12 +1,12 @@
 //! Limits how far this peer acts on unverified referrals, in which one peer names another.
 //!
-//! Walks name a joiner, unlinks name a substitute, and shuffles name dozens of contacts. An honest
-//! joiner waits for a link from the peer where its walk ended, and asking it first would add two
-//! round trips to every join. A named peer therefore becomes a neighbour at once, but only while
-//! few neighbours are unproven, that is, have not sent a message yet. After some unproven links
-//! turned out to lead to no live peer, named peers get an offer of a link instead, and no existing
-//! link is dropped for them until they accept it. When the address book is full, each new contact
-//! displaces another, so each neighbour has a quota of new contacts.
+//! Walk messages refer to a joining peer, unlink messages to a replacement neighbour, and shuffles
+//! to dozens of contacts. Verifying a joining peer before linking to it would add two round trips
+//! to every join. A referred peer therefore becomes a neighbour immediately, provided that only a
+//! few neighbours are *unproven*, meaning that they have not yet sent a message. Once several
+//! unproven links have failed, referred peers are only offered a link, and no existing link is
+//! dropped until they accept. Each neighbour also has a quota of new contacts, because a new
+//! contact evicts an existing contact when the address book is full.
 
 use super::{Membership, MembershipMessage, Step};
 use crate::addr::{Addr, Peer};

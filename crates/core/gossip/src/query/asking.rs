@@ -85,7 +85,8 @@ impl Asking {
         Some(now + if lost_any { config.silent } else { config.late })
     }
 
-    /// The peers counted and lost in total, and the indexes of the direct responses to merge.
+    /// Returns the combined set of counted peers, the combined set of unresponsive peers, and the
+    /// indexes of the direct responses to merge.
     fn together(&self, tree: &Partial) -> (PeerSet, PeerSet, Vec<usize>) {
         let mut order: Vec<usize> = (0..self.strays.len()).collect();
         order.sort_by_key(|at| (Reverse(self.strays[*at].peers.len()), self.strays[*at].peers.iter().next()));

@@ -24,9 +24,10 @@ pub struct QueryConfig {
     /// [`Asked::share`](super::Asked::share). Should be slightly greater than the tree depth (8 to
     /// 9 hops for 10,000 peers with five links each).
     pub depth: u8,
-    /// How long the initiator waits when the tree has responded without losses, but known peers are
-    /// missing. They may have received the query late, or be dead without having been noticed.
-    /// Should match the time that a broadcast repair takes; 200 ms to 5 s.
+    /// How long the initiator waits for known peers that are missing from the result although no
+    /// peer in the tree was reported as unresponsive. These peers may have received the query late,
+    /// or may have failed undetected. Should match the time that a broadcast repair takes; 200 ms
+    /// to 5 s.
     pub late: Duration,
     /// How long the initiator waits after the last direct response if peers were lost; 1 s to 10 s.
     /// Should be slightly longer than the time to detect a peer that died without closing its

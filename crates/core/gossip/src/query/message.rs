@@ -149,21 +149,23 @@ impl Partial {
 /// A message between peers about a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueryMessage {
-    /// From a child to its parent: the merged result of its subtree.
+    /// The merged result for a subtree, sent from a child to its parent.
     Partial {
         /// The query.
         id: QueryId,
         /// The result of [`Partial::encode`]; its layout depends on the query.
         body: Bytes,
     },
-    /// To the initiator, from a peer whose parent has disconnected or has already responded.
+    /// A partial result sent directly to the initiator, because the sender's parent has
+    /// disconnected or has already responded.
     Stray {
         /// The query.
         id: QueryId,
         /// The result of [`Partial::encode`].
         body: Bytes,
     },
-    /// To a neighbour that believes it is the parent: the sender has a different parent.
+    /// Notifies a neighbour that it should not wait for a result, because the sender has a
+    /// different parent.
     Elsewhere {
         /// The query.
         id: QueryId,

@@ -195,7 +195,8 @@ impl Parser {
     }
 
     fn unary(&mut self, depth: usize) -> Result<Filter, ParseError> {
-        // Redundant brackets count as well, which limits the depth of the recursion.
+        // Redundant parentheses also count towards the depth limit, so that the recursion is
+        // bounded.
         if depth >= 2 * DEPTH_MAX {
             return self.error("the filter is nested too deeply");
         }

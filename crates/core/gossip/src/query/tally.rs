@@ -31,7 +31,7 @@ pub struct Tally {
 pub enum Found {
     /// The count is [`Tally::matched`].
     Count,
-    /// Sorted by ID.
+    /// The listed peers, sorted by ID.
     List(Vec<HostId>),
     /// Integers are summed separately, so that their sum stays an integer.
     Sum {
@@ -44,7 +44,7 @@ pub enum Found {
     Range(Option<(Held, Held)>),
     /// The bucket counts. There is one more bucket than there are bounds.
     Histogram(Vec<u64>),
-    /// In the requested order, with ties broken by ascending ID.
+    /// The top peers and their values in the requested order, with ties broken by ascending ID.
     TopPeers(Vec<Held>),
     /// Labels and totals.
     TopLabels(LabelTotals),

@@ -27,7 +27,8 @@ pub enum Number {
 }
 
 impl Number {
-    /// `None` for infinities and NaN, which would break ordering and sums.
+    /// Creates a floating-point number. Returns `None` for infinities and NaN, which would break
+    /// ordering and sums.
     pub fn float(value: f64) -> Option<Self> {
         // Adding zero turns -0.0 into 0.0, so that equal numbers have the same text and encoding.
         value.is_finite().then_some(Self::Float(value + 0.0))
@@ -131,9 +132,9 @@ impl fmt::Display for Number {
 /// | anything else | opaque: it exists, and that is all a filter can say of it |
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Can be compared, summed and put into buckets.
+    /// A number, which can be compared, summed and counted in a histogram.
     Number(Number),
-    /// Can be compared for equality and by prefix.
+    /// A string, which can be compared for equality or by prefix.
     Text(String),
     /// A count for each distinct label, sorted by label. Used by top-k label queries.
     Counters(Vec<(String, u64)>),

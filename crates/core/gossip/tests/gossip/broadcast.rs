@@ -28,8 +28,8 @@ fn delivered(world: &World, id: MessageId) -> &BTreeSet<usize> {
     &world.who.as_ref().expect("a world that notes who got what")[&id]
 }
 
-/// Broadcasts from each of `origins`, a second apart. Returns the number of payload messages, and
-/// the ratio of the slowest delivery to the bound.
+/// Sends a broadcast from each of `origins`, a second apart. Returns the number of payload
+/// messages, and the slowest delivery time relative to the time that flooding would take.
 fn round(world: &mut World, origins: &[usize]) -> (u64, f64) {
     let before = world.payloads;
     let mut worst = 0.0_f64;
@@ -280,7 +280,8 @@ fn forged_broadcasts_do_not_suppress_the_true_ones_of_an_origin() {
             let forged = BroadcastMessage::Gossip(gossip(9, 3)).encode();
             assert_eq!(world.inject(liar, from, forged), Ok(()));
         }
-        // Before, during and after the time that a broadcast takes to reach all peers.
+        // Vary the delay by seed, so that the genuine broadcast starts before, while or after the
+        // forged broadcast spreads to all peers.
         world.run_for(MS * 25 * seed as u32);
         let ids = [1, 2].map(|nth| {
             let id = world.publish(9, vec![nth]);

@@ -159,7 +159,8 @@ fn an_honest_joiner_gets_its_link_also_where_somebody_lied_lately() {
     victim
         .hears(HONEST[0], &MembershipMessage::Walk { want: WalkGoal::Two, hops: 0, joiner })
         .unwrap_or_else(|_| {
-            // That neighbour was dropped because of one of the forged walks.
+            // A forged walk caused the first honest neighbour to be dropped, so use a different
+            // neighbour.
             let another = *before.iter().find(|number| **number < NOBODY).unwrap();
             victim.hears(another, &MembershipMessage::Walk { want: WalkGoal::Two, hops: 0, joiner }).unwrap();
         });
@@ -218,7 +219,7 @@ fn a_neighbour_that_names_thousands_fills_a_part_of_the_address_book() {
             victim.node.membership().contacts().count()
         );
         assert!(victim.node.membership().counters().names >= 9_000);
-        // Addresses in a different network take a few more bits.
+        // Allow some growth, because addresses in a different network need a few more bits each.
         assert!(victim.node.membership().state_bytes() <= bytes + 600);
     }
 }

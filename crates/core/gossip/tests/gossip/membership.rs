@@ -206,7 +206,7 @@ fn called_after_deaths(last: u32) -> BTreeSet<Addr> {
 #[test]
 fn after_three_deaths_at_once_everybody_known_is_called() {
     let called = called_after_deaths(4);
-    // All contacts except those that were already dialled and have not responded.
+    // All contacts are dialled, except those that have not responded to an earlier dial.
     assert!(called.len() >= ADDRS_MAX / 2, "{}", called.len());
     assert_eq!(called_after_deaths(3).len(), 0, "two deaths may be chance");
 }
@@ -307,7 +307,7 @@ fn a_restarted_neighbour_gets_a_new_link() {
     one.hears(3, &MembershipMessage::Join).0.unwrap();
     assert_eq!(one.node.membership().counters().links_down, before + 1);
     assert!(one.neighbours().contains(&3) && one.neighbours().len() == ACTIVE);
-    // The same applies to the same ID at a different address.
+    // A request with the same peer ID from a different address also replaces the existing link.
     let moved = Peer { addr: peer(300).addr, ..peer(3) };
     one.handle(Input::Received {
         from: moved,

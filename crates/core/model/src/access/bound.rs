@@ -11,12 +11,14 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
-/// A numeric user ID. A cell never reuses it, so it can replace the name where space matters.
+/// A numeric user ID. A cell never reuses an ID, so the ID can be stored instead of the user name
+/// to save space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UserNumber(pub u32);
 
 impl UserNumber {
-    /// Represents the local key, whose user is not in any access list.
+    /// The number reserved for the local key (the local administrator token), which does not appear
+    /// in any access list.
     pub const LOCAL_KEY: UserNumber = UserNumber(u32::MAX);
 }
 
@@ -80,7 +82,8 @@ impl Grants {
         }
         for ranges in grants.ranges.values_mut() {
             ranges.sort();
-            // Two prefix ranges are always either nested or disjoint.
+            // Remove ranges that are contained in another range. Checking the start key is enough,
+            // because prefix ranges are always either nested or disjoint.
             ranges.dedup_by(|next, kept| kept.contains(&next.start));
         }
         grants
@@ -139,7 +142,7 @@ pub(super) struct BoundUser {
     pub(super) grants: Vec<Arc<Grants>>,
 }
 
-/// An accepted access list.
+/// A validated access list whose table names have been resolved to IDs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct BoundList {
     /// The text, verbatim.

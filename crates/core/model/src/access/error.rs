@@ -9,7 +9,8 @@ pub type AccessError = TextError<AccessFault>;
 /// A problem in an access list, with its position.
 pub type AccessProblem = TextProblem<AccessFault>;
 
-/// The kinds of problems in an access list. The messages are worded so that "at line 7" can follow.
+/// The kinds of problems in an access list. Each message is worded so that a position such as "at
+/// line 7" can be appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AccessFault {
@@ -64,7 +65,8 @@ pub enum AccessFault {
     /// The prefix is empty, possibly because a script variable was empty.
     #[error("Empty key prefix (leave it out to mean the whole table)")]
     PrefixEmpty,
-    /// A backslash is followed by something other than a quote, a backslash or a byte.
+    /// A backslash is followed by something other than a quote, a backslash or a hexadecimal byte
+    /// escape.
     #[error("Expected \\\", \\\\ or two hexadecimal digits as in \\x0a after each \\ in the string starting")]
     Escape,
     /// The limit is not a number of requests per second.
@@ -91,13 +93,14 @@ pub enum AccessFault {
     /// Two users have the same certificate.
     #[error("Duplicate certificate {0}")]
     DuplicateCertificate(String),
-    /// A user has two limits.
+    /// A user definition has more than one rate limit.
     #[error("Duplicate field limit")]
     DuplicateLimit,
     /// A quoted string is unterminated at the end of the line.
     #[error("Expected a closing quote for the string starting")]
     Unclosed,
-    /// The whole text is one line, and a comment in it hides a definition.
+    /// The input has no line breaks, so a comment extends to the end of the input and hides a
+    /// definition.
     #[error("Comment hides a definition (were the line breaks stripped? curl keeps them with --data-binary)")]
     HiddenDefinition,
 }

@@ -55,7 +55,7 @@ struct AccessParser<'a, 'l> {
     names: [HashSet<&'a str>; 2],
     /// Roles referenced by users. They may be defined later in the input.
     granted: Vec<(usize, &'a str)>,
-    /// The names of all certificates.
+    /// The certificate names seen so far, used to detect duplicates.
     certificates: HashSet<String>,
 }
 
@@ -114,7 +114,7 @@ impl<'a> AccessParser<'a, '_> {
         Some(())
     }
 
-    /// `NAME: VALUE;`
+    /// Parses an issuer field: `NAME: VALUE;`.
     fn issuer_field(&mut self, rules: &mut IssuerRules) -> Result<(), (usize, AccessFault)> {
         let start = self.cursor.here();
         let value = match self.cursor.word() {
@@ -135,7 +135,7 @@ impl<'a> AccessParser<'a, '_> {
         }
     }
 
-    /// `: WORD` or `: "TEXT"`, not empty.
+    /// Parses `: WORD` or `: "TEXT"`. The value must not be empty.
     fn text(&mut self) -> Option<String> {
         if !self.cursor.take_mark(b':') {
             return None;
@@ -214,7 +214,7 @@ impl<'a> AccessParser<'a, '_> {
         Ok(())
     }
 
-    /// `*`, `TABLE` or `TABLE/"PREFIX"`
+    /// Parses the scope of a permission: `*`, `TABLE` or `TABLE/"PREFIX"`.
     fn row_scope(&mut self) -> Result<RowScope, (usize, AccessFault)> {
         if self.cursor.take_mark(b'*') {
             return Ok(RowScope::All);
@@ -242,7 +242,7 @@ impl<'a> AccessParser<'a, '_> {
         Ok(RowScope::Table { name: name.to_owned(), prefix })
     }
 
-    /// `: NUMBER/s`
+    /// Parses a rate limit: `: NUMBER/s`.
     fn limit(&mut self) -> Result<NonZeroU32, (usize, AccessFault)> {
         let improper = |cursor: &Cursor<'_, _>| (cursor.here(), AccessFault::Limit);
         if !self.cursor.take_mark(b':') {
@@ -258,7 +258,7 @@ impl<'a> AccessParser<'a, '_> {
     }
 }
 
-/// Whether a certificate with this name is for a peer and not for a user.
+/// Whether this certificate name identifies a peer rather than a user.
 pub(super) fn is_of_peer(name: &str) -> bool {
     let last = name.trim_end_matches('.').rsplit('.').next();
     last.is_some_and(|label| label.eq_ignore_ascii_case("skein"))

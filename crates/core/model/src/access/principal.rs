@@ -45,7 +45,7 @@ pub enum Action<'a> {
     Access,
 }
 
-/// The name that logs and responses use for the local key.
+/// The user name shown in logs and responses for requests authenticated with the local key.
 pub(super) const LOCAL_KEY: &str = "local key";
 /// The name of the first administrator.
 pub const FIRST_ADMIN: &str = "admin";
@@ -63,7 +63,8 @@ pub struct Principal {
 /// The credential with which a user authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Credential {
-    /// No credential: the server itself, a client of an open cell, or an unauthenticated client.
+    /// No credential. Used for the server itself, for clients of a cell that does not require
+    /// authentication, and for unauthenticated clients.
     Nothing,
     /// A token issued by the cell.
     Token(TokenId),
@@ -101,7 +102,7 @@ impl Login {
 
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The token is secret.
+        // Omit the token, because it is a secret.
         write!(f, "Login({}, {:?} until {})", self.user(), self.roles, self.ends)
     }
 }
@@ -113,25 +114,26 @@ impl Principal {
         Principal::almighty(name, u64::MAX)
     }
 
-    /// A client that authenticated to a locked cell with the server's local key.
+    /// The principal for a client that presents the server's local key to a cell that requires
+    /// authentication.
     pub fn local_key() -> Principal {
         Principal::internal(LOCAL_KEY)
     }
 
-    /// A client of an open cell, with all permissions. `version` is the cell's
-    /// [`AccessState`](super::AccessState) version, which lets a peer detect that the cell has
-    /// since been locked.
+    /// The principal for a client of an open cell (a cell that does not require authentication). It
+    /// has all permissions. `version` is the cell's [`AccessState`](super::AccessState) version,
+    /// which lets a peer detect that authentication has since been enabled.
     pub fn open(version: u64) -> Principal {
         Principal::almighty("open", version)
     }
 
-    /// The initial administrator. Until the cell has an access list, peers recognise this user from
-    /// their tickets.
+    /// The initial administrator. Until the cell has an access list, peers authenticate this user
+    /// against their tickets (join credentials).
     pub fn first_admin(token: TokenId) -> Principal {
         Principal { credential: Credential::Token(token), ..Principal::almighty(FIRST_ADMIN, 0) }
     }
 
-    /// A request without a valid token, which has no permissions.
+    /// The principal for a request without a valid token. It has no permissions.
     pub fn without_rights() -> Principal {
         let user = BoundUser { name: "nobody".into(), number: None, limit: None, grants: Vec::new() };
         Principal { user: Arc::new(user), version: 0, credential: Credential::Nothing, ends: None }
@@ -274,7 +276,7 @@ impl Principal {
         self.has(CellPermission::Access) || self.user.grants.iter().any(|it| it.writes())
     }
 
-    /// The parts of a range that the user may write. They may overlap.
+    /// The subranges of `range` that the user may write. The subranges may overlap.
     pub fn writable_parts(&self, table: TableRef, range: &KeyRange) -> Vec<KeyRange> {
         if self.has(CellPermission::Access) {
             return vec![range.clone()];
@@ -288,7 +290,7 @@ impl Principal {
         grants.iter().any(|it| it.has(right) || it.has(CellPermission::Access) || it.has(CellPermission::All))
     }
 
-    /// The granted range that contains the key and reaches furthest.
+    /// Among the granted ranges that contain the key, returns the range with the highest end key.
     fn row(&self, right: RowPermission, table: TableRef, key: &[u8]) -> Option<&KeyRange> {
         let ranges = self.user.grants.iter().filter_map(|it| it.around(right, table, key));
         ranges.max_by_key(|range| (range.end.is_none(), &range.end))
@@ -298,7 +300,8 @@ impl Principal {
     /// empty, so that an empty range does not reveal whether a table exists.
     fn covers(&self, right: RowPermission, table: TableRef, start: &[u8], end: Option<&[u8]>) -> bool {
         let mut at = start;
-        // Adjacent prefixes can jointly cover a range.
+        // Follow consecutive grants, because several adjacent prefixes may cover the range
+        // together.
         while let Some(range) = self.row(right, table, at) {
             match (&range.end, end) {
                 (None, _) => return true,

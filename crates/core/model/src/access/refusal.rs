@@ -65,7 +65,7 @@ pub enum AccessRefusal {
         /// The user's name.
         user: String,
     },
-    /// The token would expire before it is valid.
+    /// The token's expiry time is not in the future.
     #[error("the token's expiry time, {ends}, has already passed; the current time is {now}")]
     EndsInThePast {
         /// The requested expiry time.

@@ -29,7 +29,7 @@ named! {
         /// Allows taking backups. A backup contains all rows, but the permission does not include
         /// `read *`.
         Backup = "backup",
-        /// Allows changing the access list, and therefore everything else.
+        /// Allows changing the access list, and therefore granting oneself any other permission.
         Access = "access",
         /// Allows everything.
         All = "all",

@@ -1,7 +1,8 @@
 //! The stored state of users and tokens, and the commands that change it.
 //!
-//! Every command returns a new state, or is rejected and changes nothing. The catalog replicates
-//! these states, so the commands take timestamps as arguments and depend on nothing else.
+//! Every command either returns a new state, or is rejected and changes nothing. The catalog
+//! replicates this state, so commands must be deterministic: they take the current time as an
+//! argument and have no other external inputs.
 
 mod callers;
 mod stored;
@@ -344,7 +345,7 @@ impl AccessState {
 }
 
 fn number_at(position: usize) -> UserNumber {
-    // There are at most USER_NUMBERS_MAX positions.
+    // The cast cannot overflow, because there are at most `USER_NUMBERS_MAX` users.
     UserNumber(position as u32 + 1)
 }
 

@@ -20,7 +20,7 @@ fn state(text: &str) -> AccessState {
     AccessState::default().put_list(text, None, table).unwrap_or_else(|error| panic!("{text}\n{error}"))
 }
 
-/// A token that depends only on `n`, and its hash. Nothing here computes a real SHA-256.
+/// Creates a deterministic test token from `n`. The hash is a placeholder, not a real SHA-256.
 fn new_token(n: u8, user: &str) -> NewToken {
     let id = AccessToken::draw([n; AccessToken::RANDOM_BYTES]).id;
     NewToken { id, user: user.to_owned(), hash: SecretHash([n; 32]), ends: None, replaces: None }

@@ -120,7 +120,8 @@ impl AccessToken {
         AccessToken { id: TokenId(id), secret: Secret(secret) }
     }
 
-    /// The whole token as text. Show it once, and only to its user.
+    /// Returns the full token text, including the secret. It should be displayed only once, to the
+    /// token's owner.
     pub fn reveal(&self) -> String {
         let mut text = String::with_capacity(Self::LENGTH);
         text.push_str(PREFIX);

@@ -18,8 +18,9 @@ pub struct EventKey {
     pub id: u64,
     /// The event's [`row_hash`], which equals the hash of the associated row.
     pub hash: u32,
-    /// The wall clock time from which `due` was computed, or zero if it was given as an absolute
-    /// time. It shows which events were written before the clock was set back.
+    /// The wall-clock time from which `due` was computed, or zero if `due` was given as an absolute
+    /// time. If the clock is set back, this field identifies the events that were written before
+    /// the adjustment.
     #[serde(skip)]
     pub since: TxClock,
 }
@@ -30,9 +31,9 @@ impl EventKey {
         EventKey { queue, ..EventKey::default() }
     }
 
-    /// The key under which a transaction adds an event without a delay to this key's lane. The
-    /// cohort stores the event with the transaction's timestamp as its due time, so the events of a
-    /// lane are in commit order regardless of the wall clocks.
+    /// Returns the placeholder key for adding an undelayed event to the same lane (the events with
+    /// the same queue and hash). The cohort fills in the transaction's timestamp as the due time,
+    /// so events in a lane are in commit order regardless of the wall clocks.
     pub fn placeholder(&self) -> EventKey {
         EventKey { queue: self.queue, hash: self.hash, ..EventKey::default() }
     }
@@ -53,6 +54,8 @@ impl EventKey {
         key
     }
 
+    /// Encodes the row key:
+    ///
     /// `| queue u32 be | due u64 be | id u64 be | since u64 be, unless it is zero | placement |`
     pub fn in_table(&self, table: TableId) -> Bytes {
         let mut key = self.prefix();
@@ -66,20 +69,22 @@ impl EventKey {
     pub fn of_row(table: TableId, key: &[u8]) -> Option<EventKey> {
         let mut rest = key;
         let (queue, due) = (QueueId(rest.try_get_u32().ok()?), TxClock(rest.try_get_u64().ok()?));
-        // The placement suffix is four bytes long.
+        // If `since` was omitted, only the four-byte placement suffix remains, so reading a `u64`
+        // fails and `since` defaults to zero.
         let (id, since) = (rest.try_get_u64().ok()?, TxClock(rest.try_get_u64().unwrap_or(0)));
         Some(EventKey { queue, due, id, hash: row_hash(table, key), since })
     }
 }
 
-/// A write that has fired a trigger. Its timestamp is that of the event's first version.
+/// A write that fired a trigger. The write has the same timestamp as the first version of the event
+/// row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowChange {
     /// The row's table.
     pub table: TableId,
     /// The row's key.
     pub key: Bytes,
-    /// What was written.
+    /// The state of the row after the write.
     pub value: ChangedValue,
 }
 
@@ -99,8 +104,8 @@ pub enum ChangedValue {
 impl RowChange {
     /// The maximum size of a value that is copied into an event, in bytes.
     pub const COPIED_BYTES_MAX: usize = 16 << 10;
-    /// The first byte of an event that a cohort has written. Other events start with a different
-    /// byte.
+    /// The first byte of a trigger event, which a cohort writes. All other events start with a
+    /// different byte.
     const TAG: u8 = 0;
 
     /// The key and value of the event in [`APP_EVENTS`]. `position` is the index of the write
@@ -114,7 +119,8 @@ impl RowChange {
         (key.in_table(APP_EVENTS), Value { content_type: ContentType::binary(), bytes })
     }
 
-    /// Decodes the row change from an event's value, if a cohort wrote the event.
+    /// Decodes the row change from an event's value. Returns `None` if the event is not a trigger
+    /// event.
     pub fn of_event(value: &[u8]) -> Option<RowChange> {
         postcard::from_bytes(value.strip_prefix(&[RowChange::TAG])?).ok()
     }

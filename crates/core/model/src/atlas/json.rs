@@ -88,7 +88,8 @@ impl Atlas {
         Ok(cohorts)
     }
 
-    /// The cohorts as compact JSON. Hosts are in ascending order with all sixteen digits.
+    /// Formats the cohorts as compact JSON. Host IDs are sorted, and padded to sixteen hexadecimal
+    /// digits.
     pub fn to_json(&self) -> String {
         let mut out = String::from("[");
         for (i, cohort) in self.cohorts.iter().enumerate() {
@@ -128,7 +129,8 @@ fn push_hosts(out: &mut String, name: &str, hosts: &BTreeSet<HostId>) {
 }
 
 fn parse_cohort(piece: &RawValue) -> Result<Cohort, CohortFault> {
-    // serde would also accept an array and take the fields by position.
+    // Require an object explicitly, because serde would also accept an array and assign the fields
+    // by position.
     if !piece.get().starts_with('{') {
         return Err(CohortFault::Malformed);
     }

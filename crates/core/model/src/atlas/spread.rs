@@ -1,17 +1,17 @@
 //! Replica placement by greedy local search: proposes which peers should hold which cohort, given
 //! their capacities and failure domains.
 //!
-//! The goals, in this order: no two replicas of a cohort in one failure domain if that is
-//! avoidable; each peer with its fair share of the bytes, within [`TOLERANCE`]; and few moved rows.
-//! The first goal is reached exactly. The others are approached greedily: each step replaces one
-//! peer of a cohort, or lets two cohorts trade peers, and the most useful step comes first. The
+//! The goals, in order of priority, are to keep a cohort's replicas in separate failure domains
+//! where possible, to give each peer its fair share of the data within [`TOLERANCE`], and to move
+//! few rows. The first goal is met optimally. The others are approached greedily: each step either
+//! replaces one peer in a cohort or swaps peers between two cohorts, whichever helps most. The
 //! result may move more rows than the optimum, but the search stops once the balance is good
 //! enough.
 
 use crate::HostId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How far a peer may be from its fair share of the bytes, as a fraction of that share.
+/// The permitted deviation of a peer's data size from its fair share, as a fraction of that share.
 pub const TOLERANCE: f64 = 0.05;
 
 /// A peer that may hold rows.
@@ -21,7 +21,7 @@ pub struct Site {
     pub host: HostId,
     /// The peer's capacity, which must be non-zero. Any unit works if all peers use the same one.
     pub capacity: u64,
-    /// The failure domains that contain the peer, the largest first: zone, rack. A peer without
+    /// The peer's failure domains from largest to smallest, such as zone and rack. A peer without
     /// failure domains is assumed to fail independently.
     pub domains: Vec<String>,
 }
@@ -39,7 +39,7 @@ pub struct Share {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SpreadError {
-    /// An even number of replicas tolerates no more failures than the next smaller odd one.
+    /// The replica count is even. One fewer replica would tolerate the same number of failures.
     #[error("a cohort needs an odd number of replicas, but {replicas} is even")]
     EvenReplicas {
         /// The requested replica count.
@@ -64,7 +64,7 @@ pub enum SpreadError {
     Site(HostId),
 }
 
-/// The peers that should hold each of `count` cohorts, with `replicas` peers each.
+/// Proposes a placement for `count` cohorts, and returns a set of `replicas` peers for each cohort.
 ///
 /// `now` lists the current cohorts in the order of the atlas, and is empty before the first atlas.
 /// If the number of cohorts changes, a cohort starts from the hosts that have most of its rows.
@@ -98,8 +98,8 @@ pub fn spread(
     Ok(plan.cohorts.iter().map(hosts).collect())
 }
 
-/// The current cohorts converted to `count` cohorts, each with the hosts that already have most of
-/// its rows.
+/// Splits or merges the current cohorts into `count` cohorts. Each new cohort is assigned the hosts
+/// that already have most of its rows.
 pub fn resized(now: &[Share], count: usize) -> Vec<Share> {
     let Some(pieces) = count.checked_div(now.len()) else {
         return vec![Share { hosts: BTreeSet::new(), bytes: 0 }; count];
@@ -155,7 +155,8 @@ struct Exchange {
 impl Plan<'_> {
     fn new<'a>(shares: Vec<Share>, sites: &'a [&'a Site], replicas: usize) -> Plan<'a> {
         let at = |host: &HostId| sites.binary_search_by_key(host, |site| site.host).ok();
-        // Empty cohorts also count, because they will receive rows later.
+        // Count an empty cohort as one byte, so that it is also balanced: it will receive rows
+        // later.
         let cohort = |share: &Share| {
             let on: BTreeSet<usize> = share.hosts.iter().filter_map(at).collect();
             Cohort { before: on.clone(), on, bytes: share.bytes.max(1) as f64 }
@@ -173,7 +174,8 @@ impl Plan<'_> {
             cohort.on.iter().for_each(|site| plan.load[*site] += cohort.bytes);
         }
         let mut alone = BTreeSet::new();
-        // Adding the least harmful site each time gives the optimum, because domains are nested.
+        // Find the best possible separation by repeatedly adding the site that shares the fewest
+        // domains. This greedy choice is optimal, because domains are nested.
         while alone.len() < replicas {
             let free = (0..sites.len()).filter(|site| !alone.contains(site));
             let Some(best) = free.min_by_key(|site| plan.together(&with(&alone, *site))) else { break };
@@ -284,7 +286,8 @@ impl Plan<'_> {
 
     /// Rebalances the sites until the load is within tolerance or no step improves it.
     fn balance(&mut self) {
-        // Each step reduces the deviation; the bound only guards against rounding errors.
+        // Each step reduces the deviation, so the loop terminates. The iteration limit only guards
+        // against rounding errors.
         for _ in 0..self.cohorts.len() * self.sites.len() * 4 {
             let off = |site: usize| (self.load[site] / self.fair[site] - 1.0).abs();
             if (0..self.sites.len()).all(|site| off(site) <= TOLERANCE) {
@@ -379,7 +382,8 @@ fn share_out(sites: &[&Site], those: &[usize], depth: usize, replicas: f64, fair
     let share = |domain: usize, level: f64| {
         (level * capacities[domain]).clamp(fewest[domain].0 as f64, most[domain].1 as f64)
     };
-    // The sum of the shares rises with the level, so bisection finds the level.
+    // Use bisection to find the level (replicas per unit of capacity) at which the shares add up to
+    // `replicas`. This works because the sum grows with the level.
     let (mut low, mut high) = (0.0, replicas / capacities.iter().copied().fold(f64::INFINITY, f64::min));
     for _ in 0..100 {
         let middle = (low + high) / 2.0;

@@ -215,7 +215,7 @@ fn the_first_atlas_is_taken_as_given() {
 fn submitting_what_is_there_changes_nothing() {
     let now = atlas(4, &[settled(&[1]), issuing(&[1], &[2]), moving(&[1], &[3]), settled(&[1])]);
     assert_eq!(now.next(&now.cohorts), None);
-    // Only targets count: these are the same targets in another form.
+    // The submitted states differ but the targets are the same, so nothing changes.
     assert_eq!(now.next(&[settled(&[1]), settled(&[2]), settled(&[3]), moving(&[9], &[1])]), None);
 }
 
@@ -305,7 +305,7 @@ fn fewer_cohorts_show_once_every_half_has_settled_alike() {
 fn fewer_cohorts_show_at_once_when_nothing_has_to_move() {
     let now = atlas(2, &[settled(&[1]), settled(&[1]), settled(&[1]), settled(&[1])]);
     assert_eq!(now.next(&[settled(&[1]), settled(&[1])]), Some(atlas(3, &[settled(&[1]), settled(&[1])])));
-    // Cancelling a split restores the single cohort once the move has returned.
+    // After a split is cancelled and the cancellation completes, there is a single cohort again.
     let split = atlas(2, &[settled(&[1]), moving(&[1], &[2])]);
     let back = split.next(&[settled(&[1])]).unwrap();
     assert_eq!(back, atlas(3, &[settled(&[1]), returning(&[1], &[2])]));
@@ -332,7 +332,8 @@ fn what_breaks_the_rules_becomes_no_atlas() {
 }
 
 fn any_hosts() -> impl Strategy<Value = BTreeSet<HostId>> {
-    // Few peers, so that equal sets are common. Sets of even size lose a peer.
+    // Draw from only a few peers, so that equal sets are common. Remove one peer from any set of
+    // even size.
     prop::collection::btree_set((1..5u64).prop_map(HostId), 1..4).prop_map(|mut hosts| {
         if hosts.len() % 2 == 0 {
             hosts.pop_last();
@@ -396,7 +397,7 @@ proptest! {
     fn a_move_is_cancelled_by_submitting_what_was_there(before in prop::collection::vec(any_hosts(), 4), wish in any_cohorts()) {
         let before = atlas(1, &before.into_iter().map(|hosts| Cohort::Settled { hosts }).collect::<Vec<_>>());
         if let Some(then) = before.next(&wish) {
-            // If the atlas shrank immediately, no rows moved.
+            // `next` may report no change if the atlas shrank immediately, because no rows moved.
             let back = then.next(&before.cohorts).unwrap_or(then);
             prop_assert!(back.cohorts.iter().all(|cohort| cohort.origin() == cohort.target()));
             prop_assert_eq!(finished(&back, before.cohorts.len()).cohorts, before.cohorts);
@@ -406,8 +407,8 @@ proptest! {
     #[test]
     fn an_atlas_reads_back_as_printed(cohorts in any_cohorts()) {
         let printed = atlas(1, &cohorts).to_json();
-        // A returning cohort is printed as one that moves back. Submitting it again requests the
-        // same hosts.
+        // A returning cohort is printed as a move in the reverse direction, so resubmitting the
+        // output requests the same hosts.
         let written = cohorts.into_iter().map(|cohort| match cohort {
             Cohort::Returning { hosts, from } => Cohort::Moving { origin: from, target: hosts },
             other => other,

@@ -80,7 +80,7 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         Ok(cursor)
     }
 
-    /// The errors, if there are any.
+    /// Finishes parsing, and fails if any errors were recorded.
     pub(crate) fn finish(self) -> Result<(), TextError<F>> {
         if self.faults.is_empty() {
             return Ok(());
@@ -173,8 +173,8 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
         }
     }
 
-    /// Whether a clause seems to begin here. A keyword after another word on the same line is a
-    /// name.
+    /// Whether the current token appears to start a clause. A keyword that follows another word on
+    /// the same line is treated as a name instead.
     fn begins_clause(&self) -> bool {
         self.token == Token::Word && !self.after_word && F::CLAUSES.contains(&self.word())
     }
@@ -192,8 +192,8 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
                     self.take_mark(b';');
                     return;
                 }
-                // Before a closing brace, the semicolon ends a field of a clause that lacks its
-                // opening brace.
+                // A top-level semicolon ends the clause, unless `}` follows. In that case, the
+                // opening brace is missing and the semicolon only ends a field.
                 Token::Mark(b';') if open == 0 && self.token != Token::Mark(b'}') => return,
                 _ => {}
             }
@@ -247,7 +247,8 @@ impl<'a, F: LanguageFault> Cursor<'a, F> {
             let rest = &bytes[at..];
             if rest.starts_with(b"#") || rest.starts_with(b"//") {
                 let length = rest.iter().position(|b| *b == b'\n').unwrap_or(rest.len());
-                // Without this check the definitions after the comment would disappear silently.
+                // If line breaks were stripped, this comment extends to the end of the input.
+                // Report an error instead of silently ignoring the definitions after it.
                 if self.one_line && rest[..length].contains(&b'{') {
                     self.fault(at, F::HIDDEN_DEFINITION);
                 }

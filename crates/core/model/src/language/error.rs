@@ -52,8 +52,8 @@ pub struct TextProblem<F> {
     pub fault: F,
     /// The one-based line number.
     pub line: usize,
-    /// The line's text. A long line is shortened to the part around the problem, with `…` for the
-    /// rest.
+    /// The text of the line. A long line is shortened to the part around the problem, and `…` marks
+    /// the omitted text.
     pub excerpt: String,
     /// How many characters of `excerpt` precede the problem.
     pub caret: usize,
@@ -75,7 +75,8 @@ pub(super) fn locate<F>(text: &str, mut faults: Vec<(usize, F)>) -> Vec<TextProb
     let mut problems = Vec::with_capacity(faults.len());
     let mut faults = faults.into_iter().peekable();
     let mut start = 0;
-    // The empty last line is for a fault at the very end of a text that ends with a line break.
+    // Unlike `lines`, `split` yields an empty line after a trailing line break. It is needed to
+    // locate an error at the very end of the input.
     for (i, line) in text.split('\n').enumerate() {
         let end = start + line.len();
         while let Some((offset, fault)) = faults.next_if(|(offset, _)| *offset <= end) {
@@ -87,7 +88,8 @@ pub(super) fn locate<F>(text: &str, mut faults: Vec<(usize, F)>) -> Vec<TextProb
     problems
 }
 
-/// The part of a line around the byte at `at`, and how many characters of it precede that byte.
+/// Returns an excerpt of the line around byte offset `at`, and the character position of that byte
+/// within the excerpt.
 fn excerpt(line: &str, at: usize) -> (String, usize) {
     let (before, after) = line.split_at_checked(at).unwrap_or((line, ""));
     let mut shown = String::new();

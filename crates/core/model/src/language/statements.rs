@@ -5,8 +5,8 @@ use super::{Cursor, LanguageFault, Token};
 use std::collections::BTreeSet;
 use std::mem::take;
 
-/// The fields of a valid text, each with its clause, such as `table fruit { id: 0x1; }`. Comments
-/// and white space are ignored, so two texts can be compared.
+/// Returns one statement for each field in a valid text, wrapped in its enclosing clause, such as
+/// `table fruit { id: 0x1; }`. Comments and whitespace are ignored, so two texts can be compared.
 pub fn statements<F: LanguageFault>(text: &str) -> BTreeSet<String> {
     let (mut clause, mut field, mut said) = (String::new(), String::new(), BTreeSet::new());
     let Ok(mut cursor) = Cursor::<F>::new(text) else { return said };
@@ -16,7 +16,7 @@ pub fn statements<F: LanguageFault>(text: &str) -> BTreeSet<String> {
             Token::End => return said,
             Token::Mark(b'{') => (clause, is_empty) = (take(&mut field), true),
             Token::Mark(b'}') if is_empty => _ = said.insert(format!("{clause} {{}}")),
-            // A semicolon that terminates a clause is not preceded by a field.
+            // The guard skips the semicolon that terminates a clause, which has no field before it.
             Token::Mark(b';') if !field.is_empty() => {
                 is_empty = false;
                 said.insert(format!("{clause} {{ {}; }}", take(&mut field)));

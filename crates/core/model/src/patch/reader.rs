@@ -78,13 +78,14 @@ pub(super) struct Child<'a> {
     /// The text between the previous value, or the opening bracket, and this value: the comma,
     /// white space, and the quoted name with its colon.
     pub(super) lead: &'a str,
-    /// The name without escapes; see [`Unescaped`]. Empty for an element.
+    /// The unescaped field name; see [`Unescaped`]. Empty for an array element.
     pub(super) name: Cow<'a, [u8]>,
     /// The value, without surrounding whitespace.
     pub(super) value: &'a str,
 }
 
-/// The text of an object or an array before its first lead and after its last value.
+/// The opening and closing text of an object or array: everything before the first child's `lead`,
+/// and everything after the last child's value.
 pub(super) type Brackets<'a> = [&'a str; 2];
 
 /// Visits each field. Fails with [`PatchFault::NoMember`] if `json` is not an object.
@@ -107,8 +108,9 @@ pub(crate) fn for_each_element<'a>(
 
 type Visit<'v, 'a> = &'v mut dyn FnMut(Child<'a>, &mut Budget) -> Result<(), PatchFault>;
 
-/// Parses one level of a JSON value as a stream, and charges for it. Stops at the first error.
-/// Together, the brackets, leads and values are exactly `json`.
+/// Visits the direct children of a JSON value, and charges the work to the budget. Stops at the
+/// first error. Concatenating the returned brackets with each child's `lead` and `value` reproduces
+/// `json` exactly.
 pub(super) fn for_each_child<'a>(
     json: &'a str,
     expected: Shape,
@@ -141,9 +143,9 @@ struct Children<'v, 'b, 'a> {
 }
 
 impl<'a> Children<'_, '_, 'a> {
-    /// Returns whether to continue.
+    /// Visits one child, and returns whether parsing should continue.
     fn child(&mut self, name: Cow<'a, [u8]>, value: &'a RawValue) -> bool {
-        // The value borrows from the text, so its address gives its position.
+        // The value is a slice of the input, so its offset can be computed from its address.
         let value = value.get();
         let (lead, rest) = self.rest.split_at(value.as_ptr().addr() - self.rest.as_ptr().addr());
         self.rest = &rest[value.len()..];

@@ -111,7 +111,7 @@ fn the_cases_of_rfc_6902_come_out_right() {
         (r#"{"foo":[1]}"#, r#"[{"op":"replace","path":"/bar","value":1}]"#, PatchFault::NoMember),
         (r#"{"baz":"qux"}"#, r#"[{"op":"test","path":"/baz","value":"bar"}]"#, PatchFault::TestFailed),
         (r#"{"a":"10"}"#, r#"[{"op":"test","path":"/a","value":10}]"#, PatchFault::TestFailed),
-        // Both round to the same fraction.
+        // These integers must compare as unequal, although they round to the same `f64`.
         (
             r#"{"a":9007199254740993}"#,
             r#"[{"op":"test","path":"/a","value":9007199254740992}]"#,

@@ -10,7 +10,8 @@ pub type SchemaError = TextError<SchemaFault>;
 /// A problem in a schema, with its position.
 pub type SchemaProblem = TextProblem<SchemaFault>;
 
-/// The kinds of problems in a schema text. The messages are worded so that "at line 7" can follow.
+/// The kinds of problems in a schema. Each message is worded so that a position such as "at line 7"
+/// can be appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SchemaFault {
@@ -97,7 +98,7 @@ pub enum SchemaFault {
     /// The retention is not a duration.
     #[error("Expected forever, yesterday or an integer with a unit s, m, h, d or w such as 7d")]
     Duration,
-    /// The retention is zero: even a running scan could not finish.
+    /// The retention period is zero, which would remove versions that a running scan still needs.
     #[error("The retention period must be at least 1s")]
     DurationZero,
     /// The retention in microseconds overflows 64 bits.
@@ -115,7 +116,8 @@ pub enum SchemaFault {
     /// A quoted string is unterminated at the end of the line.
     #[error("Expected a closing quote for the string starting")]
     Unclosed,
-    /// The whole text is one line, and a comment in it hides a definition.
+    /// The input has no line breaks, so a comment extends to the end of the input and hides a
+    /// definition.
     #[error("Comment hides a definition (were the line breaks stripped? curl keeps them with --data-binary)")]
     HiddenDefinition,
 }

@@ -180,7 +180,7 @@ impl SchemaParser<'_> {
         }
     }
 
-    /// `: NAME`, or `: NAME "POINTER"`
+    /// Parses an index definition: `: NAME` or `: NAME "POINTER"`.
     fn index(&mut self) -> Result<IndexField, (usize, SchemaFault)> {
         let offset = self.cursor.here();
         let name = self.one_word("index", |word| Some(word.to_owned()))?;
@@ -196,8 +196,8 @@ impl SchemaParser<'_> {
         Ok(IndexField { offset, name, pointer, is_unique: false })
     }
 
-    /// Parses one field by its rule, and the semicolon after it. `before` is the field's earlier
-    /// occurrence in the same table.
+    /// Parses a field with `rule`, followed by a semicolon. `before` is the result of any earlier
+    /// occurrence of the field in this table, and is used to detect duplicates.
     fn field<T>(
         &mut self,
         name: &'static str,
@@ -225,7 +225,7 @@ impl SchemaParser<'_> {
         }
     }
 
-    /// `: NUMBER`
+    /// Parses a table ID: `: NUMBER`.
     fn id(&mut self) -> Result<TableId, (usize, SchemaFault)> {
         if self.cursor.token != Token::Mark(b':') {
             return Err((self.cursor.here(), SchemaFault::Id));
@@ -249,7 +249,7 @@ impl SchemaParser<'_> {
         Ok(id)
     }
 
-    /// `: DURATION`, `: DURATION idle` or `: never`
+    /// Parses a default TTL: `: DURATION`, `: DURATION idle` or `: never`.
     fn expire(&mut self) -> Result<Option<Ttl>, (usize, SchemaFault)> {
         let colon = self.cursor.take_mark(b':');
         let here = self.cursor.here();
@@ -262,12 +262,13 @@ impl SchemaParser<'_> {
             text.push_str(" idle");
             self.cursor.advance();
         }
-        // A bare number of seconds is meant for programs; the schema requires a unit.
+        // The TTL parser accepts a bare number of seconds for use by programs, but the schema
+        // requires a unit.
         let has_unit = !text.ends_with(|c: char| c.is_ascii_digit());
         Ttl::parse(&text).filter(|_| has_unit).ok_or((here, SchemaFault::Expire))
     }
 
-    /// `: WORD`, where `meaning` interprets the word.
+    /// Parses `: WORD`, and converts the word with `meaning`.
     fn one_word<T>(
         &mut self,
         field: &str,
@@ -280,7 +281,7 @@ impl SchemaParser<'_> {
         Ok(value)
     }
 
-    /// `: DURATION`, or without the colon.
+    /// Parses a retention period: `: DURATION`. The colon is optional.
     fn retain(&mut self) -> Result<Retain, (usize, SchemaFault)> {
         if self.cursor.token == Token::Mark(b':') {
             self.cursor.advance();

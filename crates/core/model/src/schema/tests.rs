@@ -380,7 +380,7 @@ fn any_style() -> impl Strategy<Value = Style> {
     )
 }
 
-/// The text of one table in the given style, and its retention.
+/// Formats a table definition in the given style, and returns it with the expected retention.
 fn written(name: &str, id: u64, style: &Style) -> (String, Retain) {
     let b = style.blank;
     let number = match style.number {

@@ -20,8 +20,9 @@ pub enum CommitWait {
 impl Core {
     /// Returns what is delaying this leader's uncommitted entries.
     ///
-    /// Only the newest entry is considered. Disks of equal speed sync out of phase, so with several
-    /// entries in flight, the others may be ahead by an older entry nearly all the time.
+    /// Only the newest entry is considered. Equally fast disks sync at different moments, so with
+    /// several entries in flight, the other replicas may almost always have persisted some older
+    /// entry before the leader.
     pub(crate) fn commit_wait(&self) -> CommitWait {
         match self.durable_on_others() {
             Some(end) if self.committed < self.ids.end() => {
@@ -45,7 +46,8 @@ impl Core {
     /// is not the leader.
     fn durable_on_others(&self) -> Option<u64> {
         let Role::Leader(leading) = &self.role else { return None };
-        // This replica has no progress record of its own, so it counts as having nothing.
+        // The leader has no progress record for itself, so its position counts as 0, which excludes
+        // it from the quorum.
         let matched = |node: u64| leading.followers.get(&node).map_or(0, |progress| progress.matched());
         Some(self.membership().reached(matched))
     }

@@ -51,7 +51,8 @@ impl Core {
     /// Reports that the vote is on stable storage.
     pub(crate) fn vote_saved(&mut self, vote: Vote, now: Instant) {
         self.saved = self.saved.max(vote);
-        // Another election may be due.
+        // Have the owner recompute its deadline, because an election may have been waiting for this
+        // vote to be saved.
         self.news = true;
         if vote != self.vote {
             return;
@@ -72,7 +73,7 @@ impl Core {
     }
 
     /// Whether this replica has promised a leader not to vote for another replica, or may have done
-    /// so. A leader counts as promised to itself while it has a lease.
+    /// so. Also true on a leader that holds a lease.
     fn is_promised(&self, now: Instant) -> bool {
         self.bound_until.is_some_and(|until| now < until)
             || self.heard_leader.is_some_and(|heard| now < heard + self.timing.lease)
@@ -166,8 +167,8 @@ impl Core {
     }
 
     /// Requests votes from the other voters for which `is_asked` is true, once this replica's own
-    /// vote is saved. Otherwise a restart could lose that vote. The replica could then ask again in
-    /// the same term with a shorter log, and count votes that were given to the longer one.
+    /// vote is saved. If a restart lost that vote, the replica could campaign again in the same
+    /// term with a shorter log, and count votes that were granted on the basis of the longer log.
     pub(super) fn request_votes(&mut self, is_asked: impl Fn(&Member) -> bool) {
         let Role::Candidate(Campaign { pre, transfer, .. }) = self.role else { return };
         if !pre && self.saved != self.vote && !planted::is(Bug::UnsavedVote) {
@@ -211,8 +212,8 @@ impl Core {
         let (free, due) = self.campaign_due(now);
         // Give a recently started election time to finish.
         let due = due.max(self.campaigned.map_or(due, |at| at + self.timing.campaign_spread / 8));
-        // The leader's next message nearly always arrives before `free`. All groups check this at
-        // aligned instants, so no group needs a wake-up of its own.
+        // The leader's next message nearly always arrives before `free`, the earliest election
+        // time. Align the check with those of other groups, so that they share one wake-up.
         if now < free { Some(due.min(heartbeat_after(self.heartbeats_from, LOOKS, free))) } else { Some(due) }
     }
 
@@ -226,8 +227,8 @@ impl Core {
         self.saved == self.vote && self.members.iter().any(may_vote)
     }
 
-    /// Whether this replica is the only voter and has made no promise to another leader from a time
-    /// when there were more voters.
+    /// Whether this replica is the only voter, and is not bound by a lease that it granted to
+    /// another leader when there were more voters.
     fn is_free(&self) -> bool {
         let led_itself = self.vote == Vote::default() || self.vote.node == self.me.replica_id;
         led_itself && self.membership().is_alone(self.me.replica_id)

@@ -19,8 +19,9 @@ impl Core {
     /// Reports this replica's state to the leader.
     pub(super) fn acknowledge(&mut self) {
         if let Role::Follower { leader: Some(leader) } = self.role {
-            // Until a vote has been persisted, the replica could not tell after a restart that it
-            // may have made a promise. It therefore returns stamp 0, which promises nothing.
+            // Until a vote has been persisted, a restarted replica would not know that it may have
+            // granted a lease. Return stamp 0 in that case, which does not extend the leader's
+            // lease.
             let stamp = if self.saved == Vote::default() { 0 } else { self.heard_stamp };
             let term = self.vote.term;
             let synced = if planted::is(Bug::AckUnsynced) { self.matched } else { self.durable };
@@ -46,8 +47,8 @@ impl Core {
         let begin = previous.map_or(0, |previous| previous.index + 1);
         let ours = self.ids.before(begin);
         if ours != previous && self.committed < begin {
-            // Any entry from that earlier leader may conflict, so ask the current leader to back up
-            // past all of them.
+            // The logs do not match. Any entry from the same leader as the conflicting entry may
+            // also conflict, so ask the current leader to resend from the first of them.
             let end = match ours {
                 Some(other) => self.ids.first_of_leader(other.index),
                 None => self.ids.end(),

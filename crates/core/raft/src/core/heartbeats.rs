@@ -53,7 +53,7 @@ mod tests {
             assert_eq!(heartbeat_after(origin, period, at(now)), at(300), "after {now} ms");
         }
         assert_eq!(heartbeat_after(origin, period, at(300)), at(600));
-        // A group that is older than the process's origin waits no longer than others.
+        // If `now` is before the origin, the wait is still at most one period.
         assert_eq!(heartbeat_after(at(1000), period, at(10)), at(310));
     }
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of lease periods of leader silence after which a new leader will have been elected,
+/// After a leader has been silent for this many lease periods, a new leader will have been elected,
 /// unless a majority is unavailable.
 const LEASES_OF_AN_ELECTION: u32 = 3;
 
@@ -125,9 +125,10 @@ impl Core {
     /// Appends a blank entry if this replica is the leader, all its entries are committed, and a
     /// voter is unresponsive.
     ///
-    /// That voter and a restored snapshot of this replica could later form a majority. A follower
-    /// notices this only if it knows of a committed entry that the snapshot lacks, and it never
-    /// learns that the leader's last entry was committed if the leader fails at once.
+    /// The unresponsive voter could later form a majority with a copy of this replica that was
+    /// restored from a snapshot. A follower detects this only if it knows of a committed entry that
+    /// the snapshot lacks. If the leader fails immediately after committing its last entry,
+    /// followers never learn that the entry was committed.
     pub(crate) fn write_if_degraded(&mut self, now: Instant) {
         let Role::Leader(leading) = &self.role else { return };
         let is_silent = |voter| {
@@ -226,8 +227,8 @@ impl Core {
             && 0 < at
             && let Some(promised) = progress.misses(at, end)
         {
-            // Only the follower can decide whether it has lost entries: its message may have been
-            // sent before it received them.
+            // Ask the follower to check whether it has lost entries. The leader cannot determine
+            // this, because the rejection may have been sent before the follower received them.
             self.send(from, Message::AppendRejected { term: self.vote.term, at: promised, end });
         }
     }
@@ -294,8 +295,8 @@ impl Core {
         self.stamp
     }
 
-    /// The time since which no majority has responded. `None` until two lease periods have passed,
-    /// after which another replica may be better placed to lead.
+    /// When a majority last responded. Returns `None` until that is two lease periods ago, at which
+    /// point another replica may be better placed to lead.
     fn without_majority_since(&self, now: Instant) -> Option<Instant> {
         let Role::Leader(leading) = &self.role else { return None };
         let heard = match self.acked() {
@@ -309,8 +310,8 @@ impl Core {
     /// Sends heartbeats if they are due.
     pub(super) fn heartbeat_if_due(&mut self, now: Instant) {
         if let Some(since) = self.without_majority_since(now) {
-            // Followers will not vote for another replica while they still receive messages from
-            // this leader.
+            // Step down, because followers that still receive this leader's messages would never
+            // vote for another replica.
             self.heard_leader = Some(since);
             return self.become_follower(None);
         }
@@ -322,7 +323,8 @@ impl Core {
             let knows_members = leading.first < self.committed;
             self.send_heartbeats(now);
             if knows_members {
-                // The log may have had no space for this entry earlier.
+                // Retry leaving the joint configuration, in case the log was full at the previous
+                // attempt.
                 self.settle_members();
             }
         }
@@ -365,8 +367,9 @@ impl Core {
         Ok((self.send_heartbeats(now), end))
     }
 
-    /// The latest stamp that a quorum of the current voters has returned; `u64::MAX` if this
-    /// replica is the only voter. The value may decrease when the members change.
+    /// The latest stamp (message send time) that a quorum of the current voters has acknowledged;
+    /// `u64::MAX` if this replica is the only voter. The value may decrease when the membership
+    /// changes.
     fn acked(&self) -> u64 {
         let Role::Leader(leading) = &self.role else { return 0 };
         let me = self.me.replica_id;

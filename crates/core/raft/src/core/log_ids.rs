@@ -72,7 +72,7 @@ impl LogIds {
         self.get(index).or_else(|| self.past.get(index))
     }
 
-    /// The lineage of the entries before `end`, which the log must have reached.
+    /// The lineage of the entries before `end`, which must not exceed the log length.
     pub(crate) fn lineage(&self, end: u64) -> Lineage {
         Lineage::new(self.past.spans().iter().chain(&self.spans).copied(), end)
     }
@@ -180,7 +180,7 @@ mod tests {
                         plain.purged = Some(last);
                     }
                     2 => {
-                        // A snapshot also purges beyond the end.
+                        // Installing a snapshot can purge past the end of the log.
                         let last = id(term, plain.end() + number);
                         ids.purge(last);
                         plain = Plain { purged: Some(last), entries: Vec::new() };

@@ -27,7 +27,7 @@ enum ProgressState {
     Snapshot,
 }
 
-/// See the module documentation.
+/// The leader's replication state for one follower.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, Hash))]
 pub(super) struct Progress {
@@ -40,11 +40,13 @@ pub(super) struct Progress {
     matched: u64,
     /// The highest number of entries that the follower has ever reported as durable.
     promised: u64,
-    /// Reports with earlier stamps do not count, because the follower may have restarted since.
+    /// Progress reports with stamps below this value are ignored, because the follower may have
+    /// restarted since sending them.
     counts_from: u64,
     /// The highest commit index sent to the follower.
     sent_commit: u64,
-    /// The highest stamp that the follower has returned; 0 before its first response.
+    /// The highest stamp (message send time) that the follower has acknowledged; 0 before its first
+    /// response.
     acked: u64,
     /// The end positions and sizes of the messages in flight.
     in_flight: VecDeque<(u64, usize)>,
@@ -180,8 +182,8 @@ impl Progress {
         (at <= self.promised).then_some(self.promised)
     }
 
-    /// The follower's host was reconnected and may have restarted with fewer entries. Its entries
-    /// count again once it acknowledges this stamp or a later one.
+    /// Records that the follower's host has reconnected, and may have restarted with fewer entries.
+    /// The follower counts towards commits again once it acknowledges `stamp` or a later stamp.
     pub(super) fn reconnected(&mut self, stamp: u64) {
         self.restart();
         if planted::is(Bug::StaleAck) {

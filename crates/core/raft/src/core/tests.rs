@@ -81,7 +81,8 @@ fn a_group_that_found_no_room_when_it_was_founded_can_be_founded_again() {
     let first = Membership::of(replicas(1..=3));
     core.bootstrap(first.clone(), now);
     while core.next_effect().is_some() {}
-    // The log was full. The replica's vote for itself was saved later.
+    // Simulate a full log: the first entry is rejected, but the replica's vote for itself is saved
+    // later.
     core.not_written(0);
     while core.next_effect().is_some() {}
     assert_eq!(core.ids().end(), 0);
@@ -174,8 +175,8 @@ fn a_snapshot_is_acknowledged_when_the_log_that_begins_after_it_is_durable() {
     assert_eq!(acknowledged(&mut core), Some(0));
     let last = LogId { leader: LeaderId { term: 1, node: 2 }, index: 9 };
     let installed = core.installed(last, StoredMembership::default());
-    // If the directory has been replaced in the meantime, the snapshot will be missing after a
-    // restart.
+    // The snapshot must not be acknowledged before the log write completes. If the data directory
+    // had been replaced, the snapshot would be missing after a restart.
     assert_eq!(acknowledged(&mut core), Some(0));
     core.written(installed.epoch, 10);
     assert_eq!(acknowledged(&mut core), Some(10));

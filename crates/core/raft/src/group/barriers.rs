@@ -12,7 +12,7 @@ type Answer = Option<Result<(), GroupError>>;
 /// The pending read barriers of one replica.
 #[derive(Default)]
 pub(super) struct Barriers {
-    /// The next barrier, until its request is sent.
+    /// The barrier that new readers join, until its quorum check starts.
     next: Mutex<Option<watch::Receiver<Answer>>>,
     under_way: tokio::sync::Mutex<()>,
 }
@@ -22,8 +22,8 @@ impl<M: Machine> Group<M> {
     /// independent of the number of callers.
     pub async fn shared_read_barrier(&self) -> Result<(), GroupError> {
         if self.has_leases() {
-            // This call is rare when leases are enabled. Some callers use it only to detect a
-            // leader change.
+            // Do not batch when leases are enabled: barriers are then rare, and some callers use
+            // them only to detect a leader change.
             return self.read_barrier().await;
         }
         let mut response = locked(&self.inner.barriers.next).get_or_insert_with(|| self.ask_next()).clone();
@@ -41,8 +41,8 @@ impl<M: Machine> Group<M> {
             // This barrier does not cover readers that arrive later, so they must wait for the next
             // one.
             locked(&barriers.next).take();
-            // Acknowledged entries may wait for disk space before they are applied. The timeout
-            // keeps other readers from waiting with them.
+            // A full disk can delay applying acknowledged entries. Time out, so that this barrier
+            // does not block other readers for as long.
             let asked = tokio::time::timeout(2 * group.inner.timing.lease, group.read_barrier()).await;
             sender.send_replace(asked.ok());
         });

@@ -35,19 +35,21 @@ pub enum CopyRate {
 const COPIES_MAX: usize = 4;
 /// The measurement window between two rate adjustments.
 const WINDOW: Duration = Duration::from_millis(100);
-/// The lowest rate during writes, in bytes per second. Every copy must finish eventually.
+/// The minimum copy rate while clients are writing, in bytes per second. It guarantees that every
+/// copy eventually finishes.
 const RATE_MIN: f64 = 8e6;
 /// The initial rate of a copy during writes, in bytes per second.
 const RATE_FIRST: f64 = 32e6;
 /// The highest rate in bytes per second. A limit above it would have no effect.
 const RATE_MAX: f64 = 1e9;
-/// The cost of a row that goes through a log and is applied by every replica, expressed as the
-/// number of bytes of a sorted copy that would affect writers equally.
+/// The cost, in bytes, charged for a row that is written to a log and applied by every replica. One
+/// such row slows down writers as much as copying this many bytes of sorted data.
 const LOGGED_ROW_BYTES: f64 = 800.0;
-/// During writes, a pause follows each chunk that took CPU time. The pause is this many times the
-/// CPU time.
+/// While clients are writing, a copy pauses after each chunk for this multiple of the CPU time that
+/// the chunk took.
 const REST: u32 = 2;
-/// Any longer duration is attributed to a suspended or overloaded machine, not to the chunk.
+/// The maximum processing time charged to one chunk. Any excess is attributed to a suspended or
+/// overloaded machine.
 const WORKED_MAX: Duration = Duration::from_secs(1);
 /// The rate decreases when entry latency exceeds the baseline by more than this factor.
 const BEARABLE: f64 = 1.4;
@@ -57,12 +59,12 @@ const FALL: f64 = 0.7;
 const RISE: f64 = 1.15;
 /// A copy counts as active for this long after its last chunk.
 const COPYING: Duration = Duration::from_secs(2);
-/// Writers count as active for this long after their last entry, because the copy itself may hold
-/// up the next ones.
+/// Writers count as active for this long after their last entry, because the copy itself may be
+/// delaying their next entries.
 const WRITING: Duration = Duration::from_secs(3);
-/// The weight of a measurement window in the baseline latency, for windows below and above the
-/// baseline. Copies leave background work behind, which must not raise the baseline for the next
-/// copy.
+/// The smoothing factors for the baseline latency, for measurements below and above the baseline
+/// respectively. They differ because background work left over from one copy must not raise the
+/// baseline for the next.
 const LEARN_LESS: f64 = 0.1;
 const LEARN_MORE: f64 = 0.005;
 

@@ -1,5 +1,5 @@
-//! The timer task of a replica: ticks the core when its deadline has passed. A follower sleeps
-//! until its leader is overdue, and a leader until the next heartbeat.
+//! A replica's timer task, which ticks the core when its deadline passes. A follower sleeps until
+//! the leader's next message is overdue, and a leader sleeps until its next heartbeat.
 
 use crate::shell::engine::Engine;
 use std::sync::Arc;

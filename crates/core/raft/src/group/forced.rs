@@ -62,8 +62,8 @@ impl<M: Machine> Group<M> {
     /// reopened, the replica becomes the leader, commits its entire log, and adds other members in
     /// the usual way.
     ///
-    /// `term` must be above the terms of all replicas that may contact it, and the caller must
-    /// make sure that the former members can no longer form a majority.
+    /// `term` must be higher than the term of every replica that may contact this one, and the
+    /// caller must ensure that the former members can no longer form a majority.
     ///
     /// # Errors
     ///
@@ -73,7 +73,8 @@ impl<M: Machine> Group<M> {
         let (log, node) = (&self.inner.engine.log, self.inner.replica_id.0);
         let place = self.inner.machine.place().map(decode_place).transpose();
         let place = place.map_err(|error| Failure::Damaged(error.to_string()))?.unwrap_or_default();
-        // A replica that has stopped may have entries in memory that never reached its log.
+        // Reload the state from the log, because a stopped replica may have entries in memory that
+        // were never written.
         let stored = recover(log, &place)?;
         let term = term.max(stored.vote.term + 1);
         let id = LogId { leader: LeaderId { term, node }, index: stored.ids.end() };

@@ -18,8 +18,8 @@ const BLANK_AFTER: Duration = Duration::from_secs(2);
 /// The log may grow to this multiple of its usual size to retain entries for a lagging follower.
 /// Beyond that, the follower needs a snapshot.
 const KEEP_FOR_THE_SLOW: u64 = 4;
-/// The same limit while a follower receives a snapshot. The snapshot would be useless without the
-/// log that follows it.
+/// The log may grow to this multiple of its usual size while a follower is receiving a snapshot,
+/// because the follower also needs the entries after the snapshot.
 const KEEP_FOR_A_SNAPSHOT: u64 = 16;
 
 /// Checkpoints the state machine and purges the log whenever the log has grown enough.
@@ -53,8 +53,8 @@ impl<M: Machine> Housekeeper<M> {
             }
             self.engine.retry();
             let log = &self.engine.log;
-            // After a crash, only entries that are known to be committed are protected from a
-            // leader that was elected with the vote of a restored replica.
+            // Persist the commit index. After a crash, only entries known to be committed are
+            // protected from being overwritten by a leader that a restored replica helped to elect.
             if self.engine.look(|core| 1 < core.membership().nodes().len()) {
                 log.flush_committed();
             }
@@ -68,8 +68,8 @@ impl<M: Machine> Housekeeper<M> {
             if log.bytes_live() < self.log_bytes_max {
                 continue;
             }
-            // The state machine may checkpoint automatically when its buffers fill up. Another
-            // checkpoint is worthwhile only if much of the log is newer than that.
+            // The state machine may checkpoint automatically when its buffers fill up. Force a
+            // checkpoint only if much of the log was written after the last one.
             if log.bytes_live() / 2 < log.bytes_since_position(self.machine.durable_position()) {
                 match self.machine.checkpoint().await {
                     Ok(()) => troubled = false,
@@ -85,7 +85,8 @@ impl<M: Machine> Housekeeper<M> {
         }
     }
 
-    /// The entry after which another replica still needs the log, within the limits above.
+    /// The index after which entries must be retained for another replica, subject to the log size
+    /// limits above.
     fn needed_after(&self) -> Option<u64> {
         let live = self.engine.log.bytes_live();
         let snapshots = if live < self.log_bytes_max.saturating_mul(KEEP_FOR_A_SNAPSHOT) {
@@ -96,8 +97,9 @@ impl<M: Machine> Housekeeper<M> {
         if self.log_bytes_max.saturating_mul(KEEP_FOR_THE_SLOW) <= live {
             return snapshots;
         }
-        // Only a leader knows the followers' progress. A follower that receives a snapshot, or has
-        // no entries and will receive one, needs no earlier log.
+        // Find the slowest follower; only a leader has this information. Skip followers that are
+        // receiving a snapshot, or have no entries and will receive one, because they do not need
+        // earlier entries.
         let followers = self.engine.look(|core| core.followers());
         let waits =
             followers.into_iter().filter(|(node, end)| 0 < *end && self.outbound.progress(*node).is_none());

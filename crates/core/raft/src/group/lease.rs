@@ -52,8 +52,8 @@ impl Suspended {
 }
 
 impl<M: Machine> Group<M> {
-    /// Returns when this replica has had no response from a quorum for a whole lease period. No
-    /// proposal can commit until other replicas return.
+    /// Waits until this replica has had no response from a quorum for a whole lease period.
+    /// Proposals then cannot commit until other replicas become reachable again.
     pub async fn without_quorum(&self) {
         let Timing { heartbeat, lease, .. } = self.inner.timing;
         let mut heard = Instant::now();

@@ -2,13 +2,14 @@
 //! Every step can be retried: a new leader resumes the change, and the target may be updated at any
 //! time.
 //!
-//! New members start as learners and become voters once they have nearly all entries. The voters
-//! then change together through a joint configuration (Ongaro, "Consensus: Bridging Theory and
-//! Practice", 2014, 4.3), so the group never depends on a replica that is behind. The target names
-//! stores. Each store reports the ID of its current replica ([`super::replica_ids`]), and the
-//! leader replaces a member whose replica no longer exists by the current one. A leader that is not
-//! in the target makes all replicas of the target voters alongside itself, transfers leadership,
-//! and leaves the rest to its successor.
+//! New members start as learners and become voters once they have nearly caught up, so the group
+//! never depends on a lagging replica. The voters then change together through a joint
+//! configuration (Ongaro, "Consensus: Bridging Theory and Practice", 2014, 4.3).
+//!
+//! The target is a set of stores. Each store reports the ID of its current replica
+//! ([`super::replica_ids`]), which replaces any member whose replica no longer exists in that
+//! store. A leader that is not in the target promotes all target replicas to voters, transfers
+//! leadership, and lets its successor complete the change.
 
 use super::transfer::LAG_MAX;
 use super::{Group, GroupError, MemberStatus, RaftGroupStatus};
@@ -61,7 +62,8 @@ impl<M: Machine> Group<M> {
             return Err(GroupError::NotLeader { leader: status.leader });
         }
         if status.changing {
-            // A change that an earlier leader left unfinished also completes automatically.
+            // Wait for the change in progress. It completes automatically, even if an earlier
+            // leader started it.
             return Ok(self.changing(&status));
         }
         let (at, voters) = self.inner.engine.look(|core| {
@@ -70,7 +72,8 @@ impl<M: Machine> Group<M> {
         });
         let chosen = self.choose(wanted, &status).await;
         if self.inner.role.borrow().term != status.term {
-            // Responses to the leader of an earlier term no longer count.
+            // The term changed while the replica IDs were being queried, so the responses are no
+            // longer valid.
             return Err(GroupError::NotLeader { leader: self.inner.role.borrow().leader });
         }
         let ids: BTreeSet<u64> = chosen.replica_ids.keys().copied().collect();
@@ -161,8 +164,8 @@ impl<M: Machine> Group<M> {
         Ok(Reconcile::Waiting(why))
     }
 
-    /// Returns a reason to wait if no majority of these replicas responds. With them as the voters,
-    /// no entry could be committed, not even one that restores the current voters.
+    /// Returns a reason to wait unless a majority of these replicas is responding. Making them the
+    /// voters would otherwise block all commits, including an entry that reverts the change.
     fn unanswering(&self, ids: &BTreeSet<u64>, status: &RaftGroupStatus) -> Option<Reconcile> {
         let election_timeout = self.inner.timing.lease;
         let answers = |member: &&MemberStatus| member.silent.is_some_and(|silent| silent <= election_timeout);

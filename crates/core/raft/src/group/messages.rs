@@ -45,7 +45,8 @@ impl<M: Machine> Group<M> {
             Request::MayRebuild => Ok(self.may_rebuild(ReplicaId(endpoints.from)).await.encode()),
             Request::Install(install) => {
                 self.check_endpoints(from, endpoints)?;
-                // A deposed leader's snapshot is committed as well, so its term does not matter.
+                // The sender's term need not be checked, because even a deposed leader's snapshot
+                // contains only committed entries.
                 inner.engine.update(|core, _| core.check_snapshot(&install.lineage));
                 self.check()?;
                 let from = Member { replica_id: endpoints.from, replica: from };

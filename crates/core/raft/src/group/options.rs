@@ -36,7 +36,7 @@ pub struct GroupOptions {
     pub checkpoint_log_bytes: u64,
     /// Throttles the snapshots that this replica sends; `None` for no limit.
     pub throttle: Option<Arc<dyn Throttle>>,
-    /// Reports how long the machine has been suspended; `None` where that cannot happen.
+    /// Reports how long the machine has been suspended; `None` if the machine cannot be suspended.
     pub suspend_clock: Option<SuspendClock>,
     /// Whether the machine may have been paused without any clock noticing. If set, elapsed time is
     /// not trusted, and each read is confirmed with a quorum.

@@ -1,9 +1,9 @@
 //! Copies a replica to another state machine and log in the same process, for a move between
 //! drives.
 //!
-//! The copy takes a snapshot and then applies the log while the replica runs. The owner then stops
-//! the replica, and the copy takes the rest of the log and the vote. To the group, opening the copy
-//! looks like a restart of the replica.
+//! The copy starts from a snapshot and replays the log while the replica keeps running. The owner
+//! then stops the replica and copies the remaining entries and the vote. To the rest of the group,
+//! opening the copy looks like a restart of the replica.
 
 use super::Group;
 use crate::codec::{Place, decode_place};
@@ -28,7 +28,7 @@ const CAUGHT_UP_BYTES: u64 = 1 << 20;
 /// A copy that is slower than the writers stops trying to catch up after this many rounds.
 const ROUNDS_MAX: usize = 8;
 
-/// A copy in progress. The replica keeps its log until this is dropped.
+/// A copy in progress. The replica does not purge its log until this value is dropped.
 pub struct Relocation<M: Machine> {
     group: Group<M>,
     copy: M,

@@ -13,9 +13,9 @@
 //! will query the replica and find that it is leaving. An earlier leader that is unaware of its
 //! successor cannot commit anything.
 //!
-//! A replica that has lost entries it had acknowledged stops, although it is a member. It is
-//! deleted when the leader confirms that a majority without it has all committed entries. The
-//! leader then replaces it like any other ID that no longer exists.
+//! A replica that has lost acknowledged entries stops, but remains a member. It is deleted once the
+//! leader confirms that a majority that excludes it has all committed entries. The leader then
+//! replaces it like any other member whose replica no longer exists.
 
 use super::{Group, GroupError, RaftGroupStatus};
 use crate::lineage::Lineage;
@@ -88,8 +88,8 @@ impl<M: Machine> Group<M> {
         status: &RaftGroupStatus,
     ) -> Chosen<'_> {
         let inner = &*self.inner;
-        // The count is incremented before the first request: a response is valid only until its
-        // sender gets permission to be deleted.
+        // Block replica deletions before sending the first request, because a response becomes
+        // invalid if its sender is permitted to be deleted.
         let asking = Asking::begin(&inner.asking);
         let election_timeout = inner.timing.lease;
         let known = |replica: &ReplicaAddr| -> Vec<ReplicaId> {
@@ -114,7 +114,7 @@ impl<M: Machine> Group<M> {
                     Ok(ReplicaId(replica_id))
                 }
                 Ok(_) => Err(format!("{} to delete its retired replica", replica.host)),
-                // A member that cannot be reached may still exist.
+                // Keep an unreachable member's current ID, because its replica may still exist.
                 Err(error) => alone.ok_or_else(|| format!("{}, which {error}", replica.host)),
             };
             (*replica, replica_id)
@@ -164,7 +164,8 @@ impl<M: Machine> Group<M> {
         if !role.leading {
             return Err(GroupError::NotLeader { leader: role.leader });
         }
-        // The replica may have been queried before it retired, and may be about to be added.
+        // Deny deletion during a membership change or an ID query. The replica may have responded
+        // before it retired, and may be about to be added.
         if self.status().changing || 0 < inner.asking.load(Ordering::SeqCst) {
             return Ok(None);
         }

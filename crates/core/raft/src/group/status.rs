@@ -72,9 +72,9 @@ impl RaftGroupStatus {
 }
 
 impl<M: Machine> Group<M> {
-    /// Whether the group has a leader that a majority follows, as far as this replica knows. A
-    /// leader that has lost its majority, and a follower without a leader, notice that within three
-    /// seconds. An election takes less time.
+    /// Whether the group has a leader that a majority follows, as far as this replica knows.
+    /// Becomes false within three seconds after a leader loses its majority or a follower loses its
+    /// leader, which is longer than an election takes.
     pub fn is_led(&self) -> bool {
         self.inner.engine.look(|core| core.is_led(Instant::now()))
     }

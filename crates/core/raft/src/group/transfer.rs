@@ -50,8 +50,9 @@ impl<M: Machine> Group<M> {
             return Ok(());
         }
         let transferee = self.transferee(to)?;
-        // A process that has just exited still looks alive for the length of a lease. Without this
-        // check, writes would wait for an election.
+        // Probe the target first, because a process that has just exited still appears alive for
+        // one lease period. Transferring leadership to it would block writes until the next
+        // election.
         if !self.answers(transferee, term).await {
             return Err(GroupError::Membership(format!("{to} does not respond")));
         }
@@ -63,8 +64,8 @@ impl<M: Machine> Group<M> {
                 return Err(GroupError::Membership("a leadership transfer is already in progress".into()));
             }
         }
-        // The transferee's vote requests reveal its new term, and should arrive well within one
-        // lease period.
+        // Wait for the term to change. The target's vote request carries the new term, and should
+        // arrive well within one lease period.
         let election_timeout = inner.timing.lease;
         let changed = {
             let changed = tokio::time::timeout(election_timeout, role.wait_for(|role| role.term != term));
@@ -77,7 +78,8 @@ impl<M: Machine> Group<M> {
             let missed = || GroupError::NoQuorum("another replica may have been elected instead".into());
             return if led { Ok(()) } else { Err(missed()) };
         }
-        // This term accepts no more proposals, so it must end. The next leader starts a new one.
+        // The transfer failed, and proposals are rejected for the rest of this term, so force an
+        // election.
         inner.engine.update(|core, now| core.end_term(term, now));
         Err(GroupError::NoQuorum(format!("{to} did not become the leader within {election_timeout:?}")))
     }
@@ -87,8 +89,8 @@ impl<M: Machine> Group<M> {
         self.inner.engine.look(Core::commit_wait)
     }
 
-    /// Whether the group has committed entries, or could have, that are not yet durable on this
-    /// replica.
+    /// Whether this replica has yet to persist entries that the group has committed, or could have
+    /// committed without it.
     pub fn is_left_behind(&self) -> bool {
         self.inner.engine.look(Core::is_left_behind)
     }
@@ -139,7 +141,8 @@ impl<M: Machine> Group<M> {
         if !member.voter {
             return refused("is not a voter".to_owned());
         }
-        // A snapshot may cover few entries and still contain many rows.
+        // Reject a member that needs a snapshot even if it lags by only a few entries, because the
+        // snapshot may contain many rows.
         let log_start = self.inner.engine.look(|core| core.ids().start());
         if member.snapshot.is_some()
             || status.log_end.saturating_sub(status.lag(member).unwrap_or(u64::MAX)) < log_start

@@ -44,7 +44,7 @@ pub(crate) struct Received<M: Machine> {
     pub(crate) alone: OwnedMutexGuard<()>,
 }
 
-/// See the module documentation.
+/// The task that applies committed entries; see the module documentation.
 pub(crate) struct Applier<M: Machine> {
     pub(crate) engine: Arc<Engine>,
     pub(crate) machine: Arc<M>,
@@ -83,7 +83,8 @@ impl<M: Machine> Applier<M> {
                         continue;
                     }
                 } else {
-                    // A snapshot may have included the waiting entries.
+                    // Clear the batch deadline, because a snapshot may have covered the entries
+                    // that were pending.
                     until = None;
                 }
                 let next = end + if until.is_some() { self.some } else { 1 };
@@ -107,7 +108,7 @@ impl<M: Machine> Applier<M> {
         };
         let stopped: Result<(), Failure> = tokio::select! {
             biased;
-            // The component that fails reports the reason itself.
+            // The replica has failed elsewhere, and the failure has already been reported.
             _ = failure.wait_for(Option::is_some) => return,
             stopped = work => stopped,
         };

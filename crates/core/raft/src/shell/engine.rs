@@ -41,8 +41,9 @@ struct EngineState {
     noted: u64,
     /// The applier sleeps until this many entries are committed.
     awaited: u64,
-    /// Changes for which the log had no space, in order. Until they are written, the log accepts no
-    /// entries: a vote must be saved before the entries that follow it.
+    /// Log operations that were deferred because the log was full, in order. No entries are
+    /// appended until these are written, because a vote must be saved before the entries that
+    /// follow it.
     owed: VecDeque<Owed>,
 }
 
@@ -64,7 +65,7 @@ enum Owed {
 }
 
 impl EngineState {
-    /// Takes one callback for an entry at `index` or before.
+    /// Removes and returns one proposal callback for an entry at or before `index`.
     fn take_settled(&mut self, index: u64) -> Option<((u64, LeaderId), Settle)> {
         let first = self.proposals.first_entry().filter(|first| first.key().0 <= index);
         first.map(|first| first.remove_entry())
@@ -87,7 +88,7 @@ impl Later {
     }
 }
 
-/// See the module documentation.
+/// Drives one replica's Raft core; see the module documentation.
 pub(crate) struct Engine {
     pub(crate) me: Member,
     pub(crate) group: RaftGroupId,
@@ -108,7 +109,7 @@ pub(crate) struct Engine {
     /// Notified when [the awaited number of entries](Engine::notify_when_committed) is committed,
     /// when a reader [wants](Engine::want) entries to be applied, and when the leader changes.
     pub(crate) committed: Notify,
-    /// Notified after every other change.
+    /// Notified after any state change that the notifications above do not cover.
     pub(crate) changed: Notify,
     /// Followers that need a snapshot, each with the term of the request.
     snapshots: mpsc::UnboundedSender<(Member, u64)>,
@@ -241,7 +242,8 @@ impl Engine {
         let durable = self.when_durable(move |core, _| core.written(epoch, end));
         match self.pay(state).and_then(|()| self.log.write(entries, durable)) {
             Ok(()) => Ok(()),
-            // The leader sends rejected entries again. A leader's own proposals fail.
+            // The error is transient. A follower receives the entries again from the leader; on a
+            // leader, the affected proposals fail.
             Err(error) if error.is_passing() => {
                 tracing::warn!(group = %self.group, %error, "cannot append entries; the leader will \
                      resend them");
@@ -437,8 +439,8 @@ impl Engine {
             }
             let installed = state.core.installed(last, membership);
             state.core.remember(past);
-            // No completion is needed for the truncation, because the log continues after the
-            // snapshot.
+            // Use an epoch that the core ignores. It needs only the completion of the purge, after
+            // which the log continues from the snapshot.
             let truncate = Owed::Truncate { end: last.index, epoch: u64::MAX };
             let owed = [truncate, Owed::Purge { last, epoch: installed.epoch }];
             later.failure = self.owe(state, if installed.conflicts { &owed } else { &owed[1..] }).err();

@@ -62,8 +62,8 @@ impl LogStore {
         self.log.bytes_live()
     }
 
-    /// The size in bytes of the log entries that a store lacks if it is durable up to `position`
-    /// (index + 1; 0 for an empty store).
+    /// The size in bytes of the log entries after `position`, which is a store's durable position
+    /// (index + 1, or 0 for an empty store).
     pub(crate) fn bytes_since_position(&self, position: u64) -> u64 {
         match position.checked_sub(1) {
             Some(index) => self.log.bytes_since(index),

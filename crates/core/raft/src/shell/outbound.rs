@@ -23,7 +23,7 @@ use tokio::time::Instant;
 pub(crate) const CHUNK_BYTES: usize = 512 << 10;
 /// The interval between progress requests to a follower that does not respond.
 const RETRY: Duration = Duration::from_millis(500);
-/// The timeout of a progress request. The follower delays its response on purpose.
+/// The timeout for a progress request. It allows for long polling by the follower.
 const RESPONSE_PATIENCE: Duration = Duration::from_secs(5);
 /// The delay before retrying a failed snapshot transfer.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -36,9 +36,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 pub struct Load {
     /// The bytes to send.
     pub bytes: usize,
-    /// The number of rows in the chunk that will go through a log.
+    /// The number of rows in the chunk that the receiver will write to its log.
     pub logged: u64,
-    /// The time it took to find the rows, beyond a sequential read.
+    /// The time spent finding the rows, in excess of the cost of a sequential read.
     pub worked: Duration,
 }
 
@@ -169,8 +169,8 @@ impl<M: Machine> Outbound<M> {
         };
         locked(&self.sending).insert(id, Out { view, to, progress, speed: Speed::default(), heard: false });
         let _kept = Kept(self, id);
-        // A follower that has not responded yet gets less time, because the view costs memory and
-        // disk space.
+        // Use a shorter timeout until the follower first responds, because keeping the snapshot
+        // view open costs memory and disk space.
         let (mut heard, mut silence_max) = (Instant::now(), RESPONSE_PATIENCE);
         loop {
             let deadline = Instant::now() + RESPONSE_PATIENCE;

@@ -26,7 +26,8 @@ impl From<ReadError> for Failure {
 pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failure> {
     let damaged = |error: std::io::Error| Failure::Damaged(error.to_string());
     if let Some(last) = place.rests_on() {
-        // An entry is durable in the log before it is applied.
+        // Entries are persisted before they are applied, so a log that ends before the last applied
+        // entry is corrupt.
         log.reaches(last.index).map_err(Failure::Damaged)?;
     }
     let vote = log.vote().map_err(damaged)?;
@@ -64,10 +65,10 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
         }));
     }
     Ok(Recovered {
-        // A replica that starts for the first time has made no promise to any leader.
+        // A replica that is starting for the first time cannot have granted a lease to any leader.
         bound: vote.is_some() || place.last.is_some(),
-        // A copy of a state machine has no log, and must not campaign in a term before its last
-        // entry.
+        // A copied state machine has no log and therefore no saved vote. Start from the term of its
+        // last entry, so that it cannot campaign in an earlier term.
         vote: vote.unwrap_or(crate::types::Vote { term: place.last.map_or(0, |it| it.leader.term), node: 0 }),
         committed: hint.map_or(0, |hint| hint.index + 1).max(applied),
         ids,
@@ -77,7 +78,8 @@ pub(crate) fn recover(log: &LogStore, place: &Place) -> Result<Recovered, Failur
 
 /// Removes the entries up to `last`, which the snapshot replaces, and any conflicting ones.
 fn go_on_after(log: &LogStore, ids: &mut LogIds, last: LogId) -> Result<(), LogError> {
-    // No caller waits for the truncation: later writes become durable only after it.
+    // There is no need to wait for the truncation, because later writes become durable only after
+    // it does.
     if last.index < ids.end() {
         log.truncate(last.index, Box::new(|_| ()))?;
         ids.truncate(last.index);

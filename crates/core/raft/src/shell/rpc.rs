@@ -184,7 +184,7 @@ fn at_end(bytes: &Bytes) -> io::Result<()> {
     if bytes.is_empty() { Ok(()) } else { Err(malformed("end")) }
 }
 
-/// The length fits: entries and positions are far smaller than 4 GiB.
+/// The length fits in 32 bits, because entries and positions are far smaller than 4 GiB.
 fn put_len(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32_le(bytes.len() as u32);
 }
@@ -464,7 +464,7 @@ fn checksum(snapshot: u64, position: &[u8], next: &[u8], bytes: &[u8]) -> u64 {
 }
 
 impl Piece {
-    /// `position` is where the chunk begins.
+    /// Encodes a snapshot chunk that begins at `position`.
     pub(crate) fn encode(&self, snapshot: u64, position: &[u8]) -> Bytes {
         let (last, next, bytes) = match self {
             Piece::Chunk { bytes, next } => (0, &next[..], &bytes[..]),
@@ -488,8 +488,8 @@ impl Piece {
         head[AT..AT + 8].copy_from_slice(&checksum(snapshot, position, next, bytes).to_le_bytes());
     }
 
-    /// Also returns an error if the chunk does not begin at `position` or was corrupted during the
-    /// transfer.
+    /// Decodes a snapshot chunk. Fails if the chunk is malformed, does not begin at `position`, or
+    /// was corrupted in transit.
     pub(crate) fn decode(mut piece: Bytes, snapshot: u64, position: &[u8]) -> io::Result<Piece> {
         version(&mut piece)?;
         let last = get_flag(&mut piece, "last")?;

@@ -63,8 +63,8 @@ fn a_follower_that_starts_again_helps_nobody_to_power_while_its_leader_counts_on
             cluster.write(5).await;
             let leader = cluster.leader().await;
             let others: Vec<HostId> = cluster.up().into_iter().filter(|host| *host != leader).collect();
-            // One follower is cut off from the leader and would start an election. The other loses
-            // its promise in a restart.
+            // One follower is cut off from the leader and tries to start an election. The other
+            // restarts, and so forgets the lease that it granted.
             cluster.net.cut(leader, others[0]);
             cluster.run(Duration::from_millis(850)).await;
             cluster.kill(others[1]).await;
@@ -132,8 +132,8 @@ fn a_handover_to_a_replica_that_does_not_answer_is_refused_and_the_leader_goes_o
         let old = cluster.leader().await;
         let next = cluster.up().into_iter().find(|host| *host != old).unwrap();
         cluster.run(Duration::from_millis(300)).await;
-        // Nothing reaches the transferee. If only the leader's link were cut, the others could
-        // still elect it once the lease has expired.
+        // Isolate the transfer target completely. If only its link to the leader were cut, the
+        // other replicas could still elect it after the lease expired.
         for host in cluster.up().into_iter().filter(|host| *host != next) {
             cluster.net.cut(host, next);
         }

@@ -55,7 +55,7 @@ impl Machine for ListMachine {
 
     async fn apply(&self, entries: &[CommittedEntry]) -> Result<usize, MachineError> {
         let mut now = self.now.lock().unwrap();
-        // Applies two entries at a time, so that some are left over.
+        // Apply at most two entries per call, to exercise partially applied batches.
         let some = &entries[..entries.len().min(2)];
         for entry in some {
             assert_eq!(now.position, entry.index, "every entry once, in order");

@@ -4,7 +4,7 @@
 //! Reading order: `machine` (the replicated state: a list of all commands), `net` (the network),
 //! `cluster` (starting, killing, waiting, and the checks that always apply), then the scenarios.
 //! `SKEIN_SEEDS` sets the number of seeds for each seeded scenario.
-// Helpers are not tests themselves, but may unwrap like tests.
+// Allow `unwrap` in test helpers, as in the tests themselves.
 #![allow(clippy::unwrap_used)]
 
 mod cluster;

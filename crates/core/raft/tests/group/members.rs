@@ -182,7 +182,7 @@ fn members_of_whom_most_died_while_they_learned_are_not_given_the_say() {
         for _ in 0..5 {
             assert!(!cluster.reconcile_once(&wanted).await);
         }
-        // The group is unaffected, and the replica can be told to stay.
+        // The group is unaffected, and the replica's retirement can be cancelled.
         cluster.write(5).await;
         cluster.reconcile(1..=3).await;
         cluster.converge(&hosts(&[1, 2, 3])).await;

@@ -15,7 +15,7 @@ fn writes_survive_kills_partitions_losses_handovers_and_moves() {
             cluster.checkpoint_log_bytes = 4096;
             let mut wanted: Vec<u64> = vec![1, 2, 3];
             for round in 0..200 {
-                // A run without writes would prove nothing.
+                // Continue until enough writes have been applied for the checks to be meaningful.
                 if 40 <= round && 50 < cluster.fates.lock().unwrap().applied.len() {
                     break;
                 }

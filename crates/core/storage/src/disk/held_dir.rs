@@ -21,7 +21,7 @@ impl FileId {
         FileId { device: found.dev(), inode: found.ino() }
     }
 
-    /// Whether `path` resolves to this file. An error is inconclusive.
+    /// Whether `path` resolves to this file. Returns an error if this cannot be determined.
     pub(super) fn is_at(self, path: &Path) -> io::Result<bool> {
         use io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
         match fs::metadata(path) {
@@ -70,8 +70,8 @@ impl HeldDir {
         }
         let id = FileId::of(&found);
         let by_handle = Path::new(OPEN_FILES).join(handle.as_raw_fd().to_string());
-        // Without /proc, files are reached by name, and only `is_in_place` notices a replaced
-        // directory.
+        // If `/proc` is unavailable, fall back to the directory's ordinary path. Only `is_in_place`
+        // can then detect that the directory was replaced.
         let path = if id.is_at(&by_handle.join(".")).unwrap_or(false) {
             by_handle
         } else {
@@ -90,7 +90,8 @@ impl HeldDir {
         &self.path
     }
 
-    /// Whether the original path still resolves to this directory. An error is inconclusive.
+    /// Whether the original path still resolves to this directory. Returns an error if this cannot
+    /// be determined.
     pub fn is_in_place(&self) -> io::Result<bool> {
         self.id.is_at(&self.name)
     }

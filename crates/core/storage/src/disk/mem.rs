@@ -15,9 +15,9 @@ type SyncHook = Arc<dyn Fn(&MemDisk) + Send + Sync>;
 
 /// An in-memory directory. Clones share the same state.
 ///
-/// Creating, renaming and removing are durable immediately, as [`Disk`] promises; written bytes are
-/// durable only after a sync. [`MemDisk::crash`] returns the disk as the machine would find it
-/// after losing power now.
+/// Creating, renaming and removing a file are durable immediately, as [`Disk`] requires. Written
+/// data is durable only after a sync. [`MemDisk::crash`] returns the state that the disk would have
+/// after a power loss.
 #[derive(Clone, Default)]
 pub struct MemDisk {
     state: Arc<Mutex<DiskState>>,
@@ -107,8 +107,8 @@ impl MemDisk {
         }
     }
 
-    /// Lets `n` more syncs succeed. Every later one fails, and its writes can still be read but are
-    /// lost in the next crash.
+    /// Makes all syncs fail after the next `n`. The data covered by a failed sync remains readable,
+    /// but is lost in the next crash.
     pub fn fail_sync_after(&self, n: u64) {
         lock(&self.state).syncs_until_failure = Some(n);
     }
@@ -118,7 +118,8 @@ impl MemDisk {
         lock(&self.state).sync_delay = delay;
     }
 
-    /// Calls `hook` before each sync takes effect, for instance to take an image of that moment.
+    /// Calls `hook` before each sync takes effect, for example to capture a crash image at that
+    /// point.
     pub fn on_sync(&self, hook: impl Fn(&MemDisk) + Send + Sync + 'static) {
         lock(&self.state).on_sync = Some(Arc::new(hook));
     }
@@ -228,7 +229,7 @@ impl Disk for MemDisk {
         Ok(())
     }
 
-    /// Uses the same steps as a real disk, so that a crash can come between them.
+    /// Uses the same steps as a real disk, so that tests can simulate a crash between them.
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let beside = format!("{name}.new");
         lock(&self.state).files.remove(&beside);
@@ -315,7 +316,8 @@ impl DiskFile for MemFile {
         let mut contents = lock(&self.contents);
         let unsynced = std::mem::take(&mut contents.unsynced);
         if fails {
-            // Like Linux, which marks the pages clean although they never reached the disk.
+            // Forget which sectors were unsynced. This mimics Linux, which marks pages clean after
+            // a failed sync even though they never reached the disk.
             return Err(io::Error::other("injected sync failure on the in-memory disk"));
         }
         for sector in unsynced {

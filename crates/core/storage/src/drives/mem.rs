@@ -13,14 +13,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 /// In-memory drives. Clones share the same state.
 ///
-/// To inject faults, use the parts: [`MemDrives::log`] and [`MemDrives::files`] for slow and
-/// failing syncs, [`MemDrives::engine`] for the faults of a store.
+/// Faults are injected through the individual components: [`MemDrives::log`] and
+/// [`MemDrives::files`] for slow or failing syncs, and [`MemDrives::engine`] for store failures.
 #[derive(Clone, Default)]
 pub struct MemDrives {
     log: MemDisk,
     files: MemDisk,
     stores: Arc<Mutex<BTreeMap<RaftGroupId, MemStores>>>,
-    /// The stores reject all writes.
+    /// Whether the drive is simulated as full, so that the stores reject all writes.
     full: Arc<AtomicBool>,
     /// Additional drives on the same machine. A crash affects all the drives together.
     additional: Arc<Mutex<BTreeMap<PathBuf, MemDrives>>>,
@@ -75,10 +75,10 @@ impl MemDrives {
         Arc::new(engine)
     }
 
-    /// Returns the drives as they would be after a power loss. `seed` decides which unsynced
-    /// sectors survive, and how many keyspaces a checkpoint in progress had flushed. Staged stores
-    /// are gone. These drives themselves are not affected, so tasks that still use them cannot
-    /// disturb users of the image.
+    /// Returns a copy of the drives as they would be after a power loss. `seed` determines which
+    /// unsynced sectors survive, and how many keyspaces an in-progress checkpoint had flushed.
+    /// Staged stores are discarded. The original is unchanged, and tasks that still use it cannot
+    /// affect the copy.
     pub fn crash(&self, seed: u64) -> MemDrives {
         let flushed = (seed >> 32) as usize % (Keyspace::ALL.len() + 1);
         // Two different seeds, so that the disks do not lose the same sectors.

@@ -54,7 +54,8 @@ impl Mounts for RealMounts {
 
     fn check_empty(&self, path: &Path) -> io::Result<()> {
         rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK)?;
-        // A server recursively deletes subdirectories of its directories.
+        // Reject a path inside a directory that a server is using, because the server may
+        // recursively delete its subdirectories.
         let is_used = |dir: &&Path| [LABEL_FILE, IDENTITY_FILE].iter().any(|name| dir.join(name).exists());
         if let Some(dir) = existing(path).canonicalize()?.ancestors().find(is_used) {
             return Err(io::Error::other(format!(
@@ -68,11 +69,13 @@ impl Mounts for RealMounts {
         };
         for entry in entries {
             let name = entry?.file_name().to_string_lossy().into_owned();
-            // These files may be left over from an interrupted attempt.
+            // Ignore files and empty directories left by an interrupted attempt to initialise the
+            // drive.
             let is_left = name.strip_suffix(".new") == Some(LABEL_FILE)
                 || FOLDERS.contains(&&*name) && fs::read_dir(path.join(&name))?.next().is_none();
             if !is_left && name != "lost+found" {
-                // The caller may not be allowed to list the directory.
+                // Do not name the file in the error, because the caller may not have permission to
+                // list the directory.
                 return Err(io::Error::other("the directory is not empty"));
             }
         }
@@ -105,7 +108,8 @@ impl Mounts for RealMounts {
 
     fn erase(&self, path: &Path) -> io::Result<()> {
         for folder in FOLDERS {
-            // An old store may be deleting its own files at the same time.
+            // Retry once, because the removal can race with a discarded store that is deleting its
+            // own files.
             fs::remove_dir_all(path.join(folder)).or_else(|_| fs::remove_dir_all(path.join(folder)))?;
         }
         self.files(path)?.remove(LABEL_FILE)

@@ -18,9 +18,9 @@
 //! deleted only after its directory is durably gone. Markers therefore identify everything that a
 //! crash leaves unfinished, and the next start deletes it.
 //!
-//! Removing a replica begins with renaming `life.ID` to `ended.ID`, before any of its data is
-//! deleted. The `ended` file stays, so that the group's next replica here knows that it is not the
-//! first. If both files exist, the `life` file belongs to the newer replica.
+//! When a replica is removed, `life.ID` is renamed to `ended.ID` before any data is deleted. The
+//! `ended` file is kept, so that a later replica of the group on this peer can detect that it had a
+//! predecessor. If both files exist, the `life` file belongs to the newer replica.
 
 use super::mounts::{Mounts, RealMounts};
 use super::{Drives, DrivesError, ReplicaRecord};
@@ -288,7 +288,8 @@ impl RealDrives {
         let held = self.cohorts.clone();
         let delete = Box::new(move || {
             let _held = held;
-            // A drained drive may be erased before its last reader has finished.
+            // Do not warn if the directory is already gone: a drained drive may be erased before
+            // its last reader has finished.
             if let Err(error) = delete(&group, generation)
                 && group.exists()
             {
@@ -394,7 +395,7 @@ impl Drives for RealDrives {
         sync_dir(&dir)?;
         let mark = mark(&dir, staged.generation, INCOMING);
         match fs::remove_file(&mark) {
-            // `NotFound`: an earlier attempt already removed the marker.
+            // Ignore `NotFound`, which means that an earlier attempt already removed the marker.
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(io_error("delete", &mark)(error));
             }
@@ -431,14 +432,16 @@ impl Drives for RealDrives {
             Some(ReplicaRecord::Exists(replica_id)) => {
                 let from = record_file(&dir, EXISTS, replica_id);
                 match fs::rename(&from, record_file(&dir, ENDED, replica_id)) {
-                    // `NotFound`: an earlier attempt already renamed it.
+                    // Ignore `NotFound`, which means that an earlier attempt already renamed the
+                    // file.
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         return Err(io_error("rename", &from)(error));
                     }
                     _ => sync_dir(&dir)?,
                 }
             }
-            // The replica was created before IDs were recorded, so only its existence matters.
+            // The replica was created before replica IDs were recorded, so record only that it
+            // existed.
             None => {
                 make_dir(&dir)?;
                 put_record(&dir, ENDED, ReplicaId(0))?;
@@ -455,8 +458,9 @@ impl Drives for RealDrives {
         if stores.current.is_none() && stores.staged.is_none() {
             return Ok(());
         }
-        // Includes superseded stores that still have readers. The oldest is marked first: otherwise
-        // a crash in between could make an older generation the current one again.
+        // Mark every generation as removed, including superseded stores that still have readers.
+        // Start with the oldest, so that a crash partway through cannot make an older generation
+        // current again.
         let found = StoreFiles::in_dir(&dir)?;
         for generation in found.generations.difference(&found.marked) {
             put_mark(&dir, *generation, REMOVED)?;
@@ -476,7 +480,7 @@ impl Drives for RealDrives {
     }
 
     fn check_place(&self) -> Result<(), String> {
-        // An error does not prove that the directory was moved.
+        // Ignore errors from the check, because they do not prove that the directory was moved.
         let is_lost = |dir: &HeldDir| matches!(dir.is_in_place(), Ok(false));
         let lost = |dir: &HeldDir| Err(format!("{} is missing or was replaced", shown(dir.name())));
         if is_lost(&self.cohorts) {
@@ -484,7 +488,8 @@ impl Drives for RealDrives {
         }
         let all = lock(&self.stores).clone();
         for stores in all.values() {
-            // A locked store is being replaced; the next call checks it.
+            // Skip a store that is locked because it is being replaced. The next call will check
+            // it.
             let Ok(stores) = stores.try_lock() else { continue };
             let dir = stores.current.as_ref().and_then(|store| store.dir.as_ref());
             if let Some(dir) = dir.filter(|dir| is_lost(dir)) {

@@ -66,7 +66,7 @@ fn a_life_is_kept_and_its_end_outlives_the_store<D: Drives>(drives: D, again: im
     drives.record_replica(GROUP, ReplicaId(u64::MAX)).unwrap();
     let drives = again(drives);
     assert_eq!(drives.replica_record(GROUP).unwrap(), Some(ReplicaRecord::Exists(ReplicaId(u64::MAX))));
-    // A replica from before IDs were recorded.
+    // Remove a replica that was created before replica IDs were recorded.
     drives.record_removal(RaftGroupId(9)).unwrap();
     assert_eq!(again(drives).replica_record(RaftGroupId(9)).unwrap(), Some(ReplicaRecord::Removed));
 }
@@ -183,17 +183,18 @@ fn whatever_moment_a_crash_cuts_a_promotion_or_a_removal_the_store_is_the_old_or
     assert_eq!(value(&*drives.open(GROUP).unwrap()).as_deref(), Some("old"));
     assert_eq!(names(dir.path(), GROUP), ["1"]);
     drop(drives);
-    // The marker is removed, and the older store is half deleted.
+    // Simulate a crash after promotion, while the old store was being deleted.
     copy(&saved, &new);
     std::fs::remove_dir_all(old.join("head")).unwrap();
     let drives = real(dir.path());
     assert_eq!(value(&*drives.open(GROUP).unwrap()).as_deref(), Some("new"));
     assert_eq!(names(dir.path(), GROUP), ["2"]);
     drop(drives);
-    // Marked as removed, and half deleted.
+    // Simulate a crash while a store marked as removed was being deleted.
     std::fs::write(group.join("2.removed"), b"").unwrap();
     std::fs::remove_dir_all(new.join("head")).unwrap();
-    // One marker's store is already deleted, and another marker's store was never created.
+    // Simulate two orphaned markers: one for a store that is already deleted, and one for a store
+    // that was never created.
     std::fs::write(group.join("1.removed"), b"").unwrap();
     std::fs::write(group.join("9.incoming"), b"").unwrap();
     let drives = real(dir.path());
@@ -212,7 +213,8 @@ fn a_removed_group_does_not_come_back_as_an_older_store_that_still_has_readers()
     put(&*new, "new", 5);
     drives.promote(GROUP).unwrap();
     drives.remove(GROUP).unwrap();
-    // Both stores are still there, as after a crash.
+    // Both stores are still on disk with their markers, which is the state that a crash would
+    // leave.
     assert_eq!(names(dir.path(), GROUP), ["1", "1.removed", "2", "2.removed"]);
     assert_eq!(RealDrives::store_dirs(dir.path()).unwrap(), []);
     drop((old, new));

@@ -1,11 +1,11 @@
-//! The on-disk storage engine: four log-structured merge (LSM) trees under one sequence counter,
-//! from the crate `lsm-tree` (the engine inside fjall 3).
+//! The on-disk storage engine: four log-structured merge (LSM) trees that share a sequence counter.
+//! The trees come from the `lsm-tree` crate, on which fjall 3 is built.
 //!
-//! A write goes into the [`buffer`]s of all keyspaces under one sequence number. Raising
-//! [`LsmShared::visible`] then publishes it, because views read below that number. A checkpoint
-//! freezes all four buffers at one point between two writes and flushes them in the order of
-//! [`Keyspace::ALL`]. The engine has no journal, because the log is durable. The trees' own
-//! memtables stay empty.
+//! A batch is added to the keyspaces' [`buffer`]s with a single sequence number. Advancing
+//! [`LsmShared::visible`] then publishes the batch, because views read only lower sequence numbers.
+//! A checkpoint freezes all four buffers together between two writes, and flushes them in the order
+//! of [`Keyspace::ALL`]. The engine needs no journal, because the write-ahead log provides
+//! durability. The trees' built-in memtables are not used.
 //!
 //! Every block of a table (data, index, filter, meta) carries a 128-bit xxh3 of its bytes and a
 //! checksum of its header, which `lsm-tree` verifies on each read from disk. It verifies neither
@@ -52,11 +52,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use view::LsmView;
 
-/// The maximum number of rounds for which a write stalls. A round ends early when a flush or
-/// compaction completes.
+/// The maximum number of wait intervals (`ROUND`) in a write stall. An interval ends early when a
+/// flush or compaction completes.
 const ROUNDS_MAX: u32 = 25;
 const ROUND: Duration = Duration::from_millis(200);
-/// The maximum delay of a write while level 0 is too wide. It is well below request timeouts.
+/// The maximum time for which a write is throttled when merging level 0 would need too much memory.
+/// It is well below request timeouts.
 const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 /// The number of runs at which writes stall, as counted by [`LsmShared::note_runs`].
@@ -92,8 +93,8 @@ impl Default for EngineOptions {
     }
 }
 
-/// An [`Engine`] on disk. After it is dropped, only its views still use the directory, and
-/// everything after the last checkpoint is lost.
+/// An on-disk [`Engine`]. Dropping it discards all writes since the last checkpoint. Any remaining
+/// views continue to use its directory.
 pub struct LsmEngine {
     shared: Arc<LsmShared>,
     pool: EnginePool,
@@ -109,9 +110,9 @@ struct LsmShared {
     handles: AtomicUsize,
     /// Set when the last handle is dropped, to stop background work on this store.
     closed: AtomicBool,
-    /// Indexed by [`Keyspace::slot`].
+    /// The LSM tree for each keyspace, indexed by [`Keyspace::slot`].
     trees: [Tree; 4],
-    /// Indexed by [`Keyspace::slot`].
+    /// The buffers and tables that readers search in each keyspace, indexed by [`Keyspace::slot`].
     images: [Image; 4],
     /// Assigns sequence numbers to batches and to the trees' own version changes.
     sequence: SequenceNumberCounter,
@@ -144,8 +145,8 @@ struct LsmShared {
     is_too_wide: AtomicBool,
     rule: Arc<RuleSlot>,
     stalled: AtomicBool,
-    /// An async task has waited for space as long as allowed, so the next write does not wait
-    /// again.
+    /// Set when an async task has already waited out a write stall, so that its next write does not
+    /// stall again.
     waited: AtomicBool,
     checkpoints: AtomicU64,
     /// Why the last checkpoint failed, and whether the reason was a full drive.
@@ -159,7 +160,8 @@ struct LsmShared {
     /// Consecutive background failure counts: checkpoints first, then compactions by
     /// [`Keyspace::slot`].
     failures: [AtomicU32; 5],
-    /// Declared last, so that the trees are dropped before it deletes their directory.
+    /// This field must be last, so that the trees are dropped before the guard deletes their
+    /// directory.
     dir_guard: DirGuard,
 }
 
@@ -247,10 +249,11 @@ impl LsmShared {
                 // Turns off prefix compression, so that iteration returns keys as slices of the
                 // block instead of copies.
                 .data_block_restart_interval_policy(RestartIntervalPolicy::all(1))
-                // A compaction then keeps only the blocks of one partition in memory.
+                // Partition the index, so that a compaction pins only one partition's blocks in
+                // memory.
                 .index_block_partitioning_policy(PinningPolicy::new([false, true]))
                 .with_compaction_filter_factory(filter::factory(keyspace, rule.clone()));
-            // History is read in ranges, for which filters are useless.
+            // Disable Bloom filters for history, because they do not help range reads.
             let config = match keyspace {
                 Keyspace::Past => config.filter_policy(FilterPolicy::disabled()),
                 Keyspace::Head | Keyspace::Tx | Keyspace::Meta => config,
@@ -344,8 +347,8 @@ fn is_indexed(keyspace: Keyspace) -> bool {
 }
 
 fn open_tree(config: Config, path: &Path) -> Result<Tree, EngineError> {
-    // The table manifests were already verified. If corruption slipped through, a panic in the
-    // parser of `lsm-tree` counts as corruption too.
+    // The table manifests were already verified, but undetected corruption could still make the
+    // `lsm-tree` parser panic. Report such a panic as corruption.
     let opened = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| config.open()));
     match opened {
         Ok(Ok(AnyTree::Standard(tree))) => Ok(tree),
@@ -375,7 +378,7 @@ fn read_position(meta: &Tree, dir: &Path) -> Result<u64, EngineError> {
     }
 }
 
-/// Locks a mutex, poisoned or not: the guarded state is valid even if a holder panicked.
+/// Locks a mutex, ignoring poisoning, because the guarded state remains valid after a panic.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     locked(mutex)
 }
@@ -402,8 +405,9 @@ impl LsmShared {
         self.note_runs();
     }
 
-    /// The sequence number below which new tables can omit superseded entries and old lists of
-    /// tables can be deleted. Views hold on to the tables that they need.
+    /// The garbage collection watermark: below this sequence number, superseded entries and old
+    /// manifests can be discarded. Views are unaffected, because they keep references to the tables
+    /// that they need.
     fn watermark(&self) -> SeqNo {
         self.visible.load(Ordering::Acquire)
     }
@@ -420,7 +424,7 @@ impl LsmShared {
     ///
     /// # Errors
     ///
-    /// Fails if waiting would not help.
+    /// Fails if there is no room and waiting would not free any.
     fn has_room(&self) -> Result<bool, EngineError> {
         let is_behind = self.is_behind();
         self.stalled.store(is_behind, Ordering::Relaxed);
@@ -438,12 +442,13 @@ impl LsmShared {
                 what: format!("flush {}", shown(&self.dir_guard.dir)),
                 source: std::io::Error::other(why),
             }),
-            // Other stores that cannot be flushed do not block a store that uses little of the
-            // buffer.
+            // Allow the write if this store uses little of the shared buffer, so that it is not
+            // blocked by other stores whose flushes are failing.
             None if self.core.is_troubled() && self.unflushed.load(Ordering::Acquire) < buffer / 2 => {
                 Ok(true)
             }
-            // While compactions fail, waiting does not reduce the number of runs.
+            // If compactions are failing, allow the write as long as the buffer has room, because
+            // waiting would not reduce the number of runs.
             None => Ok(unflushed < buffer && lock(&self.unmerged).iter().any(Option::is_some)),
         }
     }
@@ -478,13 +483,13 @@ impl LsmShared {
         };
         let _ = tokio::time::timeout(THROTTLE_MAX, narrowed).await;
         for _ in 0..ROUNDS_MAX {
-            // Created before the check, so that later progress is not missed.
+            // Register for the notification before checking, to avoid a lost wakeup.
             let progress = self.core.progressed();
             if self.has_room().unwrap_or(true) {
                 return;
             }
             self.core.request_flush();
-            // The loop checks again, whether there was progress or a timeout.
+            // Ignore the result, because the loop rechecks after both progress and a timeout.
             let _ = tokio::time::timeout(ROUND, progress).await;
         }
         self.waited.store(true, Ordering::Relaxed);
@@ -492,11 +497,12 @@ impl LsmShared {
 
     /// Statistics of this engine, without the shared caches.
     fn stats(&self) -> EngineStats {
-        // Read from the images, because a tree may hold its lock while a drive syncs.
+        // Read the sizes from the images to avoid the trees' locks, which may be held during a disk
+        // sync.
         let sizes = self.images.each_ref().map(Image::sizes);
         EngineStats {
             disk_bytes: sizes.map(|it| it.disk_bytes),
-            // A small store is entirely in memory, so buffered keys count too.
+            // Include buffered keys, because a small store may be entirely in memory.
             entries: std::array::from_fn(|slot| {
                 let buffered = self.images[slot].buffers().iter().map(|buffer| buffer.keys()).sum::<usize>();
                 sizes[slot].entries + buffered as u64
@@ -569,13 +575,14 @@ impl Engine for LsmEngine {
             if entries.is_empty() {
                 continue;
             }
-            // The buffer stays active meanwhile, because freezing it takes the `writer` lock.
+            // The buffer cannot be frozen during the append, because freezing requires the `writer`
+            // lock.
             bytes += shared.images[keyspace.slot()].active().append(entries, seqno);
         }
         shared.visible.fetch_max(seqno + 1, Ordering::AcqRel);
         writer.position = position;
-        // Counted before a checkpoint can freeze the buffer, so that the sums never fall below what
-        // the checkpoint subtracts.
+        // Update the counters before a checkpoint can freeze the buffer. Otherwise they could
+        // underflow when the checkpoint subtracts these bytes.
         shared.unflushed.fetch_add(bytes, Ordering::AcqRel);
         shared.active.fetch_add(bytes, Ordering::AcqRel);
         shared.core.written(bytes);
@@ -600,7 +607,8 @@ impl Engine for LsmEngine {
 
     fn ranges_are_quick(&self) -> bool {
         let shared = &*self.shared;
-        // While tables are replaced, a tree holds its lock until the drive has synced.
+        // Range reads may be slow during a checkpoint or compaction, because a tree holds its lock
+        // across a disk sync while it replaces tables.
         let is_still = shared.checkpoint.try_lock().is_ok() && shared.compacting.try_write().is_ok();
         let keyspaces = [Keyspace::Head, Keyspace::Past];
         is_still && keyspaces.iter().all(|keyspace| shared.images[keyspace.slot()].ranges_are_quick())

@@ -1,8 +1,9 @@
 //! The log's control file: records which segments must exist, so that a missing file is detected.
 //!
-//! Two slots of 4096 bytes, written alternately and in place, so a full disk cannot prevent an
-//! update, and a crash during a write leaves the other slot intact. A [small
-//! file](crate::small_file), which is replaced whole, would need free space for each update.
+//! The file has two 4096-byte slots, which are overwritten alternately. A full disk therefore
+//! cannot prevent an update, and a crash during a write leaves the other slot intact. A [small
+//! file](crate::small_file) would be unsuitable, because replacing it needs free space for each
+//! update.
 //!
 //! ```text
 //! | magic "SKEINCTL": 8 | version: u32 | crc32c: u32 | counter: u64 | first: u64 | last: u64
@@ -39,9 +40,9 @@ pub(super) struct Control {
     pub durable: u64,
     /// Whether the log was closed cleanly, so that no record follows `durable`.
     pub closed: bool,
-    /// Chosen at random when the log was created; see [`super::record::seed`].
+    /// The checksum salt, chosen at random when the log was created; see [`super::record::seed`].
     pub salt: u32,
-    /// The directory that the log was created in; see
+    /// The ID of the data directory in which the log was created; see
     /// [`LogOptions::store`](super::LogOptions::store).
     pub store: u64,
 }
@@ -55,7 +56,7 @@ pub(super) struct ControlFile {
 
 /// The result of reading the control file.
 pub(super) enum ControlRead {
-    /// There is no control file, or only zeros: no log was ever created here.
+    /// The control file is missing or contains only zeros, so no log was ever created here.
     Nothing,
     Control {
         control: Control,
@@ -90,7 +91,7 @@ fn checksum(slot: &[u8; USED_BYTES]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&slot[..12]), &slot[16..])
 }
 
-/// `Ok(None)` for a slot that was never written.
+/// Decodes a slot. Returns `Ok(None)` if the slot was never written.
 fn decode(slot: &[u8; USED_BYTES], offset: u64, path: &str) -> Result<Option<(u64, Control)>, LogError> {
     if slot.iter().all(|byte| *byte == 0) {
         return Ok(None);
@@ -166,7 +167,8 @@ pub(super) fn read(disk: &dyn Disk) -> Result<ControlRead, LogError> {
             Ok(None) => {}
             Ok(Some(found)) if best.is_none_or(|(counter, _)| counter < found.0) => best = Some(found),
             Ok(Some(_)) => {}
-            // Not corruption: the other slot is older than this one anyway.
+            // A newer format is not corruption. Do not fall back to the other slot, which is out of
+            // date.
             Err(error @ LogError::NewerFormat { .. }) => return Err(error),
             Err(error) => damaged = Some(error),
         }
@@ -209,8 +211,8 @@ impl ControlFile {
         Ok(read == USED_BYTES && is_last && self.file.is_in_place()?)
     }
 
-    /// Writes the older slot and syncs it. After an error ([`LogError::Failed`]) either slot may be
-    /// the valid one, so the log must do nothing that is consistent with only one of them.
+    /// Overwrites the older slot and syncs it. After an error ([`LogError::Failed`]), recovery may
+    /// see either the old or the new contents, so the log's files must remain consistent with both.
     pub fn write(&mut self, control: &Control) -> Result<(), LogError> {
         let counter = self.counter + 1;
         let slot = encode(control, counter, CONTROL_VERSION);
@@ -252,7 +254,7 @@ mod tests {
             file.write(&control(last)).unwrap();
             assert_eq!(found(&disk), (control(last), false));
         }
-        // The fifth update is in the second slot.
+        // Corrupt the second slot, which holds the fifth update.
         disk.flip_bit(CONTROL_NAME, (SLOT_BYTES + 30) * 8).unwrap();
         assert_eq!(found(&disk), (control(4), true));
         disk.flip_bit(CONTROL_NAME, 30 * 8).unwrap();

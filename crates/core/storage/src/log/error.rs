@@ -20,8 +20,8 @@ pub enum LogError {
         /// The operating system's error.
         source: Arc<io::Error>,
     },
-    /// Bytes that were once durable differ from what was written. The log cannot be opened (or the
-    /// entry cannot be read). This replica must be repaired from the others or from a backup.
+    /// Durable data has been corrupted, so the log cannot be opened or the entry cannot be read.
+    /// This replica must be repaired from other replicas or from a backup.
     #[error("{file} is damaged at byte {offset}: expected {expected}, found {found}")]
     Corrupt {
         /// The corrupt file.
@@ -75,7 +75,7 @@ pub enum LogError {
         /// The maximum size in bytes, which depends on the segment size.
         max: u64,
     },
-    /// Entry indexes must be consecutive. Nothing was written.
+    /// The entry's index does not follow the previous index. Nothing was written.
     #[error("the log of group {group} continues at index {expected}, not at {index}")]
     OutOfOrder {
         /// The Raft group.
@@ -103,11 +103,11 @@ pub enum LogError {
         /// The operating system's error.
         source: Arc<io::Error>,
     },
-    /// The log's directory was removed, moved or given to another process. Writes since then may be
-    /// lost, so none of them is acknowledged. The log accepts no more writes.
+    /// The log's directory was removed, moved or taken over by another process. Later writes may be
+    /// lost, so they are not acknowledged. The log accepts no more writes.
     #[error("the log has stopped, because its directory no longer belongs to this server: {why}")]
     Displaced {
-        /// How the displacement was detected.
+        /// The check that detected the problem.
         why: String,
     },
     /// The log was closed. Nothing was written.

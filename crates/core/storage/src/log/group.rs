@@ -10,7 +10,7 @@ use super::lock;
 use super::record::Summary;
 use super::segment::Segment;
 
-/// A group, shared by all its views.
+/// A Raft group's in-memory state, shared by all its `GroupLog` handles.
 pub(super) struct Group {
     pub id: u64,
     state: Mutex<GroupMemory>,
@@ -26,13 +26,13 @@ impl Group {
     }
 }
 
-/// The state that a group's views see. It is ahead of the disk by the operations that are queued or
-/// being written.
+/// A group's state as seen by callers. Unlike the on-disk state, it includes operations that are
+/// queued or being written.
 #[derive(Default)]
 pub(super) struct GroupMemory {
     pub summary: Summary,
-    /// Number of entries at the start of `summary.span` that have no slot. While a stopped log is
-    /// being read, these are the entries of deleted segments. They are only counted, because the
+    /// The number of entries at the start of `summary.span` that have no slot. During recovery,
+    /// these are entries whose segments were deleted. No slots are allocated for them, because the
     /// span was read from disk and has not been verified.
     missing: u64,
     /// The remaining entries in `summary.span`, in order.
@@ -40,9 +40,10 @@ pub(super) struct GroupMemory {
     /// The cumulative record size of all entries appended and not truncated, in bytes. Each slot
     /// stores this running total, so that a range sum is a single subtraction.
     bytes_ever: u64,
-    /// `summary.committed` has changed since it was last queued.
+    /// Whether the commit hint (`summary.committed`) has changed since it was last queued for
+    /// writing.
     pub hint_unwritten: bool,
-    /// The log has reserved space for this group's state.
+    /// Whether the log reserves space for this group's state in each new segment.
     pub counted: bool,
 }
 
@@ -91,8 +92,8 @@ impl GroupMemory {
         self.append(index, slot);
     }
 
-    /// Adopts the state at the start of the oldest segment. Its entries were in deleted segments,
-    /// so a later record must have purged them.
+    /// Initialises the group from the state record at the start of the oldest segment. Any entries
+    /// that the record refers to were in deleted segments, so a later record must purge them.
     pub fn install(&mut self, summary: &Summary) {
         self.summary = summary.clone();
         self.slots.clear();
@@ -116,7 +117,8 @@ impl GroupMemory {
         let missing = dropped.min(self.missing);
         self.missing -= missing;
         self.slots.drain(..(dropped - missing) as usize);
-        // Raft purges the log thousands of entries at a time, so unused memory is released.
+        // Release excess capacity, which can be large because Raft purges thousands of entries at a
+        // time.
         if self.slots.capacity() > 1024 && self.slots.len() < self.slots.capacity() / 4 {
             self.slots.shrink_to(2 * self.slots.len());
         }

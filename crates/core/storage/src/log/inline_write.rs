@@ -8,18 +8,20 @@ use std::sync::MutexGuard;
 use super::writer::{Next, Writer};
 use super::{Handle, lock};
 
-/// Permission to write the next round. Until it is [taken](InlineWrite::take) or dropped, the
-/// writer thread does not write.
+/// A permit to run the next write round on the calling thread. The writer thread is paused until
+/// the permit is [used](InlineWrite::take) or dropped.
 #[must_use = "the log is blocked until this value is used or dropped"]
 pub struct InlineWrite<'a> {
     handle: &'a Handle,
     writer: MutexGuard<'a, Writer>,
-    /// The log ended in a mark before this round, so the writer thread sleeps until it is woken.
+    /// Whether the log ended with a durability mark before this round. If so, the writer thread is
+    /// sleeping without a timeout, and must be woken to write the next mark.
     was_marked: bool,
 }
 
 impl<'a> InlineWrite<'a> {
-    /// `None` while anything is queued or being written, and for a log without threads.
+    /// Acquires the permit. Returns `None` if operations are queued or being written, or if the log
+    /// is manually driven.
     pub(super) fn of(handle: &'a Handle) -> Option<InlineWrite<'a>> {
         let writer = handle.writer.as_ref()?.try_lock().ok()?;
         let mut queue = lock(&handle.shared.queue);
@@ -37,7 +39,8 @@ impl<'a> InlineWrite<'a> {
     pub fn take(mut self) {
         let mut ops = Vec::new();
         if let Next::Work = self.writer.take(&mut ops) {
-            // If a callback closes the log, it must not wait for the writer.
+            // Register this thread as a writer, so that a callback that closes the log does not
+            // deadlock waiting for the writer.
             let me = std::thread::current().id();
             lock(&self.handle.thread_ids).push(me);
             self.writer.round(&mut ops);
@@ -52,8 +55,8 @@ impl Drop for InlineWrite<'_> {
         shared.fail_if_panicking();
         let mut queue = lock(&shared.queue);
         queue.turn_taken = false;
-        // The writer thread handles operations queued in the meantime, and writes the durability
-        // mark later.
+        // Wake the writer thread if operations were queued in the meantime, or if it needs to
+        // schedule a durability mark.
         let wakes = !queue.ops.is_empty() || (self.was_marked && queue.unmarked);
         drop(queue);
         if wakes {

@@ -11,7 +11,7 @@ use super::segment_recycler::{self, Found};
 use super::shared::{Op, Shared};
 use super::writer::{Next, Writer};
 
-/// Informs the owner that there is work.
+/// A callback that notifies the log's owner of pending work.
 type Wake = Box<dyn Fn() + Send + Sync>;
 
 /// State specific to a manually driven log.
@@ -30,8 +30,8 @@ impl ManuallyDriven {
     }
 }
 
-/// Runs a log that was opened with [`super::Log::open_with_manual_driver`]. Only these methods, and
-/// closing the log, write anything or call callbacks.
+/// Drives a log opened with [`super::Log::open_with_manual_driver`]. Records are written and
+/// callbacks run only when these methods are called or the log is closed.
 ///
 /// A simulation advances time by the sync latency between [`ManualDriver::write`] and
 /// [`ManualDriver::sync`]. A crash in that window occurs while bytes are written but not durable,
@@ -111,7 +111,7 @@ impl ManualDriver {
         ManualDriver { turns, shared }
     }
 
-    /// Registers a callback that is invoked whenever there may be work, by the caller that created
+    /// Registers a callback that is invoked whenever work may be pending, on the thread that queued
     /// the work. `wake` must not call the driver. Only the first registration takes effect. The
     /// callback is also invoked immediately, in case work is already pending.
     pub fn on_work(&self, wake: impl Fn() + Send + Sync + 'static) {
@@ -121,8 +121,7 @@ impl ManualDriver {
         }
     }
 
-    /// Takes everything queued and writes it. Returns true if there is something to
-    /// [`ManualDriver::sync`].
+    /// Writes all queued operations. Returns `true` if a call to [`ManualDriver::sync`] is needed.
     pub fn write(&self) -> bool {
         lock(&self.turns).write(&self.shared)
     }
@@ -142,8 +141,8 @@ impl ManualDriver {
         wrote
     }
 
-    /// Records, without a sync, that everything is durable, as a log with threads does when nothing
-    /// has arrived for [`super::LogOptions::idle_mark`]. Does nothing in the middle of a round.
+    /// Writes a durability mark without syncing, as a threaded log does after being idle for
+    /// [`super::LogOptions::idle_mark`]. Does nothing in the middle of a round.
     pub fn mark_idle(&self) {
         let mut turns = lock(&self.turns);
         if !turns.is_written
@@ -160,8 +159,8 @@ impl ManualDriver {
     }
 }
 
-/// Completes the work of a log that is being closed. If the driver is running, perhaps because a
-/// callback closes the log, its next round does that.
+/// Finishes all pending work when the log is closed. If the driver is already running, for example
+/// because a callback closed the log, the work is left to the driver's next round.
 pub(super) fn close(shared: &Shared, turns: &Mutex<Turns>) {
     let mut turns = match turns.try_lock() {
         Ok(turns) => turns,

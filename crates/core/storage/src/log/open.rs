@@ -1,4 +1,5 @@
-//! Opens a log: makes its tail safe, and builds the running log from what `recover` found.
+//! Opens a log: repairs its tail after a crash, and builds the in-memory state from the results of
+//! the recovery scan.
 
 use skein_model::StoreId;
 use skein_model::probe::{self, Probe};
@@ -27,7 +28,8 @@ use crate::disk::Disk;
 
 /// Opens a log with its own threads.
 pub(super) fn open(disk: Arc<dyn Disk>, options: LogOptions) -> Result<Log, LogError> {
-    // The only random number in the log. It keeps clients from forging records inside their values.
+    // The checksum salt is the log's only use of randomness. It prevents clients from embedding
+    // forged log records in their values.
     let salt = || RandomState::new().build_hasher().finish() as u32;
     let (shared, start) = recover(disk, options, None, salt)?;
     spawn(shared, start)
@@ -82,7 +84,8 @@ fn begin(disk: &dyn Disk, salt: u32, store: u64) -> Result<Scan, LogError> {
     })
 }
 
-/// Rejects a log from another directory, because its entries belong to other replicas.
+/// Rejects a log that was created in another data directory, because its entries belong to other
+/// replicas.
 fn check_store(disk: &dyn Disk, found: u64, expected: u64) -> Result<(), LogError> {
     if found == expected || found == 0 || expected == 0 {
         return Ok(());
@@ -124,8 +127,8 @@ fn make_tail_safe(disk: &dyn Disk, found: &Scan, tail: Tail) -> Result<(), LogEr
         let written = segment.file.write_at(&[0; RECORD_HEADER], stale.at);
         written.map_err(LogError::io("erase the torn tail of", disk.describe(&segment.name())))?;
     }
-    // Later segments first: until the tail's own segment is synced, no record in them can follow
-    // it.
+    // Sync in reverse order, so that stale records in later segments are durably erased before the
+    // tail segment becomes durable.
     for walked in found.segments[first..].iter().rev() {
         let synced = walked.segment.file.sync_data();
         synced.map_err(LogError::io("sync", disk.describe(&walked.segment.name())))?;
@@ -292,7 +295,8 @@ fn sort_out(disk: &dyn Disk, options: &LogOptions, unused: &[String], first: u64
     let mut spares = Vec::new();
     for name in unused {
         let fits = disk.open(name).and_then(|file| file.len()).is_ok_and(|len| len == options.segment_bytes);
-        // A spare file must not have the name of a later segment.
+        // Keep only files from old generations, so that a spare's name cannot collide with the name
+        // of a later segment.
         let is_old = parse_segment_name(name).is_some_and(|generation| generation < first);
         if fits && is_old && spares.len() < SPARES_MAX {
             spares.push(name.clone());

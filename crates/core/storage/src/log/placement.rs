@@ -1,9 +1,9 @@
 //! Log space reservation. Plans the placement of records before accepting them, so that an append
 //! that does not fit is rejected before anything is written.
 //!
-//! The plan uses the writer's own rule (next fit), but assumes the largest possible state at the
-//! start of each segment. The writer is therefore never ahead of the plan, so any record that fits
-//! in the plan also fits on disk.
+//! The plan uses the same next-fit rule as the writer, but assumes that the group state records at
+//! the start of each segment have their maximum size. The writer therefore never uses more space
+//! than planned, so any record that fits in the plan also fits on disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -83,7 +83,8 @@ impl Placement {
         let Some(smallest) = self.ready.iter().map(|segment| self.usable(segment)).min() else {
             return Err(Short { segments: 1 });
         };
-        // Next fit fills any two neighbouring segments with more than one segment's worth.
+        // With next-fit packing, any two adjacent segments together hold more than one segment's
+        // capacity, so half of the segments (rounded up) can be guaranteed.
         let promised = smallest * (self.ready.len() as u64).div_ceil(2);
         if bytes <= promised {
             return Ok(());
@@ -96,12 +97,13 @@ impl Placement {
         segment.records_end().saturating_sub(SEGMENT_HEADER + self.state_bytes_max)
     }
 
-    /// Call when the writer advances to the next segment.
+    /// Takes the next segment for the writer.
     pub fn begin_next(&mut self) -> Option<Arc<Segment>> {
         self.taken.pop_front()
     }
 
-    /// Resets the plan to the writer's position, `at` in `current`. Nothing may be queued.
+    /// Resets the plan to the writer's actual position, which is offset `at` in `current`. The
+    /// queue must be empty.
     pub fn settle(&mut self, current: &Segment, at: u64) {
         while let Some(segment) = self.taken.pop_back() {
             self.ready.push_front(segment);

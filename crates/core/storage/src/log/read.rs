@@ -11,7 +11,7 @@ use super::record::{ALIGN, Body, decode};
 use super::segment::Segment;
 use crate::disk::Disk;
 
-/// Neighbouring entries are read together, up to this many bytes.
+/// The maximum size of a single disk read that covers several neighbouring entries, in bytes.
 const RUN_BYTES: u64 = 1 << 20;
 
 struct ReadWanted {
@@ -67,7 +67,8 @@ fn choose(group: &Group, range: Range<u64>, bytes_max: usize) -> Vec<ReadWanted>
             (None, Some(segment)) => {
                 ReadSource::Disk { segment: segment.clone(), at: u64::from(slot.offset) * ALIGN }
             }
-            // A slot keeps its payload at least until its record is written.
+            // This case should not occur, because a slot keeps its payload at least until its
+            // record is written.
             (None, None) => break,
         };
         bytes += slot.length as usize;
@@ -118,7 +119,8 @@ fn read_run(
             Some(Err(damage)) => damage.to_string(),
             None => "the end of the file".to_owned(),
         };
-        // The segment may have been reused meanwhile, because the entry was purged or overwritten.
+        // Before reporting corruption, check that the entry still exists. If it was purged or
+        // overwritten during the read, its segment may have been recycled.
         let still_there = group.lock().slot(wanted.index).is_some_and(|slot| slot.op == wanted.op);
         if !still_there {
             return Ok(false);

@@ -4,11 +4,11 @@
 //! | crc32c: u32 | length: u32 | sequence: u64 | mark: u64 | group: u64 | kind: u8 | zero: 7 bytes | body | pad |
 //! ```
 //!
-//! All numbers are little-endian. `length` counts header and body; zero bytes then pad to a
-//! multiple of 8. The checksum covers everything after itself up to `length` and starts from the
-//! segment's seed, so a record left over from an earlier use of the segment file is never valid.
-//! `sequence` counts all records of the log without gaps from 1; `mark` is the highest sequence
-//! number that was known to be durable when this record was written.
+//! All numbers are little-endian. `length` includes the header and body, and the record is
+//! zero-padded to a multiple of 8 bytes. The checksum covers the bytes after the checksum field, up
+//! to `length`. It uses a per-segment seed, so a record left over from an earlier use of the
+//! segment file is never valid. `sequence` numbers the log's records consecutively from 1. `mark`
+//! is the highest sequence number that was known to be durable when this record was written.
 
 use bytes::Bytes;
 use std::ops::Range;
@@ -39,10 +39,9 @@ pub(super) fn record_bytes(body: u64) -> u64 {
 /// The size of the index that precedes an entry's payload, in bytes.
 pub(super) const ENTRY_PREFIX: usize = 8;
 
-/// The seed for the checksums of a segment's records. It differs for any two of 2^32 successive
-/// generations, because a CRC of 32 bits distinguishes all messages that differ only within 32
-/// adjacent bits. The log's salt keeps clients from guessing it and hiding a record of their own in
-/// a value.
+/// The checksum seed for a segment's records. Seeds are unique across 2^32 successive generations,
+/// because a 32-bit CRC distinguishes all messages that differ only within 32 adjacent bits. The
+/// log's salt prevents clients from guessing the seed and embedding a forged record in a value.
 pub(super) fn seed(salt: u32, generation: u64) -> u32 {
     crc32c::crc32c_append(salt, &generation.to_le_bytes())
 }
@@ -61,11 +60,12 @@ pub(super) struct RecordHead {
 /// The contents of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Body<'a> {
-    /// `| index: u64 | payload |`
+    /// A Raft log entry: `| index: u64 | payload |`.
     Entry { index: u64, payload: &'a [u8] },
     /// The vote, in the caller's encoding.
     Vote(&'a [u8]),
-    /// Entries after `after` are removed: empty for all entries, else `| after: u64 |`
+    /// Removes the entries after index `after`. The body is `| after: u64 |`, or empty to remove
+    /// all entries.
     Truncate { after: Option<u64> },
     /// Entries up to `index` are no longer needed: `| index: u64 | log ID |`
     Purge { index: u64, log_id: &'a [u8] },
@@ -73,7 +73,8 @@ pub(super) enum Body<'a> {
     Committed(&'a [u8]),
     /// A group's full state, excluding entries. Each segment starts with one such record per group.
     State(Summary),
-    /// Carries only its `mark`: written when the log goes idle, and at close.
+    /// A durability mark: an empty record that only updates the header's `mark` field. Written when
+    /// the log becomes idle or is closed.
     Mark,
     /// The log continues in the next segment.
     End,
@@ -142,7 +143,7 @@ impl Summary {
                 | flag(self.span.is_some(), HAS_SPAN),
         );
         let blob = |out: &mut Vec<u8>, blob: &[u8]| {
-            // The public functions reject longer values.
+            // This cannot fail, because the public API rejects longer values.
             assert!(blob.len() <= BLOB_BYTES_MAX, "a blob of {} bytes reached the encoder", blob.len());
             out.extend_from_slice(&(blob.len() as u16).to_le_bytes());
             out.extend_from_slice(blob);
@@ -274,14 +275,15 @@ pub(super) fn encode(
     length
 }
 
-/// The sequence number in the header of a record, unchecked.
+/// Reads the sequence number from a record header without verifying the checksum.
 pub(super) fn peek_sequence(header: &[u8; RECORD_HEADER]) -> u64 {
     let mut sequence = [0; 8];
     sequence.copy_from_slice(&header[8..16]);
     u64::from_le_bytes(sequence)
 }
 
-/// The stored length of the record that starts with `bytes` (at least 8): header and body.
+/// Reads a record's length (header plus body) from its first bytes. `bytes` must be at least 8
+/// bytes long.
 pub(super) fn peek_length(bytes: &[u8]) -> u32 {
     let mut length = [0; 4];
     length.copy_from_slice(&bytes[4..8]);
@@ -298,7 +300,7 @@ pub(super) fn may_begin(bytes: &[u8], sequences: &Range<u64>) -> bool {
         && bytes[33..RECORD_HEADER] == [0; 7]
 }
 
-/// Reads the record that fills `bytes` exactly, without its padding.
+/// Decodes a record. `bytes` must contain exactly one record, without padding.
 pub(super) fn decode(seed: u32, bytes: &[u8]) -> Result<(RecordHead, Body<'_>), RecordDamage> {
     let length = bytes.len() as u32;
     if bytes.len() < RECORD_HEADER || peek_length(bytes) != length {

@@ -91,7 +91,8 @@ pub(super) fn scan(disk: &dyn Disk, cache_bytes: usize) -> Result<Option<Scan>, 
     let used: BTreeSet<u64> = segments.iter().map(|segment| segment.generation).collect();
     let unused = generations.difference(&used).copied().map(segment_name).collect();
     let expected = match segments.first() {
-        // A stale control file slot may refer to a segment that has since been dropped.
+        // A stale control file slot may refer to a segment that has since been dropped. The first
+        // sequence number is then unknown.
         Some(segment) if segment.generation != control.first => None,
         _ => Some(control.first_sequence),
     };
@@ -132,9 +133,9 @@ fn open_segments(
 ) -> Result<Vec<Arc<Segment>>, LogError> {
     let mut first = control.first;
     if control_is_old {
-        // Some of the segments dropped since are deleted, and some wait for reuse. The segments in
-        // use are the contiguous range up to `last`. Their contents show whether an earlier one is
-        // missing.
+        // The control file is stale, so some segments that it lists may have been deleted or set
+        // aside for reuse. Use the contiguous range of generations that ends at `last`. Scanning
+        // these segments reveals whether a required earlier segment is missing.
         let row = (first..control.last).rev().take_while(|generation| generations.contains(generation));
         first = row.last().unwrap_or(control.last.max(first));
     }
@@ -175,9 +176,11 @@ struct LogWalk<'a> {
     cache_bytes: usize,
     /// The sequence number of the next record.
     expected: u64,
-    /// The first record may have any sequence number.
+    /// Whether to accept any sequence number for the first record, because the expected number is
+    /// unknown.
     any_first: bool,
-    /// The highest sequence number that the control file, or a record so far, declares durable.
+    /// The highest sequence number known to be durable, according to the control file and the
+    /// records scanned so far.
     covered: u64,
     segments: Vec<Walked>,
     groups: BTreeMap<u64, GroupMemory>,
@@ -296,8 +299,9 @@ impl LogWalk<'_> {
                     found: "part of a segment's opening state".to_owned(),
                 });
             }
-            // The segment is partly durable, so the log can neither restart it nor continue in it.
-            // If the next record is known to be missing, `judge` reports that.
+            // The segment's initial state records are incomplete, but some are known to be durable,
+            // so the segment can be neither rewritten nor appended to. If the missing record was
+            // also durable, leave it to `judge` to report the corruption.
             if self.covered < self.expected {
                 return Err(self.opening_incomplete(number, at, self.expected));
             }
@@ -305,8 +309,8 @@ impl LogWalk<'_> {
         Ok(stop)
     }
 
-    /// Record `sequence` follows in a segment that does not begin with the states of all groups.
-    /// The missing states would be lost with the older segments.
+    /// Builds the error for a segment whose initial group state records are incomplete at record
+    /// `sequence`. The missing states would be lost when the older segments are dropped.
     fn opening_incomplete(&self, number: usize, at: u64, sequence: u64) -> LogError {
         LogError::Corrupt {
             file: self.path(number),
@@ -391,7 +395,8 @@ impl LogWalk<'_> {
     /// Determines whether the scan stopped at the end of the log, at a torn tail or at corruption.
     fn judge(&mut self, number: usize, at: u64, found: String) -> Result<(Tail, Vec<Stale>), LogError> {
         let mut stale = Vec::new();
-        // After a clean close, no records can follow.
+        // Skip the search for later records if the log was closed cleanly at this point, because
+        // there cannot be any.
         if !(self.trust_closed && self.control.durable + 1 == self.expected) {
             for later in number..self.segments.len() {
                 let from = if later == number { at } else { SEGMENT_HEADER };
@@ -416,7 +421,8 @@ impl LogWalk<'_> {
         Ok((Tail { segment: number, at, uncovered }, stale))
     }
 
-    /// Finds all valid records from byte `from` on that could follow the hole.
+    /// Searches from byte offset `from` for valid records that could have been written after the
+    /// missing record.
     fn search(&self, number: usize, from: u64, stale: &mut Vec<Stale>) -> Result<(), LogError> {
         let segment = &self.segments[number].segment;
         let mut window = Window::new(segment, self.path(number));
@@ -425,7 +431,8 @@ impl LogWalk<'_> {
         let sequences = self.expected..self.expected + 1 + bytes / RECORD_HEADER as u64;
         let mut at = from;
         while at + RECORD_HEADER as u64 <= segment.bytes {
-            // Most of a new segment is zeros, and the first word of a record has its length.
+            // Skip all-zero blocks, which make up most of a new segment. No record can start in
+            // such a block, because a record's first word contains its non-zero length.
             if at.is_multiple_of(ZEROS.len() as u64) && window.bytes(at, ZEROS.len())? == ZEROS {
                 at += ZEROS.len() as u64;
                 continue;

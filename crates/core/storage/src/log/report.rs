@@ -17,7 +17,7 @@ pub struct LogReport {
     pub segments: Vec<LogSegmentReport>,
     /// The groups in the log, by ID.
     pub groups: Vec<LogGroupReport>,
-    /// The directory that the log was created in; 0 if that is unknown.
+    /// The ID of the data directory in which the log was created, or 0 if it is unknown.
     pub store: u64,
     /// The total number of records in all segments.
     pub records: u64,
@@ -29,7 +29,7 @@ pub struct LogReport {
     pub cut: Option<LogCut>,
     /// Files that opening the log would reuse or delete.
     pub unused: Vec<String>,
-    /// Harmless corruption, for instance in one of two copies.
+    /// Descriptions of recoverable corruption, for example in one of the control file's two slots.
     pub warnings: Vec<String>,
 }
 

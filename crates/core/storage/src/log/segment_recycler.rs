@@ -57,7 +57,7 @@ pub(super) fn catch_up(shared: &Shared, found: &mut Option<Found>) {
 
 fn do_task(shared: &Shared, task: RecyclerTask, found: &mut Option<Found>) {
     match task {
-        // Waiting callers find the result in the queue.
+        // Discard the result here. It is also stored in the queue, where waiting callers read it.
         RecyclerTask::Prepare => drop(try_prepare(shared)),
         RecyclerTask::Look => *found = look(shared),
         RecyclerTask::Free(found) => {
@@ -104,7 +104,7 @@ fn check_control(shared: &Shared) -> Result<(), LogError> {
         Ok(false) => Err(LogError::Displaced {
             why: format!("{} is missing or was replaced", shared.disk.describe(CONTROL_NAME)),
         }),
-        // A failed read is inconclusive.
+        // Ignore read errors, which do not prove that the file was replaced.
         Ok(true) | Err(_) => Ok(()),
     }
 }
@@ -113,7 +113,8 @@ fn check_control(shared: &Shared) -> Result<(), LogError> {
 /// identifies the most recent record.
 pub(super) fn check_last_record(shared: &Shared, last: &LastRecord) -> Result<(), LogError> {
     let checked = shared.check_record(&last.segment, last.at, last.sequence);
-    // The log itself overwrites segments that are no longer needed.
+    // Ignore a mismatch if the segment has been retired, because the log itself may have recycled
+    // it.
     if lock(&shared.queue).kept.contains_key(&last.segment.generation) { checked } else { Ok(()) }
 }
 
@@ -126,7 +127,8 @@ pub(super) fn check_files(shared: &Shared) -> Result<(), LogError> {
         lock(&shared.queue).kept.values().map(|kept| kept.segment.clone()).collect();
     for segment in kept {
         let checked = shared.check_place(&*segment.file, || segment.name());
-        // A segment that is no longer needed may be renamed or deleted.
+        // Report a failure only if the segment is still in use, because the log itself renames or
+        // deletes retired segments.
         if checked.is_err() && lock(&shared.queue).kept.contains_key(&segment.generation) {
             return checked;
         }
@@ -141,7 +143,8 @@ pub(super) fn note_close(shared: &Shared) {
         let control = control(shared, &queue, true);
         drop(queue);
         if let Err(error) = lock(&shared.control).write(&control) {
-            // Without this record, the log is scanned the next time it is opened.
+            // Only warn: without the clean-shutdown flag, the log is merely scanned the next time
+            // it is opened.
             tracing::warn!(%error, "cannot record that the log was closed cleanly; the log will be \
                  checked at the next start");
         }
@@ -194,8 +197,8 @@ fn control(shared: &Shared, queue: &Queue, closed: bool) -> Control {
     }
 }
 
-/// Prepares the next segment. The control file names it before anything is written to it, so that
-/// its loss would be noticed.
+/// Prepares the next segment. The segment is recorded in the control file before it receives any
+/// records, so that recovery can detect its loss.
 fn prepare(shared: &Shared) -> Result<(), LogError> {
     check_control(shared)?;
     let (generation, spare) = {
@@ -209,8 +212,7 @@ fn prepare(shared: &Shared) -> Result<(), LogError> {
         let queue = lock(&shared.queue);
         Control { last: generation, ..control(shared, &queue, false) }
     };
-    // After a failed write the control file may already name the segment, so the segment file
-    // stays.
+    // If this write fails, keep the segment file, because the control file may already refer to it.
     lock(&shared.control).write(&control)?;
     let segment = Arc::new(segment);
     let mut queue = lock(&shared.queue);
@@ -259,7 +261,8 @@ fn remove(disk: &dyn Disk, name: &str) {
 fn look(shared: &Shared) -> Option<Found> {
     let (mut oldest, first) = {
         let queue = lock(&shared.queue);
-        // Unwritten entries go to this segment or later ones.
+        // Never free the current segment, because queued entries will be written to it or to later
+        // segments.
         (queue.generation, queue.kept.first_key_value().map(|(generation, _)| *generation))
     };
     let groups: Vec<Arc<Group>> = lock(&shared.groups).values().cloned().collect();
@@ -279,7 +282,8 @@ fn free(shared: &Shared, found: &Found) -> Result<(), LogError> {
     let control = {
         let queue = lock(&shared.queue);
         let Some(first_sequence) = queue.kept.get(&found.oldest).and_then(|kept| kept.first_sequence) else {
-            // The segment's first records are still being written; the next search will pick it up.
+            // The oldest needed segment has no first sequence number yet, because its first records
+            // are still being written. A later pass frees the earlier segments.
             return Ok(());
         };
         Control { first: found.oldest, first_sequence, ..control(shared, &queue, false) }

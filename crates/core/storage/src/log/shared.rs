@@ -22,8 +22,8 @@ use crate::disk::{Disk, DiskFile};
 
 /// After a failed attempt to prepare a segment, callers get the same error for this long.
 const RETRY: Duration = Duration::from_millis(20);
-/// How long callers wait for a new segment. Other tasks may need their threads, so a disk that
-/// hangs must not block them for longer.
+/// The maximum time that a caller waits for a new segment. The wait blocks a thread that other
+/// tasks may need, so it must be bounded even if the disk hangs.
 const ROOM_WITHIN: Duration = Duration::from_secs(1);
 
 /// A log operation.
@@ -128,7 +128,7 @@ pub(super) struct Queue {
     pub writer_waits: bool,
     /// Whether a caller is running the next round inline; see [`super::inline_write`].
     pub turn_taken: bool,
-    /// The last record is not a mark that declares all others durable.
+    /// Whether records have been written since the last durability mark.
     pub unmarked: bool,
     /// The number of prepared segments that callers are waiting for.
     pub demand: usize,
@@ -136,7 +136,7 @@ pub(super) struct Queue {
     pub attempts: u64,
     /// The error and time of the recycler's last attempt, or `None` if it succeeded.
     pub refusal: Option<(LogError, Instant)>,
-    /// Entries were removed, so segments may be free.
+    /// Set when entries are removed, so that the recycler searches for reclaimable segments.
     pub look_for_free: bool,
     /// Whether the segment recycler is waiting for more operations to become durable.
     pub keeper_wants_durable: bool,
@@ -186,8 +186,8 @@ impl Shared {
                 entries.iter().map(|(_, payload)| record_bytes((ENTRY_PREFIX + payload.len()) as u64));
             let sizes = hint_bytes.into_iter().chain(work.single_record_bytes()).chain(entry_bytes);
             if let Err(short) = queue.room.place(sizes) {
-                // The segment recycler takes the groups' locks, so this one is released before
-                // waiting.
+                // Release the group's lock before waiting, because the segment recycler also
+                // acquires it.
                 drop(memory);
                 drop(self.wait_for_segments(queue, short.segments)?);
                 continue;
@@ -198,7 +198,8 @@ impl Shared {
             }
             apply(&mut memory, &work, queue.next_op);
             if matches!(work, Work::Forget) {
-                // Segments started after this operation's record do not include the group's state.
+                // Stop reserving space for the group's state, which is omitted from segments
+                // started after this record.
                 queue.groups -= 1;
                 queue.room.state_bytes_max = Summary::bytes_max(queue.groups);
             }
@@ -235,7 +236,8 @@ impl Shared {
     /// Makes sure that there is space for `bytes` more payload bytes in addition to existing
     /// reservations.
     pub fn promise(&self, bytes: u64) -> Result<(), LogError> {
-        // Raft's own records have no reservation; they are small.
+        // Leave headroom for Raft's own records, which are small and are written without a
+        // reservation.
         let own = (self.options.segment_bytes / 16).min(1 << 20);
         let mut queue = lock(&self.queue);
         loop {
@@ -317,7 +319,7 @@ impl Shared {
             Ok(false) => Err(LogError::Displaced {
                 why: format!("{} is missing or was replaced", self.disk.describe(&name())),
             }),
-            // A failed path lookup is inconclusive.
+            // Ignore lookup errors, which do not prove that the file was moved.
             Ok(true) | Err(_) => Ok(()),
         }
     }
@@ -330,7 +332,7 @@ impl Shared {
             Ok(_) if peek_sequence(&header) != sequence => Err(LogError::Displaced {
                 why: format!("{} was overwritten", self.disk.describe(&segment.name())),
             }),
-            // A failed read is inconclusive.
+            // Ignore read errors, which do not prove that the record was overwritten.
             _ => Ok(()),
         }
     }
@@ -366,14 +368,14 @@ impl Shared {
         }
     }
 
-    /// Queues the last hints and rejects all later operations.
+    /// Begins closing the log: queues the final commit hints, and rejects all later operations.
     pub fn ask_to_close(&self) {
         let groups: Vec<Arc<Group>> = lock(&self.groups).values().cloned().collect();
         groups.iter().for_each(|group| self.queue_hint(group));
         {
             let mut queue = lock(&self.queue);
             queue.closing = true;
-            // The closing mark.
+            // Count the closing mark as a pending write for latency tracking.
             queue.times.queued();
         }
         self.wake_all();
@@ -432,7 +434,7 @@ fn check_order(group: u64, memory: &GroupMemory, entries: &[(u64, Bytes)]) -> Re
             return Err(LogError::OutOfOrder { group, index: *index, expected });
         }
         let next = index.checked_add(1);
-        // The largest number cannot be an index, because no entry could follow it.
+        // Reject `u64::MAX` as an index, because no entry could follow it.
         expected = Some(next.ok_or(LogError::OutOfOrder { group, index: *index, expected: 0 })?);
     }
     Ok(())
@@ -442,7 +444,8 @@ fn apply(memory: &mut GroupMemory, work: &Work, op: u64) {
     match work {
         Work::Entries(entries) => {
             for (index, payload) in entries {
-                // Its length was checked against the segment size, which is far below 4 GiB.
+                // The cast cannot overflow: the payload length was checked against the segment
+                // size, which is far below 4 GiB.
                 let length = (RECORD_HEADER + ENTRY_PREFIX + payload.len()) as u32;
                 memory.append_unwritten(*index, op, length, payload.clone());
             }

@@ -24,8 +24,8 @@ pub struct DiskPace {
 /// Tracks the latency of recent write rounds.
 #[derive(Debug, Default)]
 pub(super) struct SyncTimes {
-    /// When the oldest operation that is not durable was queued, or the last round ended if that
-    /// was later.
+    /// The start of the current wait: the time at which the oldest pending operation was queued, or
+    /// the end of the last round, whichever is later.
     queued: Option<Instant>,
     /// When the current round began.
     began: Option<Instant>,
@@ -62,7 +62,8 @@ impl SyncTimes {
         now.saturating_duration_since(*self.wants_room.get_or_insert(now))
     }
 
-    /// Call when the disk has responded, so that callers know whether there is space.
+    /// Ends the wait for a new segment. Call this when an attempt to prepare a segment completes,
+    /// whether or not it succeeded.
     pub fn has_room(&mut self) {
         self.wants_room = None;
     }
@@ -102,7 +103,7 @@ mod tests {
         tokio::time::advance(300 * MS).await;
         times.queued();
         assert_eq!(times.pace(Instant::now()).waiting, 300 * MS);
-        // The second write came during the first round.
+        // End the first round with a second write already queued.
         times.round_ends(true, Instant::now());
         assert_eq!(times.pace(Instant::now()).waiting, Duration::ZERO);
         tokio::time::advance(200 * MS).await;
@@ -126,7 +127,7 @@ mod tests {
             times.round_ends(false, Instant::now());
         }
         assert_eq!(times.pace(Instant::now()).typical, Some(3 * MS));
-        // A round that is still in progress also counts.
+        // The reported latency also accounts for a write round that is still in progress.
         times.round_begins();
         tokio::time::advance(100 * MS).await;
         assert_eq!(times.pace(Instant::now()).typical, Some(100 * MS));

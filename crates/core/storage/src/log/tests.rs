@@ -20,7 +20,7 @@ use crate::disk::MemDisk;
 /// A small segment size, so that tests span many segments.
 pub(super) const SEGMENT: u64 = 32 << 10;
 
-/// Far longer than any operation here takes, even on a slow machine.
+/// The test timeout, which is far longer than any operation takes even on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn small() -> LogOptions {
@@ -75,7 +75,7 @@ fn append(group: &GroupLog, index: u64, payload: &[u8]) -> Result<(), LogError> 
     wait(|done| group.append(vec![(index, Bytes::copy_from_slice(payload))], done))
 }
 
-/// A group's contents, without the committed hint.
+/// A group's contents, excluding the commit hint.
 type Contents = (Option<Bytes>, Option<(u64, Bytes)>, Vec<(u64, Bytes)>);
 
 fn contents(log: &Log) -> BTreeMap<u64, Contents> {

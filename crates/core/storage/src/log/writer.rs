@@ -24,7 +24,7 @@ static ZEROS: [u8; 2 * AHEAD] = [0; 2 * AHEAD];
 pub(super) struct Writer {
     shared: Arc<Shared>,
     segment: Arc<Segment>,
-    /// The segment is empty, so the states of the groups must be written first.
+    /// Whether the segment is still empty, so that the group state records must be written first.
     opening: bool,
     /// Records from the current round that have not been written yet.
     buffer: Vec<u8>,
@@ -52,7 +52,7 @@ struct Placed {
     op: usize,
     index: u64,
     segment: Arc<Segment>,
-    /// In units of the record alignment.
+    /// The record's offset in the segment, in units of the record alignment.
     offset: u32,
 }
 
@@ -149,8 +149,8 @@ impl Writer {
         }
     }
 
-    /// Runs until the log is closed or fails. Between its rounds, callers may write one
-    /// [inline](super::inline_write).
+    /// Runs until the log is closed or fails. While the writer is idle, a caller may run a write
+    /// round [inline](super::inline_write).
     pub fn run(writer: &Mutex<Writer>, shared: &Arc<Shared>) {
         let guard = Ended { shared: shared.clone() };
         let mut ops = Vec::new();
@@ -192,11 +192,12 @@ impl Writer {
         look_for_work(&mut lock(&self.shared.queue), ops)
     }
 
-    /// Records, without a sync, that everything is durable. Call only between rounds.
+    /// Writes a durability mark that covers all earlier records, without syncing. Must be called
+    /// between rounds.
     pub fn put_idle_mark(&mut self) -> Result<(), LogError> {
         if !self.ends_in_mark && self.next_sequence != 1 {
-            // If there is no space left, the next segment's first record carries the same
-            // information.
+            // Skip the mark if it does not fit. The first record in the next segment will carry the
+            // same durable sequence number.
             let fits = !self.opening
                 && self.at() + record_bytes(0) <= self.segment.records_end()
                 && lock(&self.shared.queue).room.place_here(record_bytes(0));
@@ -306,7 +307,8 @@ impl Writer {
         self.sync()?;
         let next = lock(&self.shared.queue).room.begin_next();
         let Some(next) = next else {
-            // The plan is never behind the writer; see [`super::placement`].
+            // Unreachable, because space is planned for every record before it is queued; see
+            // [`super::placement`].
             panic!("no segment was claimed for the record after {}", self.next_sequence - 1);
         };
         self.last_written = None;
@@ -318,7 +320,8 @@ impl Writer {
     }
 
     fn write_buffer(&mut self) -> Result<(), LogError> {
-        // If an earlier record has been lost, recovery would not find the records that follow it.
+        // Check that the previous record is still on disk. If it has been lost, recovery would not
+        // find the records written after it.
         if let Some((at, sequence)) = self.last_written {
             self.shared.check_record(&self.segment, at, sequence)?;
         }
@@ -353,8 +356,8 @@ impl Writer {
         if !planted::is(Bug::AckBeforeSync) {
             self.segment.file.sync_data().map_err(|error| self.fault("sync", error))?;
         }
-        // Check after the sync. Recovery is then guaranteed to find these records, unless the
-        // directory is replaced later.
+        // Check that the file is still in place, and do so after the sync. Recovery is then
+        // guaranteed to find these records, unless the directory is replaced later.
         if !planted::is(Bug::LostDirectory) {
             self.shared.check_place(&*self.segment.file, || self.segment.name())?;
         }
@@ -411,7 +414,7 @@ impl Writer {
         for placed in self.placed.drain(..) {
             let op = &ops[placed.op];
             let mut memory = op.group.lock();
-            // The entry may have been truncated, purged or even replaced meanwhile.
+            // Skip an entry that was truncated, purged or replaced while it was being written.
             if let Some(slot) = memory.slot_mut(placed.index).filter(|slot| slot.op == op.id) {
                 slot.segment = Some(placed.segment);
                 slot.offset = placed.offset;

@@ -1,5 +1,5 @@
-//! Applies log entries to the rows: new versions become heads, and the heads that they supersede
-//! move to `Past`.
+//! Applies log entries to the row store. Each new version becomes its row's *head* (newest
+//! version), and the previous head moves to the `Past` keyspace.
 
 use super::codec::{self, TxOutcome, TxRecord};
 use super::extract::RawEntry;
@@ -18,8 +18,8 @@ use std::ops::Bound;
 use std::sync::atomic::Ordering;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The maximum number of bytes of keys and values that share one allocation. A single value in use
-/// keeps all of them in memory.
+/// The maximum size of an allocation shared by several keys and values, in bytes. A reference to
+/// any one of them pins the whole allocation.
 const SHARED_BYTES_MAX: usize = 16 << 10;
 
 /// One version to write. Without a value it is a tombstone.
@@ -75,8 +75,8 @@ pub struct Changes<'a> {
     pub records: Vec<(&'a TxId, TxRecord)>,
     /// Updated records for undecided transactions; `None` deletes a record.
     pub undecided: BTreeMap<TxId, Option<Bytes>>,
-    /// A new ceiling, at or after every version that is readable. It may be lower than the current
-    /// one.
+    /// The new timestamp ceiling, which is an upper bound on the timestamps of all readable
+    /// versions. It may be lower than the current ceiling.
     pub ceiling: Option<TxClock>,
     /// New horizons (oldest readable timestamps) by table. `None` selects the default horizon,
     /// which applies to transaction outcomes and to tables without their own horizon. Values below
@@ -136,10 +136,10 @@ impl Rows {
     /// that already contains some of its entries. On error, nothing is applied.
     ///
     /// Raw entries are merged into the store in order, before the commits. A head is skipped if it
-    /// is older than the stored head, and a transaction record is skipped if it is less final than
-    /// the stored record. Superseded versions overwrite the stored copies, whose successor
-    /// timestamps may not be correct yet. Within one call, raw entries and commits must affect
-    /// different rows.
+    /// is older than the stored head. A transaction record is skipped unless it is new or
+    /// supersedes the stored record, as an outcome supersedes an abandoned attempt. Superseded
+    /// versions overwrite the stored copies, whose successor timestamps may not be correct yet.
+    /// Within one call, raw entries and commits must affect different rows.
     pub fn apply(&self, changes: Changes<'_>) -> Result<(), RowsError> {
         let inner = &*self.inner;
         let mut batch = WriteBatch::new();
@@ -159,7 +159,8 @@ impl Rows {
             changes.commits.iter().flat_map(|commit| commit.writes.iter().map(|w| (commit.time, w)));
         let others = changes.versions.iter().map(|(time, write)| (*time, write));
         let mut events = Vec::new();
-        // Backups also look for the records of commits that wrote nothing.
+        // The time index must also cover commits that wrote no rows, because backups scan for their
+        // transaction records.
         let mut latest = changes.commits.last().map(|commit| commit.time);
         let mut replays = false;
         for (time, write) in of_commits.chain(others) {
@@ -186,8 +187,8 @@ impl Rows {
             if let Row { key, head: Some((_, head)), head_changed: true, .. } = &rows[row]
                 && let Ok(Some(end)) = codec::decode_end(head)
             {
-                // This version may have been a head before a crash, and `Tx` may have its expiry
-                // entry.
+                // Delete the expiry index entry for this intermediate version. The entry may exist
+                // in `Tx` if the version was stored as the head before a crash.
                 batch.delete(Keyspace::Tx, codec::end_key(end, key));
             }
             rows[row].place(time, version, write, &mut past, &mut out)?;
@@ -273,7 +274,9 @@ impl Rows {
         }
         inner.retention.note(changes.position, &raises);
         if replays || changes.ownership.is_some() || !changes.raw.is_empty() {
-            // Imported versions are below the ceiling by the time their slice opens.
+            // Replayed and imported versions arrive out of timestamp order, so reset the time
+            // index. The ceiling is an upper bound on imported timestamps by the time the cohort
+            // starts serving their slice.
             let ceiling = ceiling.unwrap_or_else(|| self.meta_read().ceiling);
             let heads = changes.raw.iter().filter(|entry| entry.keyspace == Keyspace::Head);
             let times = heads.filter_map(|head| codec::decode_time(&head.value)).chain(latest);
@@ -313,8 +316,8 @@ impl Rows {
         self.inner.engine.room()
     }
 
-    /// Adds raw entries to the batch, except those that are older or less final than what the store
-    /// has.
+    /// Adds raw entries to the batch, skipping heads and transaction records that are superseded by
+    /// stored entries.
     fn put_raw(
         &self,
         raw: &[RawEntry],
@@ -342,8 +345,9 @@ impl Rows {
                             put_end(batch, key, codec::decode_end(&here).map_err(damaged)?, value)?;
                         }
                         if before < now {
-                            // The version's real successor may arrive later. Until then, this entry
-                            // indicates that the version is not the newest.
+                            // Move the old head to `Past`, with the new head as its provisional
+                            // successor. An entry with the actual successor timestamp may arrive
+                            // later.
                             let (table, row) = codec::split_head_key(key).unwrap_or((TableId(0), &[]));
                             codec::past_prefix(table, row, &mut prefix);
                             let superseded = codec::put_past_key(&prefix, before, &mut out);
@@ -459,7 +463,7 @@ fn bytes_of(changes: &Changes<'_>) -> usize {
 }
 
 impl Row {
-    /// Adds a version to the row's set.
+    /// Inserts a version into the row's history.
     fn place(
         &mut self,
         time: TxClock,
@@ -509,8 +513,9 @@ impl Row {
         let Some(extended) = codec::extended(&version, extension.time, out).map_err(damaged)? else {
             return Ok(());
         };
-        // After a crash, `Tx` may contain any expiry time that the version has had. The head's
-        // expiry entry is rewritten afterwards.
+        // Delete the expiry index entries for both deadlines, because after a crash `Tx` may
+        // contain any expiry time that the version has had. The head's expiry entry is rewritten
+        // afterwards.
         for stored in [&version, &extended] {
             let as_head = codec::restamp(stored, extension.version, out);
             if let Some(end) = codec::decode_end(&as_head).map_err(damaged)? {
@@ -526,8 +531,8 @@ impl Row {
         Ok(())
     }
 
-    /// Adds a version older than the head. This happens when the log is replayed over a store that
-    /// is ahead of it.
+    /// Adds a version older than the head. This happens when the log is replayed onto a store that
+    /// already contains later writes.
     fn place_below(
         &mut self,
         time: TxClock,

@@ -11,7 +11,8 @@ pub(super) struct Census {
     growth: i64,
     /// The number of rows minus `growth`, according to the last count.
     base: Option<i64>,
-    /// Whether rows have changed in a way that `growth` does not show, since the last count began.
+    /// Whether a change that `growth` does not track has occurred since the last count began, so
+    /// that a recount is needed.
     is_stale: bool,
     counting: Option<Count>,
 }
@@ -19,7 +20,8 @@ pub(super) struct Census {
 /// A count in progress.
 struct Count {
     at: TxClock,
-    /// The remaining tables. Counting resumes at `position` in the last table.
+    /// The tables that remain to be counted. Counting resumes at `position` within the last table
+    /// in the list.
     tables: Vec<TableId>,
     position: ScanPosition,
     /// The rows counted so far, minus the value of `growth` when the count started.

@@ -65,7 +65,8 @@ impl ChunkError {
 pub(super) struct ChunkHeader {
     pub(super) keyspace: Keyspace,
     pub(super) last: bool,
-    /// The series that the chunk belongs to, or 0 if chunks are ordered by other means.
+    /// The ID of the transfer that the chunk belongs to, or 0 if the chunk order is guaranteed by
+    /// other means.
     pub(super) series: u64,
     pub(super) number: u64,
 }
@@ -91,8 +92,8 @@ impl ChunkWriter {
 
     /// Adds an entry. Its key must be greater than the previous key.
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
-        // No cast overflows: engines accept keys of at most 65,535 bytes, and values are limited to
-        // far less than 4 GiB.
+        // The casts cannot overflow, because engine keys are at most 65,535 bytes and values are
+        // limited to far less than 4 GiB.
         self.out.put_u16_le(key.len() as u16);
         self.out.put_u32_le(value.len() as u32);
         self.out.put_slice(key);

@@ -48,12 +48,12 @@ pub struct Entry {
     header: VersionHeader,
     /// The byte offset of the value.
     value_at: usize,
-    /// The value, if it is stored compressed.
+    /// The decompressed value, if the stored value is compressed.
     decompressed: Option<Bytes>,
 }
 
 impl Entry {
-    /// Whether there is a value.
+    /// Whether the entry holds a value rather than a tombstone.
     pub fn is_live(&self) -> bool {
         self.header.content_type.is_some()
     }
@@ -84,7 +84,8 @@ fn is_compressed(encoded: &[u8]) -> bool {
     encoded.get(STAMP_BYTES).is_some_and(|flags| flags & header::COMPRESSED != 0)
 }
 
-/// Compresses the value of an uncompressed version, given its size, if that saves enough space.
+/// Compresses the value within an encoded version, if doing so saves enough space. `value_bytes` is
+/// the size of the uncompressed value.
 pub(super) fn compressed(encoded: Bytes, value_bytes: usize) -> Bytes {
     let (head, value) = encoded.split_at(encoded.len() - value_bytes);
     let Some(frame) = compression::compress(value) else { return encoded };
@@ -219,7 +220,7 @@ pub(super) fn restamp(encoded: &[u8], stamp: TxClock, out: &mut BytesMut) -> Byt
     take(out)
 }
 
-/// `| table: u64 be | key |`
+/// Encodes a `Head` key: `| table: u64 be | key |`.
 pub(super) fn head_key(table: TableId, key: &[u8]) -> Bytes {
     put_head_key(table, key, &mut BytesMut::new())
 }
@@ -238,8 +239,8 @@ pub(super) fn split_head_key(encoded: &[u8]) -> Option<(TableId, &[u8])> {
     Some((TableId(u64::from_be_bytes(*table)), key))
 }
 
-/// The part of a past key before the timestamp. All keys of a row share it, and no other row's keys
-/// start with it.
+/// Encodes the part of a `Past` key that precedes the timestamp. All versions of a row share this
+/// prefix, and no other row's keys start with it.
 pub(super) fn past_prefix(table: TableId, key: &[u8], out: &mut Vec<u8>) {
     out.clear();
     out.reserve(8 + key.len() + 2 + 8);
@@ -259,7 +260,7 @@ pub(super) fn escape(key: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&[0, 0]);
 }
 
-/// The past key of a row's version, given the row's [`past_prefix`]. Newer versions sort first.
+/// The `Past` key for a row version, given the row's [`past_prefix`]. Newer versions sort first.
 pub(super) fn past_key(prefix: &[u8], time: TxClock) -> Bytes {
     put_past_key(prefix, time, &mut BytesMut::new())
 }
@@ -309,7 +310,8 @@ pub(super) fn split_tx_key(encoded: &[u8]) -> Option<TxId> {
     Some(TxId::from_be_bytes(encoded.strip_prefix(&[1])?))
 }
 
-/// `| 01 | ID |`. The leading byte ensures that the key is non-empty for ID zero.
+/// Encodes the key of a transaction record: `| 01 | ID |`. The leading byte ensures that the key is
+/// non-empty for ID zero.
 pub(super) fn tx_key(id: &TxId) -> Bytes {
     put_tx_key(id, &mut BytesMut::new())
 }
@@ -365,8 +367,8 @@ pub enum TxOutcome {
     },
     /// Aborted permanently, before it was decided.
     Aborted,
-    /// Undecided. This cohort has abandoned all attempts up to this one; a later one may still
-    /// succeed.
+    /// The transaction is undecided. This cohort has abandoned all attempts up to and including
+    /// `attempt`, but a later attempt may still succeed.
     GivenUp {
         /// The last attempt that was abandoned.
         attempt: u32,
@@ -375,10 +377,21 @@ pub enum TxOutcome {
 
 /// The stored outcome of a transaction.
 ///
-/// `| kind: u8 | fingerprint: u64 le | decided at: u64 le |`, then by kind: 1 committed `| time:
-/// u64 le |`, 2 collision `| op: u32 le |`, 3 stale `| op: u32 le | latest: u64 le |`, 4 aborted
-/// nothing, 5 given up `| attempt: u32 le |`, 6 unchanged `| op: u32 le | why: u8 |` and, if an
-/// index is the reason, `| index: u32 le |`.
+/// The encoding starts with `| kind: u8 | fingerprint: u64 le | decided at: u64 le |`. The
+/// remaining fields depend on the kind:
+///
+/// * 1 (`Committed`): `| time: u64 le |`
+///
+/// * 2 (`Collision`): `| op: u32 le |`
+///
+/// * 3 (`Stale`): `| op: u32 le | latest: u64 le |`
+///
+/// * 4 (`Aborted`): no fields
+///
+/// * 5 (`GivenUp`): `| attempt: u32 le |`
+///
+/// * 6 (`Unchanged`): `| op: u32 le | why: u8 |`, followed by `| index: u32 le |` if an index
+///   caused the rejection
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxRecord {
     /// The transaction's outcome.

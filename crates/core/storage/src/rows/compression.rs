@@ -18,7 +18,7 @@ pub(super) const BYTES_MIN: usize = 1 << 10;
 const LEVEL: i32 = 1;
 
 thread_local! {
-    // Creating a context would cost more than compressing a small value.
+    // The zstd context is reused, because creating it costs more than compressing a small value.
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(LEVEL).ok());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }

@@ -83,7 +83,8 @@ impl Rows {
                         .map(|(time, _)| time)
                 }
             };
-            // Once retention has passed this version, its successor may already be dropped.
+            // Do not check a version outside the retention window, because its successor may
+            // already have been garbage-collected.
             let passed = is_left_behind(&meta.horizons, Keyspace::Past, &past_key, &value);
             if let Some(found) = found.filter(|found| *found != said && !passed) {
                 let row = (table, Bytes::copy_from_slice(&key));
@@ -115,8 +116,8 @@ pub(super) fn of(view: &dyn View, horizons: &Horizons) -> Result<Digest, RowsErr
                 };
                 let mut hash = Xxh3::new();
                 update(&mut hash, keyspace, &key, &value);
-                // A sum does not depend on the order. XOR would not either, but pairs of equal
-                // entries would cancel out.
+                // Combine the hashes by addition, which is order-independent. XOR is also
+                // order-independent, but duplicate entries would cancel out.
                 digest.hash = digest.hash.wrapping_add(hash.digest128());
                 digest.entries += 1;
             }

@@ -1,15 +1,15 @@
 //! Extracts a slice's rows for another cohort, including their history and transaction records.
 //!
-//! Each chunk reads the current state of the store, so unlike an [`Export`](super::Export) a long
+//! Each chunk reads the current state of the store, so unlike an [`Export`](super::Export), a long
 //! copy keeps no view open. A chunk may or may not include concurrent changes. The importing cohort
-//! therefore also receives all changes since the copy began, and applies them afterwards in their
-//! order. Heads are read before superseded versions, so a version that moves to `Past` between two
-//! chunks is in at least one of them. `rows/chunk.rs` has the format of a chunk.
+//! therefore also receives all changes since the copy began, and applies them afterwards in order.
+//! Heads are read before superseded versions, so a version that moves to `Past` during the copy is
+//! included at least once. See `rows/chunk.rs` for the chunk format.
 //!
-//! With [`Extract::since`], an extract is incremental: it contains only versions that were written,
-//! extended or superseded after that timestamp, for a cohort that already has the rest. It still
-//! contains all transaction records. These are not written in timestamp order, because another
-//! cohort may have chosen the timestamp.
+//! With [`Extract::since`], an extract is incremental. It contains only versions that were written,
+//! superseded or given a TTL extension after that timestamp, for a cohort that already has the
+//! older data. Transaction records are always included in full, because they are not written in
+//! timestamp order: another cohort may have chosen the timestamp.
 
 use super::chunk::{self, ChunkError, ChunkHeader, ChunkWriter, ENTRY_PREFIX};
 use super::codec::{self, DecodeError, TxOutcome, TxRecord};
@@ -35,14 +35,14 @@ pub struct Extract {
     /// record does not identify the local rows that it wrote, so the record is included in every
     /// slice.
     pub of: Slice,
-    /// Only versions that were written or superseded after this timestamp.
+    /// Restricts the extract to versions that were written or superseded after this timestamp.
     pub since: TxClock,
 }
 
 /// The position at which an extract resumes. Defaults to the beginning.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExtractPosition {
-    /// Position in [`STEPS`].
+    /// The current keyspace, as an index into [`STEPS`].
     step: u8,
     /// The last key examined in the current keyspace, or empty if there is none.
     after: Bytes,
@@ -133,7 +133,7 @@ impl Rows {
             key => Bound::Excluded(key),
         };
         let mut chunk = ChunkWriter::new(bytes_max.min(1 << 20));
-        // The importer's log preserves the chunk order.
+        // The chunks need no series ID or number, because the importer's log preserves their order.
         let finish =
             |chunk: ChunkWriter, last| chunk.finish(ChunkHeader { keyspace, last, series: 0, number: 0 });
         let mut filter = SliceFilter { extract, horizons: &meta.horizons, row: Vec::new(), is_in: false };
@@ -143,7 +143,7 @@ impl Rows {
             let (key, value) = entry?;
             let bytes = ENTRY_PREFIX + key.len() + value.len();
             if EXAMINED_MAX <= examined || (0 < chunk.len() && bytes_max < chunk.len() + bytes) {
-                // Copied, because the key may keep a whole block in memory.
+                // Copy the key, so that it does not pin a whole block in memory.
                 let after = Bytes::copy_from_slice(&after);
                 let next = Some(ExtractPosition { step: from.step, after });
                 return Ok(Extracted { bytes: finish(chunk, false), rows, next });
@@ -166,8 +166,8 @@ impl Rows {
 struct SliceFilter<'a> {
     extract: &'a Extract,
     horizons: &'a Horizons,
-    /// The row of the last superseded version, and whether the slice has it. The versions of a row
-    /// are adjacent.
+    /// Caches the row of the last superseded version and whether it is in the slice. A row's
+    /// versions are adjacent, so each row is hashed only once.
     row: Vec<u8>,
     is_in: bool,
 }
@@ -193,7 +193,7 @@ impl SliceFilter<'_> {
                 }
                 self.is_in && since < codec::decode_stamp(value).map_err(damaged)?.0
             }
-            // The receiver derives these entries from the heads.
+            // Skip expiry index entries, which the receiver rebuilds from the `Head` entries.
             Keyspace::Tx if key.first() == Some(&codec::ENDS) => false,
             Keyspace::Tx if let Some(entry) = IndexEntry::of_stored(key) => {
                 slice.contains(entry.table, entry.key) && since < entry.time
@@ -201,8 +201,8 @@ impl SliceFilter<'_> {
             Keyspace::Tx => {
                 let anchor = codec::split_tx_key(key).ok_or_else(|| damaged(DecodeError::Short))?.anchor();
                 let record = TxRecord::decode(value).map_err(damaged)?;
-                // Abandoned attempts are recorded to protect rows of this cohort, whichever cohort
-                // is the anchor.
+                // Include records of abandoned attempts in every slice. They protect this cohort's
+                // rows from those attempts, regardless of which cohort is the anchor.
                 let for_rows = !of.has(anchor) || matches!(record.outcome, TxOutcome::GivenUp { .. });
                 for_rows || slice.has(anchor)
             }

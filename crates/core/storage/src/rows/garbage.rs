@@ -1,9 +1,10 @@
-//! MVCC garbage statistics: counts the bytes that a raised horizon frees, so that garbage
-//! collection (a reclaim) runs only when it is worthwhile.
+//! MVCC garbage statistics. Tracks how many bytes become reclaimable as the horizon (the oldest
+//! readable timestamp) advances, so that garbage collection (`reclaim`) runs only when it is
+//! worthwhile.
 //!
-//! Applying changes adds to the counts, and each compaction of a whole keyspace recounts what it
-//! keeps. So the counts cannot drift, and after a restart one compaction restores them. They are
-//! kept in memory only.
+//! The counts are incremented as changes are applied, and recomputed by each full compaction of a
+//! keyspace, so errors cannot accumulate. They are kept only in memory, and the first full
+//! compaction after a restart rebuilds them.
 
 use super::codec::{decode_stamp, split_head_key};
 use super::retention::Horizons;
@@ -13,8 +14,8 @@ use skein_model::locked;
 use skein_model::{TableId, TxClock};
 use std::sync::{Mutex, MutexGuard};
 
-/// The width of a time bucket (span). A span's garbage counts as freed once its last entry is
-/// freed.
+/// The width of a time bucket (span). The bytes in a span count as reclaimable once its newest
+/// entry is reclaimable.
 const SPAN_MICROS: u64 = 10_000_000;
 /// The maximum number of spans per table and keyspace. Beyond it, neighbours with little garbage
 /// are merged.
@@ -25,7 +26,7 @@ const SPANS_MAX: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Superseded {
     pub(super) keyspace: Keyspace,
-    /// Zero for transaction outcomes.
+    /// The table ID, or zero for transaction outcomes.
     pub(super) table: TableId,
     /// The horizon at which the bytes become garbage.
     pub(super) at: TxClock,
@@ -130,8 +131,8 @@ impl Ledger {
         }
     }
 
-    /// Merges the two neighbours with the least garbage. The earlier one is then freed a little
-    /// later.
+    /// Merges the two adjacent spans with the least garbage. The bytes in the earlier span are then
+    /// reported as reclaimable slightly later.
     fn thin_out(&mut self) {
         if self.0.len() <= SPANS_MAX {
             return;
@@ -183,7 +184,7 @@ pub(super) fn lock<T>(counts: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug)]
 pub(super) struct Garbage {
     ledgers: HashMap<(Keyspace, TableId), Ledger>,
-    /// Indexed by [`Keyspace::slot`].
+    /// Whether the counts for each keyspace are complete, indexed by [`Keyspace::slot`].
     counted: [bool; 4],
     /// The latest timestamp counted so far.
     latest: TxClock,
@@ -220,8 +221,8 @@ impl Garbage {
             let freed = ledger.bytes(|at| horizons.frees(keyspace, table, at));
             let kept = ledger.bytes(|_| true) - freed;
             sum.freed += freed;
-            // Only `Past` counts: until the next reclaim, replaced heads hold duplicates of the
-            // same values.
+            // Count only `Past`, to avoid double counting: until the next reclaim, overwritten
+            // `Head` entries hold copies of the same values.
             if keyspace == Keyspace::Past && kept != 0 {
                 sum.kept = kept;
                 sum.kept_until = ledger.0.last().map_or(TxClock::ZERO, |last| last.until);
@@ -241,7 +242,8 @@ impl Garbage {
     /// Begins to recount a keyspace during a compaction that sees everything applied so far.
     pub(super) fn begin(&mut self, keyspace: Keyspace) -> Recount {
         let before = self.ledgers.extract_if(|(it, _), _| *it == keyspace).collect();
-        // For a newly opened store, the latest timestamp is unknown.
+        // If the keyspace has not been counted since the store was opened, its latest timestamp is
+        // unknown, so recount all entries.
         let until = if self.counted[keyspace.slot()] { self.latest } else { TxClock::MAX };
         Recount { keyspace: Some(keyspace), until, before, kept: HashMap::new() }
     }
@@ -263,9 +265,10 @@ impl Garbage {
 /// Counts the entries retained by a full keyspace compaction.
 #[derive(Debug, Default)]
 pub(super) struct Recount {
-    /// `None` once the compaction is over.
+    /// The keyspace being recounted, or `None` once the compaction has finished.
     keyspace: Option<Keyspace>,
-    /// Later entries are counted when they are applied.
+    /// The latest timestamp that the recount covers. Later entries are counted when they are
+    /// applied.
     until: TxClock,
     before: HashMap<(Keyspace, TableId), Ledger>,
     kept: HashMap<(Keyspace, TableId), Ledger>,

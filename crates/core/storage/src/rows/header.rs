@@ -5,8 +5,8 @@
 //! | flag 16: origin's time u64, site u64 | flag 128: the TTL's deadline u64 |
 //! ```
 //!
-//! Flag 32 indicates that the value is compressed, which only a store does. Flag 64 indicates that
-//! it is the manifest of a large value.
+//! Flag 32 indicates that the value is compressed, and is never set in log entries. Flag 64
+//! indicates that the value is the manifest of a large value.
 //!
 //! The fields appear in the order of their flags. A tombstone has neither media type nor TTL.
 
@@ -25,11 +25,11 @@ const AUTHOR: u8 = 4;
 pub(super) const TTL: u8 = 8;
 /// The row is in a replication group; see [`Origin`].
 pub(super) const ORIGIN: u8 = 16;
-/// See [`super::compression`].
+/// The value is compressed; see [`super::compression`].
 pub(super) const COMPRESSED: u8 = 32;
-/// See [`ContentType::Large`].
+/// The value is the manifest of a large value; see [`ContentType::Large`].
 const LARGE: u8 = 64;
-/// See [`Ttl::deadline`].
+/// The header contains an explicit expiry time; see [`Ttl::deadline`].
 pub(super) const DEADLINE: u8 = 128;
 
 /// A decoded header.

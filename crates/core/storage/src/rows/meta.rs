@@ -11,8 +11,8 @@
 //! undecided/   | transaction: ID, big-endian | in the key; opaque: the transaction's record
 //! ```
 //!
-//! Undecided transactions are here because `Meta` is made durable last, together with the position.
-//! So when a log entry that refers to one is replayed, the record is exactly as it was when the
+//! Undecided transactions are stored in `Meta` because it is flushed last, atomically with the log
+//! position. A replayed log entry therefore sees exactly the same transaction record as when the
 //! entry was first applied.
 
 use super::codec::ROWS_FORMAT;

@@ -1,8 +1,9 @@
 //! A secondary index of row versions by their origin, exposed as a virtual table that only scans
 //! can read.
 //!
-//! Each version that has an [`Origin`] gets an entry in the keyspace `Tx`. Like an outcome, the
-//! entry stays until the default horizon passes it.
+//! Each version that has an [`Origin`] gets an entry in the `Tx` keyspace. Like a transaction
+//! outcome, the entry is retained until it is older than the default horizon (garbage collection
+//! threshold).
 //!
 //! ```text
 //! | 03 | site u64 be | origin's time u64 be | version's time u64 be | table u64 be | key | -> | 00 |
@@ -42,7 +43,8 @@ impl Rows {
         let (view, mut out) = (self.engine().view()?, BytesMut::new());
         let mut stored = |time, table, key| IndexEntry { origin, time, table, key }.put(&mut out);
         let (mut time, end) = (TxClock::ZERO, stored(TxClock::MAX, table, key));
-        // Rows with the same origin may have arrived at different timestamps.
+        // Check every local timestamp for this origin, because rows with the same origin may have
+        // been replicated at different times.
         loop {
             let wanted = stored(time, table, key);
             let mut entries = view.range(Keyspace::Tx, Bound::Included(&wanted), Bound::Excluded(&end));

@@ -27,13 +27,14 @@ impl Horizons {
         self.states.get(&table).map_or(horizon, |state| horizon.max(state.purged()))
     }
 
-    /// Versions before this timestamp are not visible at any readable timestamp, because the table
-    /// was emptied then.
+    /// The table's floor: the timestamp of its latest truncation that the horizon has passed.
+    /// Earlier versions are not visible at any readable timestamp.
     pub(super) fn floor(&self, table: TableId) -> TxClock {
         self.states.get(&table).map_or(TxClock::ZERO, |state| state.emptied_by(self.of(table)))
     }
 
-    /// The table of an entry, and when the entry's version was deleted by emptying that table.
+    /// If an entry's version was deleted by a table truncation, returns the table and the timestamp
+    /// of the truncation.
     pub(super) fn emptied(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> Option<(TableId, TxClock)> {
         if self.states.is_empty() {
             return None;
@@ -75,9 +76,9 @@ impl Horizons {
 
     /// Whether this entry can be dropped without affecting reads at any readable timestamp.
     ///
-    /// A superseded version can be dropped when its successor is at or before the horizon, and a
-    /// tombstone when its own timestamp is. An undecodable entry is kept, so that a reader reports
-    /// it.
+    /// A superseded version can be dropped once its successor's timestamp is at or before the
+    /// horizon. A tombstone can be dropped once its own timestamp is at or before the horizon. An
+    /// undecodable entry is kept, so that a read can report the corruption.
     pub(super) fn has_passed(&self, keyspace: Keyspace, key: &[u8], value: &[u8]) -> bool {
         if self.is_below_floor(keyspace, key, value) {
             return true;
@@ -144,7 +145,8 @@ impl Retention {
     /// Records a table state that is written at `position`.
     pub(super) fn note_state(&self, position: u64, table: TableId, state: Arc<TableState>) {
         let pending = &mut self.lock().pending_states;
-        // Compactions can safely run without the earlier state until the new state is durable.
+        // Discard any earlier pending state for this table. Compactions can safely use the last
+        // durable state until the new state is durable.
         pending.retain(|(_, other, _)| *other != table);
         pending.push_back((position, table, state));
     }

@@ -1,9 +1,9 @@
 //! Paginated range scans of an MVCC snapshot, one chunk at a time.
 //!
-//! Each chunk opens its own view, so that a slow reader holds back neither flushes nor compactions.
-//! The chunks of a scan still form one snapshot, because they read by timestamp. Once `until` is a
-//! closed timestamp, no version at or before it is added, and none is dropped while retention
-//! covers it.
+//! Each chunk opens its own view, so that a slow reader delays neither flushes nor compactions. The
+//! chunks still form a consistent snapshot, because they all read at the same timestamp. Once
+//! `until` is closed, no more writes can commit at or before it, and the versions visible at
+//! `until` are kept as long as it is within the retention window.
 
 use super::codec::{self, DecodeError};
 use super::origins::{INDEX, IndexEntry};
@@ -38,7 +38,8 @@ pub struct ScanSpec {
     pub slice: Slice,
     /// The key order. [`Order::Descending`] is supported only with [`Pick::Latest`].
     pub order: Order,
-    /// The scan ends before this key; in descending order, after it.
+    /// The key at which the scan ends. It is exclusive for an ascending scan, and inclusive for a
+    /// descending scan.
     pub end: Option<Bytes>,
     /// Whether only keys and timestamps are returned. If set, all values are empty.
     pub keys_only: bool,
@@ -56,9 +57,9 @@ impl ScanSpec {
     }
 }
 
-/// Where a scan starts or continues: at `key`, with its newest version at or before `time`. Later
-/// keys have no such bound. A descending scan continues below `key`, or with the highest key if
-/// `key` is empty.
+/// The position at which a scan starts or resumes. An ascending scan starts with the newest version
+/// of `key` at or before `time`; the time bound does not apply to later keys. A descending scan
+/// starts below `key`, or at the highest key if `key` is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanPosition {
     /// The first key.
@@ -139,9 +140,9 @@ impl Rows {
         self.engine().ranges_are_quick()
     }
 
-    /// Like [`Rows::scan_chunk`], but returns after a few entries, whether or not it has found
-    /// anything. For threads that also serve other requests, if [`Rows::scans_are_quick`] returns
-    /// true.
+    /// Like [`Rows::scan_chunk`], but returns after examining a few entries, even if none was
+    /// selected. This is suitable for a thread that also serves other requests, provided that
+    /// [`Rows::scans_are_quick`] returns `true`.
     pub fn scan_in_passing(
         &self,
         spec: &ScanSpec,
@@ -162,7 +163,8 @@ impl Rows {
     ) -> Result<(u64, Option<ScanPosition>), RowsError> {
         let state = self.usable_table(spec.table, spec.window.until)?;
         let horizon = self.check_horizon(spec.table, spec.window.until)?;
-        // Emptying a table also deletes rows that have not been written recently.
+        // A scan for changes can skip old entries, unless the table was truncated after `since`. A
+        // truncation also deletes old rows, and the scan must report those deletions.
         let Window { pick, since, .. } = spec.window;
         let only_changes = (matches!(pick, Pick::Between | Pick::Incremental) || spec.table == OUTCOMES)
             && state.as_ref().is_none_or(|it| it.emptied_after(since).is_none());
@@ -202,7 +204,7 @@ struct ScanChunk<'a> {
     horizon: TxClock,
     view: &'a dyn View,
     state: Option<Arc<TableState>>,
-    /// `None` if the versions are only counted.
+    /// The callback that receives the selected versions, or `None` for a count-only scan.
     out: Option<&'a mut dyn FnMut(ScanRow)>,
     budget: ChunkBudget,
     rows: usize,
@@ -215,7 +217,7 @@ struct ScanChunk<'a> {
 }
 
 impl<'a> ScanChunk<'a> {
-    /// The heads from a position to the end of the scan.
+    /// Iterates over the `Head` entries from `from` to the end of the scan range.
     fn heads(&self, from: &ScanPosition) -> Range<'a> {
         let table = self.spec.table;
         let (first, end) = self.spec.rest(from);
@@ -231,7 +233,7 @@ impl<'a> ScanChunk<'a> {
 
     fn latest(&mut self, from: &ScanPosition) -> Result<Option<ScanPosition>, RowsError> {
         let Window { since, until, .. } = self.spec.window;
-        // All earlier versions were removed when the table was emptied.
+        // Ignore versions from before the last truncation, which deleted them.
         let since = since.max(self.state.as_ref().map_or(TxClock::ZERO, |state| state.emptied_by(until)));
         for head in self.heads(from) {
             let (head_key, head) = head?;
@@ -398,8 +400,8 @@ impl<'a> ScanChunk<'a> {
                     let time = self.emptied(time, superseded, at).unwrap_or(time);
                     return Ok(Some(ScanPosition { key, time }));
                 }
-                // While a log is replayed, `Past` may have versions that are as new as the head, or
-                // newer.
+                // Also skip `Past` versions that are not older than the head. They can exist during
+                // log replay.
                 if at < time || head_time <= time {
                     continue;
                 }
@@ -476,7 +478,8 @@ impl<'a> ScanChunk<'a> {
         }
     }
 
-    /// Whether to stop before the next entry. Never true before the first one.
+    /// Whether the chunk's budget is exhausted. Always `false` before the first entry, so that
+    /// every chunk makes progress.
     fn is_spent(&self) -> bool {
         0 < self.examined
             && (self.budget.rows.max(1) <= self.rows
@@ -523,7 +526,7 @@ impl<'a> PastCursor<'a> {
         prefix: &[u8],
         examined: &mut usize,
     ) -> Result<Option<(TxClock, Bytes)>, RowsError> {
-        /// Beyond this many skipped entries, a new lookup is cheaper.
+        /// The number of entries to skip one by one before a new seek becomes cheaper.
         const SKIPPED_MAX: usize = 64;
         let mut skipped = 0;
         loop {

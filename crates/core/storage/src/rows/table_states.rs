@@ -1,8 +1,8 @@
 //! Tables that were emptied, dropped or purged; see [`skein_model::table_events`].
 //!
-//! Emptying a table touches none of its rows. Readers compare the timestamp of a version with the
-//! timestamps at which its table was emptied, and compactions drop the version once the horizon has
-//! passed.
+//! Emptying (truncating) a table does not modify its rows. Instead, readers compare each version's
+//! timestamp with the table's truncation timestamps. Compactions drop the version once the horizon
+//! has passed the truncation.
 
 use super::garbage::{Additions, Superseded, lock};
 use super::{Rows, RowsError, meta};

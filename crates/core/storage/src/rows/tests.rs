@@ -1,4 +1,4 @@
-//! Compares rows with a naive model: every version ever written, in ordered maps.
+//! Compares the row store with a simple reference model that keeps every version in ordered maps.
 
 mod crash;
 mod extract;
@@ -22,7 +22,7 @@ use std::path::Path;
 const KEYS: [&[u8]; 7] = [b"", b"\0", b"\0\xFF", b"a", b"a\0", b"a\0b", b"\xFF\xFF"];
 const TABLES: [TableId; 3] = [TableId(0), TableId(7), TableId(u64::MAX)];
 
-/// A row and the number of its new value; `None` deletes the row.
+/// A row and the number from which its new value is generated. `None` deletes the row.
 type PlannedWrite = ((usize, usize), Option<u8>);
 
 /// Transactions that commit at the timestamps 10, 20, 30…
@@ -105,8 +105,8 @@ impl Model {
         model
     }
 
-    /// Raises a horizon and removes what is not visible at any readable timestamp: versions whose
-    /// successor is at or before it, and tombstones that are at or before it themselves.
+    /// Advances a horizon, and removes the versions that were superseded and the tombstones that
+    /// were written at or before it.
     fn raise(&mut self, table: Option<TableId>, to: TxClock) {
         self.horizons.raise(table, to);
         for ((table, _), versions) in &mut self.versions {
@@ -209,7 +209,7 @@ fn assert_same(rows: &Rows, model: &Model, until: TxClock) {
                         Latest { time: version.time, live: version.value.is_some(), ttl: None, origin: None }
                     )
                 }
-                // A tombstone before the horizon may still be there.
+                // The store may still hold a tombstone that the model has garbage-collected.
                 None => assert!(!found.live && found.time <= model.horizons.of(table)),
             }
         }

@@ -8,14 +8,14 @@
 use skein_model::TxClock;
 use skein_model::planted::{self, Bug};
 
-/// The minimum distance between two new points, in microseconds.
+/// The minimum interval between newly added index points, in microseconds.
 const STEP_MICROS: u64 = 100_000;
-/// Beyond this number, the older points are thinned out.
+/// The maximum number of index points before older points are thinned out.
 const POINTS_MAX: usize = 4096;
 
 pub(super) struct TimeIndex {
-    /// All entries below the sequence number belong to versions at or before the timestamp. Both
-    /// fields are in ascending order.
+    /// Pairs of a timestamp and a sequence number, ascending in both. All entries below a pair's
+    /// sequence number belong to versions at or before its timestamp.
     points: Vec<(TxClock, u64)>,
     /// An upper bound on all version timestamps in the store.
     latest: TxClock,
@@ -37,12 +37,13 @@ impl TimeIndex {
         }
         self.latest = self.latest.max(time);
         if POINTS_MAX < self.points.len() {
-            // The distance between the remaining points is about a hundredth of their age.
+            // Thin out the points so that their spacing is about 1% of their age.
             self.points.dedup_by(|next, kept| next.0.0 - kept.0.0 <= (self.latest.0 - next.0.0) / 100);
         }
     }
 
-    /// Call when versions up to `time` may be anywhere in the store.
+    /// Resets the index. Call this when versions with timestamps up to `time` may have any sequence
+    /// number.
     pub(super) fn reset(&mut self, time: TxClock) {
         *self = TimeIndex::new(self.latest.max(time));
     }

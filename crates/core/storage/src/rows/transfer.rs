@@ -1,11 +1,11 @@
 //! Snapshot transfer of a whole store to another replica: [`Export`] reads a consistent view in
 //! chunks, and [`Import`] writes them to an empty engine.
 //!
-//! Entries are sent as they are stored, in ascending key order, keyspace by keyspace with `Meta`
-//! last. Entries that the horizons have passed are left out, so replicas that compacted at
-//! different times export the same data. The chunks of an export are a series in the format of
-//! `rows/chunk.rs`. The number of the series is the xxh3-64 of the entries of `Meta`, so it is the
-//! same for equal stores.
+//! Entries are sent in their stored encoding and in ascending key order, one keyspace at a time
+//! with `Meta` last. Entries that are eligible for garbage collection are omitted, so replicas that
+//! compacted at different times export the same data. The chunks use the format in `rows/chunk.rs`.
+//! Their series ID is the xxh3-64 hash of the `Meta` entries, so identical stores produce the same
+//! ID.
 
 mod export;
 mod import;
@@ -23,7 +23,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 pub struct ExportPosition {
     /// The number of the next chunk.
     number: u64,
-    /// Position in [`KEYSPACES`].
+    /// The current keyspace, as an index into [`KEYSPACES`].
     step: u8,
     /// The last key read from the current keyspace, or empty if there is none.
     after: Bytes,

@@ -9,8 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The length of both packets. A response is no longer than its request, so it cannot be used for
-/// amplification.
+/// The length of request and response packets, in bytes. A response is no longer than its request,
+/// so it cannot be used in an amplification attack.
 pub const PACKET_BYTES: usize = BODY_BYTES + size_of::<Proof>();
 const BODY_BYTES: usize = 60;
 const MAGIC: [u8; 8] = *b"SKEINfd\n";
@@ -140,7 +140,7 @@ impl AnswerLimit {
 pub fn fuzz(data: &[u8]) {
     let Ok(secret) = Secret::new(&[7; 32]) else { return };
     let request = Request { cell: CellId(1), nonce: [2; 16] };
-    // The fuzzer cannot guess proofs, so the bytes are also sealed with the correct one.
+    // The fuzzer cannot guess an HMAC, so also test the input with a valid HMAC appended.
     for packet in [data, &seal(&secret, Purpose::Answer, request.cell, &[data], &request.nonce)] {
         let _ = Request::decode(packet, request.cell, &secret);
         if let Some(answer) = LanResponse::decode(packet, &request, &secret) {

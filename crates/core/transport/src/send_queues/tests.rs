@@ -30,7 +30,7 @@ fn a_call_that_is_taken_back_underway_and_a_connection_that_retires_want_the_wri
     assert!(queues.wants_writing(), "the other end is to be told");
     queues.gather(&mut BytesMut::new(), false, Instant::now());
     assert!(!queues.wants_writing());
-    // From now on any change can allow the connection to close.
+    // Once the connection is retiring, any state change may allow it to close.
     queues.retire();
     assert!(queues.wants_writing());
 }

@@ -82,7 +82,7 @@ async fn either_owner_may_not_want_the_other_and_both_hear_why() {
         who.notes.unwanted.lock().unwrap().push(whom.host);
         let why = refused(&a, &b).await;
         assert!(why.contains("its store is not the one we know"), "{why}");
-        // The owner can change its decision.
+        // The peer can connect once the handler stops rejecting it.
         who.notes.unwanted.lock().unwrap().clear();
         sleep(Duration::from_secs(5)).await;
         assert!(a.ask(&b, ECHO, "").await.is_ok());
@@ -117,10 +117,10 @@ async fn of_two_processes_with_one_host_id_the_newcomer_is_refused_while_the_oth
     assert!(copy.ask(&a, ECHO, "").await.is_err());
     assert_eq!(a.transport.connected()[0].addr, b.addr());
     assert_eq!(a.notes.events(), [Event::Up(b.host)]);
-    // Neither of the two accepts the other as a different host.
+    // The two processes with the same host ID also reject each other.
     copy.transport.send_ordered(b.addr(), Bytes::from("?"));
     until("the refusal", || copy.notes.unreachable() == [(b.addr(), Unreachable::Refused)]).await;
-    // A replacement process is accepted.
+    // Once the original process has exited, the copy is accepted as its replacement.
     drop(b);
     until("the end", || a.connected().is_empty()).await;
     sleep(Duration::from_secs(5)).await;
@@ -294,7 +294,7 @@ async fn a_peer_that_breaks_the_rules_loses_its_connection_and_nobody_else_does(
     let chunk = &[0; 100][..];
     let part = |id| Frame::Request { id, total: 200, service: ECHO, millis: 1000, chunk };
     let breaches: Vec<Vec<Frame<'_>>> = vec![
-        // More bytes than announced.
+        // A body that is longer than its declared length.
         vec![
             part(1),
             Frame::CallChunk { id: 1, chunk },
@@ -302,7 +302,7 @@ async fn a_peer_that_breaks_the_rules_loses_its_connection_and_nobody_else_does(
             part(2),
             Frame::CallChunk { id: 2, chunk: &[0; 101] },
         ],
-        // The same ID twice.
+        // Two calls with the same ID.
         vec![part(1), part(1)],
         vec![
             Frame::Request { id: 1, total: 0, service: NEVER, millis: 1000, chunk: b"" },

@@ -40,7 +40,7 @@ async fn an_unreachable_peer_is_reported_once_for_each_failure_and_not_from_with
     assert_eq!(a.notes.unreachable(), []);
     until("the failure", || !a.notes.unreachable().is_empty()).await;
     assert_eq!(a.notes.unreachable(), [(addr(9), Unreachable::Refused)]);
-    // This also holds during the backoff.
+    // A message sent during the backoff is also reported as undeliverable.
     a.transport.send_ordered(addr(9), Bytes::from("?"));
     until("the failure", || a.notes.unreachable().len() == 2).await;
     network.silence(addr(8), true);
@@ -121,8 +121,8 @@ async fn connections_that_cross_become_one_and_nothing_is_lost_or_changes_its_or
 #[tokio::test(start_paused = true)]
 async fn calls_on_a_connection_that_is_given_up_for_another_are_answered() {
     let network = MemoryNetwork::new();
-    // The lower ID connects first. Then the higher one connects, without knowing that it is the
-    // same peer.
+    // The host with the lower ID connects first. The other host then opens its own connection,
+    // unaware that the address belongs to a peer that is already connected.
     let mut hidden = options(&network, 1);
     hidden.advertised = Some(addr(101));
     let (a, b) = (Peer::start(hidden).await, Peer::on(&network, 2).await);
@@ -156,7 +156,7 @@ async fn a_connection_that_nobody_needs_is_closed_and_nobody_is_told_who_hung_up
     sleep(Duration::from_secs(10)).await;
     assert_eq!((a.connected(), b.connected()), (vec![], vec![]));
     assert_eq!(a.notes.unreachable(), []);
-    // The other end did not call `hang_up`.
+    // `b` did not call `hang_up`, so it is notified that the connection was lost.
     assert_eq!(b.notes.unreachable(), [(a.addr(), Unreachable::Lost)]);
     // Requests keep a connection open, even after `hang_up`.
     a.knows(&b);

@@ -48,7 +48,9 @@ impl Tables {
                 }
             };
             loop {
-                // A restore that commits after this check changes the schema's version afterwards.
+                // Read the schema before checking that the table is still dropped. A restore that
+                // commits after the check then changes the schema version, which the conditional
+                // update below depends on.
                 let state = self.catalog().read_linearizable(deadline).await?;
                 let is_dropped = self.dropped_table(table, deadline).await?.is_some();
                 let Some(name) = state.schema.name_of(table).filter(|_| is_dropped) else {
@@ -74,7 +76,8 @@ impl Tables {
             self.return_name(table, name, deadline).await?;
             let time = self.commit_event(table, TableEvent::Restored, deadline).await?;
             let time = time.ok_or(TableError::Overtaken { id: table.id })?;
-            // The drop may still be running, and about to remove the name.
+            // Add the name again, because the drop command may still be running and about to remove
+            // it from the schema.
             self.return_name(table, name, deadline).await.map(|()| time)
         })
     }
@@ -129,8 +132,8 @@ impl Tables {
     ) -> BoxFuture<'_, Result<Vec<DroppedTable>, RequestError>> {
         Box::pin(async move {
             let slices = self.slices(deadline).await?.len() as i64;
-            // Read each cohort separately, because a common read timestamp requires free disk
-            // space.
+            // Read each cohort separately, so that the listing works on a full disk. Establishing a
+            // common read timestamp requires free disk space.
             let read = |slice| async move {
                 let request = ScanRequest {
                     slice,

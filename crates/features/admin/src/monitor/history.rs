@@ -152,7 +152,8 @@ struct Rings {
 }
 
 impl Rings {
-    /// Sets the last point. If the clock was set back, the later points are lost.
+    /// Appends the data points for `slot`. If the clock was set back, the points in later slots are
+    /// discarded.
     fn push(&mut self, slot: u64, points: &BTreeMap<String, f32>, len_max: usize) {
         for name in points.keys() {
             self.series.entry(name.clone()).or_insert_with(|| vec![f32::NAN; self.len].into());
@@ -223,7 +224,8 @@ impl Chart {
     pub(crate) fn merged(mut charts: Vec<Chart>) -> Chart {
         charts.retain(|chart| chart.start < chart.end);
         let Some(latest) = charts.iter().map(|chart| chart.end).max() else { return Chart::default() };
-        // A peer that has not yet added its last point would cause a dip in the sum.
+        // Omit the latest slot if a peer has not recorded it yet, because the missing point would
+        // appear as a dip in the sum.
         let end = latest - u64::from(charts.iter().any(|chart| chart.end + 1 == latest));
         let start = charts.iter().map(|chart| chart.start).min().unwrap_or(end);
         let start = start.max(end.saturating_sub(DAY_POINTS as u64));

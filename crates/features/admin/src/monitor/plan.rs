@@ -57,7 +57,7 @@ pub(crate) async fn plan(
         return Err(Problem::overloaded(detail, Duration::from_secs(1)));
     };
     let status = view.cell()?.monitor().status(view.deadline()).await;
-    // Placing many cohorts is slow.
+    // Use a blocking thread, because computing the placement for many cohorts is slow.
     let planning = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         planned(&status, body)

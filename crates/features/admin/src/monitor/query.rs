@@ -63,7 +63,7 @@ fn table(response: &query::Answer) -> (Vec<&str>, Vec<Value>) {
         Found::Count => (vec!["count"], vec![json!([response.tally.matched])]),
         Found::List(hosts) => (vec!["host"], hosts.iter().map(|host| json!([host])).collect()),
         Found::Sum { ints, floats } => {
-            // A sum of integers stays exact.
+            // If only integers were summed, return the exact integer rather than a float.
             let exact = i64::try_from(*ints).ok().filter(|_| floats.to_f64() == 0.0);
             (
                 vec!["sum", "mean"],

@@ -31,7 +31,8 @@ impl Samples {
         for (series, value) in text.lines().filter_map(|line| line.strip_prefix("skein_")?.rsplit_once(' ')) {
             let Ok(value) = value.parse() else { continue };
             let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-            // The server's own label values never contain quotes.
+            // Splitting at quotes is safe, because the server's own label values never contain
+            // them.
             let labels = labels.trim_end_matches("\"}").split("\",").filter_map(|it| it.split_once("=\""));
             let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             samples.0.entry(name.to_owned()).or_default().push(Sample { labels, value });

@@ -47,7 +47,8 @@ pub(super) async fn call(
     let (name, user, deadline) =
         (text("the handler", name)?.into_owned(), view.user().name().to_owned(), view.deadline());
     let wait = preferred_wait(headers)?;
-    // Read first, so that the version is never newer than the permissions that are checked.
+    // Read the access list version before checking permissions, so that it is never newer than the
+    // list used for the check.
     let access_version = view.catalog().access.version();
     let present = view.present_user()?;
     let (is_admin, caller) = (present.allows(&Action::Access), Caller::of(&present, app));
@@ -81,7 +82,8 @@ pub(super) async fn call(
     let problem = match permissions::replies(view, app, run, until).await {
         Ok(Some(replies)) => return gathered(view, replies, headers),
         Err(problem) if is_result(problem.kind) => problem,
-        // The request is already durable, so other errors must not report it as failed.
+        // The request is already durably queued, so report it as accepted even if waiting for its
+        // result failed.
         _ if is_queued => return Ok(accepted(app, run)),
         _ => Problem::new(
             Kind::OutcomeUnknown,
@@ -122,7 +124,8 @@ fn wait_of(seconds: &str) -> HttpResult<Duration> {
 }
 
 async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult<Value> {
-    // An event's row also needs room for metadata.
+    // The limit is below the maximum value size, because the row that stores an event also holds
+    // metadata.
     let limit = BodyLimit { what: "The data of a call", bytes_max: VALUE_BYTES_MAX - (64 << 10) };
     let content_type = content_type(headers.content_type)?;
     let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
@@ -143,7 +146,7 @@ fn parameters_as_data(query: Option<&str>) -> HttpResult<Value> {
 }
 
 fn location(app: &str, run: RunId) -> HeaderValue {
-    // The name came from a URL path, and is a valid app name.
+    // The conversion cannot fail, because the name came from a URL path and is a valid app name.
     HeaderValue::try_from(format!("/{app}@?run={run}")).unwrap_or(HeaderValue::from_static("/"))
 }
 
@@ -167,7 +170,8 @@ fn gathered(view: &View<'_>, mut replies: Vec<Value>, headers: &RequestHeaders<'
     let wants_lines = headers.accept.iter().any(|it| it.to_str().is_ok_and(|it| it.contains(NDJSON)));
     let value = match &replies[..] {
         _ if wants_lines => {
-            // Line breaks in JSON are insignificant whitespace.
+            // Replace line breaks with spaces, so that each reply occupies one line. In JSON they
+            // are insignificant whitespace.
             let line = |reply| {
                 as_json(reply)
                     .into_iter()

@@ -82,7 +82,7 @@ impl AppError {
 impl From<RequestError> for AppError {
     fn from(error: RequestError) -> AppError {
         match error {
-            // The caller does not know the ID of that transaction.
+            // Omit the transaction ID, which is internal and means nothing to the caller.
             RequestError::Unknown { why, .. } => AppError::Unknown(why),
             RequestError::TooLarge { detail } => AppError::TooLarge(detail),
             error => AppError::Rows(error),

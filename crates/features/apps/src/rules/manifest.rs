@@ -7,7 +7,8 @@ use skein_model::apps::{App, AppLimits, AppState, AppVersion, Handler, Manifest,
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The maximum document size. Every peer keeps several versions of each app in its catalog.
+/// The maximum size of a manifest, in bytes. It is small because every peer keeps several versions
+/// of each app in its catalog.
 const DOCUMENT_BYTES_MAX: usize = 16 << 10;
 const NAME_BYTES_MAX: usize = 64;
 const BATCH_MAX: u16 = 1000;
@@ -16,7 +17,7 @@ const BATCH_MAX: u16 = 1000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AppDocument {
-    /// The table that call keys refer to.
+    /// The table in which the key of a call identifies a row.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub table: Option<String>,
     on: BTreeMap<String, Sources>,
@@ -171,7 +172,8 @@ pub(crate) struct Listener {
     pub(crate) queue: QueueId,
 }
 
-/// Rejects a call whose data could be mistaken for a row change or a schedule tick.
+/// Rejects a direct call to a handler that is triggered by a table or a schedule, because the
+/// handler could mistake the call's data for a real row change or tick.
 pub(crate) fn check_callable(app: &App, name: &str) -> Result<(), AppError> {
     let handler = app.version.manifest.handlers.get(name);
     if handler.is_some_and(|it| !it.tables.is_empty() || it.schedule.is_some()) {

@@ -153,7 +153,8 @@ pub(crate) struct Report {
     pub(crate) exit: bool,
 }
 
-/// An object within a report. Each context uses a subset of the fields.
+/// A nested object in a report. The same type serves all kinds of nested objects, each of which
+/// uses only some of the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub(crate) struct Item {
@@ -211,7 +212,8 @@ fn even_null<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Box<RawValue>>
     Deserialize::deserialize(json).map(Some)
 }
 
-/// Reads a list of at most [`ITEMS_MAX`] items. An item takes far more memory than its JSON.
+/// Deserialises a list of at most [`ITEMS_MAX`] items. The limit is needed because a parsed item
+/// takes far more memory than its JSON text.
 fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(json: D) -> Result<Vec<T>, D::Error> {
     struct List<T>(Vec<T>);
     impl<'de, T: Deserialize<'de>> de::Visitor<'de> for List<T> {

@@ -86,8 +86,8 @@ impl Queue {
         self.ready.len() < READY_MIN && self.in_memory() < EVENTS_MAX
     }
 
-    /// Adds the next keys read from the table, in order. Events that arrived during the read must
-    /// be reported before any event is started.
+    /// Adds the next keys read from the table, in order. The caller must pass any events written
+    /// during the read to `arrived` before it starts more events.
     pub(crate) fn loaded(&mut self, keys: &[EventKey], is_all: bool, now: TxClock) {
         let due = keys.partition_point(|key| key.due <= now);
         let due = if is_all { due } else { due.min(keys.len().saturating_sub(1)) };

@@ -73,7 +73,8 @@ impl Due {
     }
 }
 
-/// The SHA-256 hash of a list of byte strings. The boundaries between them affect the hash.
+/// The SHA-256 hash of a list of byte strings. Splitting the same bytes differently gives a
+/// different hash.
 pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
     let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
     for part in parts {
@@ -195,8 +196,9 @@ pub(crate) fn number_placeholders(ops: &mut [RowOp]) {
     }
 }
 
-/// Identifies a run: a call or event together with everything that it emits. The last four bytes
-/// are the hash of the run's rows. The text form has 32 hexadecimal digits.
+/// Identifies a run: a call or event together with all the events that it causes. The last four
+/// bytes are the hash that determines which cohort stores the run's rows. The text form has 32
+/// hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub(crate) u128);
 
@@ -216,8 +218,8 @@ impl RunId {
         place(APP_RUNS, self.0.to_be_bytes().into_iter().chain(path).collect(), self.hash())
     }
 
-    /// Causes the remaining events to be dropped. The head row is kept, because they may not be due
-    /// for years.
+    /// Returns an operation that marks the run as stopped, so that its remaining events are
+    /// dropped. The head row is kept, because those events may not be due for years.
     pub(crate) fn stop(self, why: &str) -> RowOp {
         self.change_head(serde_json::json!({ "stopped": why }))
     }
@@ -279,8 +281,9 @@ pub(crate) struct RunPlace {
     pub(crate) has_caller: bool,
 }
 
-/// The first row of a run. It is JSON, so that a leader can increment `events` without a conflict.
-/// The run is complete when it has that many additional rows.
+/// The head (first) row of a run. It is stored as JSON, so that the leader can increment `events`
+/// without causing a conflict. The run is complete when the number of its other rows equals
+/// `events`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunHead {
@@ -312,12 +315,13 @@ impl RunPlace {
         RunPlace { run, ends, limit, path: Vec::new(), has_caller: true }
     }
 
-    /// The position of the child event that follows `earlier` siblings.
+    /// The position of a new child event, given the number of children emitted before it
+    /// (`earlier`).
     pub(crate) fn child(&self, earlier: u32) -> RunPlace {
         RunPlace { path: [&self.path[..], &[earlier + 1]].concat(), ..*self }
     }
 
-    /// The operations that write the head, and that schedule the deletion of the run.
+    /// Returns the operations that write the run's head row and schedule the run for deletion.
     pub(crate) fn begin(&self, head: RunHead, now: TxClock) -> [RowOp; 2] {
         let head = serde_json::to_vec(&RunHead { ends: self.ends.0, ..head }).unwrap_or_default();
         let head = RowOp::new(APP_RUNS, self.run.key(&[]), WriteOp::Update(json(head.into())));

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 const MINUTE_MICROS: u64 = 60_000_000;
 const DAY_MINUTES: u64 = 24 * 60;
-/// The search window, which is long enough to include a leap day.
+/// How many days ahead to search for the next tick. The period always includes a leap day.
 const DAYS_SEARCHED: u64 = 8 * 366;
 
 /// A parsed schedule.

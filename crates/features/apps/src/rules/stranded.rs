@@ -44,7 +44,7 @@ impl Stranded {
         self.unsearched.get_or_insert(key);
     }
 
-    /// Records an event that exists at the wall-clock time `wall`.
+    /// Records an event if it is stranded, given the current wall-clock time `wall`.
     pub(crate) fn see(&mut self, key: EventKey, wall: TxClock, now: Instant) {
         let delay = between(key.since, key.due);
         if later(wall, TOLERANCE) < key.since

@@ -216,7 +216,8 @@ impl Apps {
             .change_catalog(Command::Apps(AppChange::Put(name.to_owned(), version.clone())), step_deadline())
             .await;
         let refreshed = self.refresh(step_deadline()).await;
-        // Several external workers may upload the same manifest when they start.
+        // Several external workers may upload the same manifest when they start, so a version
+        // conflict is not an error if this manifest is already deployed.
         let is_there = |app: Arc<App>| {
             code.is_none() && app.version.code.is_none() && app.version.manifest == version.manifest
         };
@@ -243,7 +244,8 @@ impl Apps {
         })
     }
 
-    /// Settles the current state, retrying for a limited time.
+    /// Installs the triggers and first schedule ticks for the current app state, retrying for a
+    /// limited time.
     async fn settled(&self, cell: &Cell) -> Result<(), AdminError> {
         let (wanted, until) = (self.state().apps.version, step_deadline());
         loop {
@@ -297,7 +299,8 @@ impl Apps {
     }
 }
 
-/// Without the latest catalog, this peer cannot confirm that a change has taken effect everywhere.
+/// Builds the error for a change that has been made, but that this peer cannot confirm to have
+/// taken effect everywhere.
 fn unconfirmed(error: impl std::fmt::Display) -> AppError {
     AppError::Unknown(format!("the app has changed, but its triggers may not be active yet: {error}"))
 }

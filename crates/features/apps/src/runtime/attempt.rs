@@ -202,7 +202,8 @@ impl Scope {
 pub(super) struct Attempt<'a> {
     apps: &'a Apps,
     pub(super) scope: Scope,
-    /// The draft from earlier calls that share this call's commit.
+    /// The uncommitted reads and writes of earlier calls that will be committed together with this
+    /// call.
     earlier: &'a Draft,
     pub(super) draft: Draft,
     pub(super) replies: Vec<Value>,
@@ -258,7 +259,8 @@ impl<'a> Attempt<'a> {
         {
             match self.get(name, (table, key)).await {
                 Ok(row) => ahead = ahead.with("table", name).raw("row", &row),
-                // The handler receives this error if it makes the request.
+                // Ignore the failed prefetch. The handler gets the same error if it actually reads
+                // the row.
                 Err(Stop::Error(AppError::Failed(_))) => {}
                 Err(stop) => return Err(stop),
             }
@@ -448,7 +450,8 @@ impl<'a> Attempt<'a> {
             }
         };
         self.scope.home.get_or_insert_with(|| row_hash(row.0, &row.1));
-        // A write replaces an earlier write in the same commit, so it must inherit the TTL here.
+        // This write replaces any earlier write to the row in the same commit. If it is meant to
+        // keep the row's TTL, it must therefore take the TTL from that earlier write.
         let ttl = match self.draft.writes.get(&row).or(self.earlier.writes.get(&row)).filter(|_| ttl.keeps) {
             Some(RowOp { op: WriteOp::Delete, .. }) => TtlRule { keeps: false, ..ttl },
             Some(earlier) => TtlRule { ttl: earlier.ttl, keeps: earlier.keeps_ttl },
@@ -562,7 +565,7 @@ impl<'a> Attempt<'a> {
         let mut key = [0; 16];
         for attempt in 0..1 << 16 {
             let random = number.wrapping_add(attempt).to_le_bytes();
-            // Twelve bytes fill the key exactly.
+            // Encoding cannot fail: 12 bytes produce exactly the 16 base64 characters of the key.
             let _ = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode_slice(&random[..12], &mut key);
             if self.scope.home.is_none_or(|home| row_hash(table, &key) as u8 == home as u8) {
                 break;

@@ -48,7 +48,7 @@ pub enum CallMode {
     Queued {
         /// `None` to run it as soon as possible.
         due: Option<Due>,
-        /// Whether the replies are kept.
+        /// Whether the handler's replies are stored for later retrieval.
         has_record: bool,
     },
 }
@@ -96,8 +96,8 @@ pub(super) struct RoutedCall {
     request: CallRequest,
     run: RunId,
     time: TxClock,
-    /// A client can choose its run's ID, but must not be able to control the random numbers that
-    /// way.
+    /// The seed for the handler's random numbers. It is separate from the run ID, which the client
+    /// can choose.
     seed: u128,
     /// Whether another peer may also run the call. If so, a row in the run record ensures that only
     /// one peer commits.
@@ -123,7 +123,7 @@ impl RoutedCall {
         }
     }
 
-    /// The response to a call whose run already has this head row.
+    /// Returns the response for a call whose run already exists, given the run's head row.
     fn repeats(&self, head: &Value) -> Result<Called, AppError> {
         let is_same = RunHead::decode(head)?.fingerprint == self.head(0).fingerprint;
         if is_same { Ok(Called::Began(self.run)) } else { Err(AppError::IdReused) }
@@ -151,7 +151,7 @@ type LaneName = (String, u32);
 #[derive(Default)]
 pub(super) struct Lanes(Mutex<BTreeMap<LaneName, VecDeque<PendingCall>>>);
 
-/// Calls that have run, and share a commit.
+/// A batch of calls that have been executed and will be committed in one transaction.
 #[derive(Default)]
 struct Turn {
     calls: Vec<(PendingCall, Result<Called, AppError>)>,
@@ -236,7 +236,8 @@ impl Apps {
         }
         if !call.request.is_admin {
             check_callable(&app, name)?;
-            // The handler's own checks would see rows that have been deleted since.
+            // Time-travel reads are opt-in, because any checks that the handler performs would see
+            // rows that have since been deleted.
             if matches!(mode, CallMode::Read(Some(_))) && !app.version.manifest.history {
                 let detail = format!(
                     "app {} does not allow time-travel reads; omit Read-TxClock, or set allow.history in \
@@ -347,7 +348,7 @@ impl Apps {
         }
     }
 
-    /// Runs a call, and all calls that join its lane.
+    /// Runs a call, followed by all calls that queue up behind it in the same lane.
     async fn run_lane(self, lane: Option<LaneName>, first: PendingCall) {
         let (mut waiting, mut conflicts, mut wants_snapshot) = (VecDeque::from([first]), 0, false);
         loop {
@@ -408,7 +409,7 @@ impl Apps {
         }
     }
 
-    /// Commits a turn, and returns whether its results are valid.
+    /// Commits a batch of calls. Returns `false` if a conflict has invalidated their results.
     async fn commit_turn(&self, turn: Turn, has_snapshot: bool, deadline: Instant) -> Result<bool, AppError> {
         let Turn { draft, own_ops, author, has_effects, .. } = turn;
         if !has_effects && !has_snapshot && !self.is_consistent(&draft, deadline).await? {
@@ -457,7 +458,8 @@ impl Apps {
         turn
     }
 
-    /// Runs a call. The result is valid once the turn commits, but an error is valid immediately.
+    /// Runs a call as part of a batch. The inner result is valid only once the batch has committed,
+    /// whereas the outer error applies immediately.
     async fn add_to_turn(
         &self,
         turn: &mut Turn,

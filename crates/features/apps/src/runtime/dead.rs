@@ -75,7 +75,8 @@ impl Apps {
                 let mut request = with_prefix(DEAD_LETTERS, &queue.0.to_be_bytes());
                 loop {
                     let (rows, time) = self.scan(request.clone(), PAGE, step_deadline()).await?;
-                    // This peer's clock may be behind the timestamps of the rows.
+                    // Use the timestamp of the first scan as the start time, because this peer's
+                    // clock may be behind the timestamps of the rows.
                     let began = *began.get_or_insert(time);
                     let Some(last) = rows.last() else { break };
                     request.key = [&last.key[..], &[0]].concat().into();
@@ -91,8 +92,8 @@ impl Apps {
                         ops.push(RowOp { expect: vec![Expect::VersionIn(vec![row.time])], ..deletion });
                         let mut event =
                             Event { place: None, attempts: 0, not_before: TxClock::ZERO, ..event_of(row)? };
-                        // Selecting a single event counts as the administrator's approval of its
-                        // sender.
+                        // An administrator who retries one specific event has approved it, so clear
+                        // the caller to skip the permission check.
                         (event.flow.version, event.caller) = (None, event.caller.filter(|_| id.is_none()));
                         ops.extend(
                             EventKey::of_row(DEAD_LETTERS, &row.key)

@@ -273,7 +273,8 @@ impl Dispatcher {
         let (now, state, mut started) = (self.apps.now(), self.apps.state(), Vec::new());
         let version = state.apps.version;
         if std::mem::replace(&mut self.version, version) != version {
-            // The deployment may have fixed the failures that paused the lanes.
+            // Resume all paused lanes, because the new deployment may have fixed the failures that
+            // paused them.
             self.queues.values_mut().for_each(Queue::wake);
         }
         for (id, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.waiting() != 0) {

@@ -28,7 +28,7 @@ pub(super) type Seen = (TxClock, bool);
 pub(super) struct Emitted {
     pub(super) to: Listener,
     pub(super) key: Option<Bytes>,
-    /// `None` means the commit timestamp.
+    /// When the event is due. `None` means at the commit timestamp.
     pub(super) due: Option<Due>,
     pub(super) data: Value,
     pub(super) caller: Option<Caller>,
@@ -137,7 +137,8 @@ impl Apps {
             return Ok(false);
         }
         for rows in draft.reads.iter().collect::<Vec<_>>().chunks(16) {
-            // Each value is dropped as soon as it arrives.
+            // Read the rows again and compare their versions. To save memory, each value is dropped
+            // as soon as it arrives.
             let again = try_join_all(rows.iter().map(|((table, key), seen)| {
                 self.read(*table, key.clone(), None, deadline)
                     .map_ok(|now| (now.time, now.value.is_some()) == **seen)
@@ -156,7 +157,7 @@ impl Apps {
         row_hash(table.map_or(TableId(0), |table| table.id), key)
     }
 
-    /// A hash for a separate lane in the same cohort.
+    /// Returns a random hash that maps to the same cohort as `hash`, for use as a separate lane.
     pub(super) fn beside(&self, hash: u32) -> u32 {
         (self.0.cell.random_u64() as u32) << 16 | hash & 0xffff
     }
@@ -182,7 +183,8 @@ impl Apps {
             let event =
                 Event { place, depth, not_before, caller, ..Event::new(first, Input::Data(data), key) };
             if planted::is(Bug::PeerDueTime) && due <= now {
-                // The call came through a peer whose clock is up to a second behind.
+                // Planted bug: behave as if the call came through a peer whose clock is up to a
+                // second behind.
                 return event.op(EventKey { due: TxClock(now.0 - first_id % 1_000_000), ..first });
             }
             event.op(if now < due { first } else { first.placeholder() })

@@ -86,7 +86,7 @@ pub(super) struct Owner {
     pub(super) name: String,
 }
 
-/// State that an event keeps between attempts, on this peer only.
+/// Per-event state that is carried from one attempt to the next. It exists only on this peer.
 #[derive(Default)]
 struct Carried {
     lease: Option<Lease>,
@@ -198,7 +198,8 @@ impl Apps {
         Ok(known())
     }
 
-    /// The scope of an event. A workflow keeps the version with which it began.
+    /// Builds the execution context for an event. A workflow keeps the app version with which it
+    /// started.
     fn scope_of(&self, owner: &Owner, event: &Event) -> Result<Scope, AppError> {
         let mut scope = Scope::new(self.state(), owner.app.clone(), step_deadline())?;
         scope.version = event.flow.version.as_ref().unwrap_or(&owner.app.version).clone();
@@ -319,7 +320,8 @@ impl Apps {
         let error = match ran.await {
             Ok(Ok(handled)) => return Ok(handled),
             Ok(Err(pool)) => {
-                // The event is read again afterwards, so waiting events take no memory.
+                // Drop the event while waiting for a worker and read it again afterwards, so that
+                // waiting events use no memory.
                 let name = stored.key;
                 drop(stored);
                 carried.has_waited = true;
@@ -559,8 +561,8 @@ impl Apps {
         };
         let ended = ending.zip(event.place.as_ref());
         ops.extend(ended.as_ref().map(|(ending, place)| place.end(ending)));
-        // Putting the event's row first makes its cohort the anchor, and the commit is not treated
-        // as one that a client is waiting for.
+        // Put the event's row first, so that its cohort becomes the transaction's anchor. This also
+        // marks the commit as background work that no client is waiting for.
         ops.insert(
             0,
             if let EventOutcome::Requeue = event_outcome {

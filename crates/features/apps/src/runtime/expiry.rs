@@ -1,8 +1,9 @@
 //! Age-based garbage collection of run records and dead letters.
 //!
 //! A TTL is unsuitable, because it follows the wall clock. If the clock jumped ahead, a call's
-//! record would expire, and a retry would run the call again. The wall clock therefore only selects
-//! candidates, and the [stopwatch](super::ages) decides.
+//! record would expire, and a retry would run the call again. The wall clock is therefore used only
+//! to select candidates, and the [stopwatch](super::ages) determines whether they are old enough to
+//! delete.
 
 use super::runs::rows_of;
 use super::{Apps, WeakApps, step_deadline};
@@ -82,8 +83,8 @@ impl Apps {
         Ok(())
     }
 
-    /// The operations for a run whose row in [`APP_RUN_EXPIRY`] is old enough. They must be
-    /// committed in one transaction.
+    /// Returns the operations that expire a run whose row in [`APP_RUN_EXPIRY`] is old enough. They
+    /// must be committed in one transaction.
     async fn expire_run(&self, expiry: &ScanRow) -> Result<Vec<RowOp>, AppError> {
         let (run, mut ops) = (RunId::of_expiry(&expiry.key)?, vec![deletion(APP_RUN_EXPIRY, expiry)]);
         let request = ScanRequest { keys_only: true, ..rows_of(run) };

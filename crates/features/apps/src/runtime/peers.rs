@@ -27,17 +27,17 @@ const FIGURES_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum PeerRequest {
-    /// The response is `Result<Called, AppError>`.
+    /// Forwards a call. The response is `Result<Called, AppError>`.
     Call(Box<RoutedCall>, Duration),
     /// Announces that a peer has external workers for an app.
     Announce(String, HostId),
     /// Borrows an external worker. The response is the ID of the loan, if any.
     Borrow(String),
-    /// The response is `Result<Bytes, WorkerError>`.
+    /// Sends a message to a borrowed worker. The response is `Result<Bytes, WorkerError>`.
     Exchange(u64, ToWorker, Duration),
-    /// Ends a loan.
+    /// Returns a borrowed worker to the peer that lent it.
     Return(u64),
-    /// The response is [`PeerFigures`].
+    /// Requests an app's statistics. The response is [`PeerFigures`].
     Figures(String),
     /// Requests an app's log after a timestamp. The response is a list of [`LogLine`].
     Log(String, u64),
@@ -98,7 +98,8 @@ pub(super) async fn answer(apps: Option<Apps>, request: Bytes) -> Bytes {
 }
 
 impl Apps {
-    /// The error indicates whether the request may have been executed.
+    /// Sends a request to a peer and decodes the response. The error indicates whether the request
+    /// may have been executed.
     async fn ask<T: DeserializeOwned>(
         &self,
         host: HostId,

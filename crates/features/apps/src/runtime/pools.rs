@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How often a pool is cleaned up and its external workers are announced.
 const ROUND: Duration = Duration::from_secs(1);
-/// How long an announcement remains valid.
+/// How long a peer's announcement that it has external workers remains valid.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(3);
 /// The retry delay after a worker fails to start.
 const LAUNCH_PAUSE: Duration = Duration::from_millis(200);
@@ -78,7 +78,8 @@ impl Apps {
         loop {
             if tidied.is_none_or(|at| ROUND <= at.elapsed()) {
                 tidied = Some(Instant::now());
-                // Workers for a superseded version are rarely needed again.
+                // Stop idle workers sooner if their app version has been superseded, because they
+                // are rarely needed again.
                 let is_current =
                     self.known_app(app).is_ok_and(|it| it.version.code.map(|it| it.id) == name.1);
                 pool.tidy(if is_current || code.is_none() { IDLE_MAX } else { 2 * ROUND });
@@ -118,8 +119,8 @@ impl Apps {
 
     async fn launch(&self, app: &str, pool: &Arc<Pool>, code: Code, limits: AppLimits) -> Result<(), String> {
         let Ok(read) = self.read(APP_CODE, code_key(&code), None, step_deadline()).await else {
-            // If the cohort that stores the code is unavailable, waiters wait until their own
-            // deadlines.
+            // The cohort that stores the code may be unavailable. Retry after a pause, and let
+            // waiting calls time out at their own deadlines.
             sleep(LAUNCH_PAUSE).await;
             return Ok(());
         };
@@ -128,7 +129,8 @@ impl Apps {
         Ok(())
     }
 
-    /// Borrows from all peers that have announced workers, while there are waiters.
+    /// Borrows workers from all peers that have announced any, for as long as calls or events are
+    /// waiting.
     fn borrow_for(&self, app: &str, pool: &Arc<Pool>) {
         let mut lenders = locked(&self.0.pools.lenders);
         lenders.retain(|_, (heard, borrows)| *borrows || heard.elapsed() < ANNOUNCED_FOR);
@@ -143,7 +145,8 @@ impl Apps {
                 }
                 locked(&apps.0.pools.lenders).entry(lender).and_modify(|(_, borrows)| *borrows = false);
                 if is_lending {
-                    // A waiter may have just arrived.
+                    // Wake the pool, in case a call or event began waiting just as borrowing
+                    // stopped.
                     pool.wake();
                 }
             }));

@@ -104,7 +104,8 @@ impl Apps {
             if until <= now {
                 return Ok(None);
             }
-            // Polling a large run is slow, so leave most of the time to its events.
+            // Polling a large run is expensive, so sleep three times as long as the poll took, to
+            // leave capacity for processing the run's events.
             if LOOK.start < now - began {
                 sleep_until(until.min(now + (now - began) * 3)).await;
             }
@@ -138,7 +139,8 @@ impl Apps {
         let endings = values.map(|value| decode::<Ending>(&value.bytes)).collect::<Result<Vec<_>, _>>()?;
         let has_others = 1 < endings.len();
         Ok(Some(match endings.into_iter().collect::<Result<Vec<_>, _>>() {
-            // A plain rejection would imply that nothing was written.
+            // Report a failed run instead of a rejection. A rejection would imply that nothing was
+            // written, but the run's other events may have committed.
             Err(AppError::Refused { status, detail, .. }) if has_others => Err(AppError::RunFailed(format!(
                 "a handler in the run rejected its event with status {status}: {detail}"
             ))),

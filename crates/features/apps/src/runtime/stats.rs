@@ -233,7 +233,8 @@ impl Stats {
         locked(&self.depths).retain(|it| it.0 != slice);
     }
 
-    /// The number of a queue's events in the slice with this hash, if this peer leads it.
+    /// The number of events in a queue within the slice that contains `hash`, provided that this
+    /// peer leads the slice.
     pub(super) fn waiting(&self, hash: u32, queue: QueueId) -> u64 {
         let depths = locked(&self.depths);
         depths.iter().find(|it| it.0.has(hash)).and_then(|it| it.1.get(&queue)).map_or(0, |it| it.waiting)
@@ -371,7 +372,7 @@ impl Job for WatchQueues {
                 Err(error) => report.error(error),
             }
         }
-        // A removed handler has no events.
+        // Reset all gauges first, so that those for removed handlers read zero.
         self.gauges.drain(..).for_each(|gauge| gauge.set(0));
         let (mut alerts, now) = (self.of_cell.clone(), apps.now());
         for (app, (name, queue)) in

@@ -44,7 +44,7 @@ impl Fetches {
 /// An attempt's position in the sequence of steps.
 #[derive(Default)]
 struct Position {
-    /// The number of steps passed.
+    /// The number of steps that this attempt has completed or skipped.
     passed: usize,
     /// The current step and the number of requests that it has made.
     open: Option<(String, usize)>,
@@ -300,7 +300,7 @@ pub(super) fn diverged(found: &str, recorded: &str) -> AppError {
     )))
 }
 
-/// Rejects an event whose row would have no room to record a failure.
+/// Rejects an event that is so large that its row would have no room left for an error message.
 fn check_size(event: &Event) -> Result<(), AppError> {
     const BYTES_MAX: usize = VALUE_BYTES_MAX - (16 << 10);
     if BYTES_MAX < encode(event).bytes.len() {

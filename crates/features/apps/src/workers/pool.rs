@@ -222,7 +222,7 @@ impl Lease {
         self.member.as_mut().ok_or(WorkerError::Gone)?.worker.exchange(message).await
     }
 
-    /// Returns the worker after its last report.
+    /// Returns the worker to the pool after its final report.
     pub(crate) fn release(mut self) {
         self.is_in_call = false;
     }

@@ -157,7 +157,7 @@ pub(crate) async fn replace(
     writer.finish(None).await
 }
 
-/// Writes differences in batches.
+/// Writes the rows that differ from the desired state, in batches.
 struct Differences<'a> {
     view: &'a View<'a>,
     table: TableId,
@@ -244,7 +244,8 @@ impl<'a> Differences<'a> {
             // Check that no client has written the row since it expired. If none has, a read just
             // before the deletion returns the expiry timestamp.
             if end <= self.now && read(present.time.prev().max(end)).await?.time == end {
-                // A patch may have changed the value and kept the TTL.
+                // Read the last version before expiry, because a patch may have changed the value
+                // while keeping the TTL.
                 let last = read(end.prev()).await?;
                 let mut later = self.bulk_deletions.iter().filter(|(time, _)| end <= *time);
                 let is_deleted = later.any(|(_, deletion)| deletion.covers(&old.key, last.time));
@@ -266,7 +267,8 @@ impl<'a> Differences<'a> {
         let lead = if old.time <= self.wall { self.now.0 - self.wall.0 } else { 0 };
         let deadline = TxClock(ttl.deadline.0.saturating_add(lead));
         match (ttl.sliding, self.now < deadline) {
-            // Reads have extended the TTL of later versions rather than this version.
+            // Restart the sliding TTL of a row that is still in use. This version's deadline is
+            // outdated, because reads have only extended later versions.
             (true, _) if is_in_use => Some(Some(ttl.restarted())),
             (true, true) => Some(Some(Ttl { deadline, ..ttl })),
             (false, true) => Some(Some(Ttl::until(deadline))),

@@ -18,7 +18,8 @@ use tokio::net::lookup_host;
 
 /// The timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for a request, including reading the full response. Neither exceeds a few megabytes.
+/// The timeout for a request, including reading the full response. Requests and responses are at
+/// most a few megabytes in size.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use skein_server::http::params::{parameters, text};
 use skein_server::http::problem::{HttpResult, Problem, json_response};
 use skein_server::http::request_body::{BodyLimit, RequestBody, read_body};
 
-/// Large enough for a few thousand row identifiers.
+/// The maximum request body size, which is enough for a few thousand row identifiers.
 const BODY_BYTES_MAX: usize = 4 << 20;
 
 async fn request<T: DeserializeOwned>(

@@ -8,7 +8,7 @@ use skein_server::http::headers::clip;
 use skein_server::http::problem::{HttpResult, Problem};
 use std::time::Duration;
 
-/// How far the cell lags behind the writers of a row.
+/// The header that reports how far this cell lags behind the cells that write a row.
 pub(crate) const CELL_LAG: HeaderName = HeaderName::from_static("cell-lag");
 pub(crate) const COPIES: HeaderName = HeaderName::from_static("copies");
 

@@ -41,8 +41,8 @@ pub(super) async fn get(Request { view, verb, name, query, headers, .. }: Reques
         Vec::from_iter(header(COPIES, copies_text(&CopiesReport { reached: true, cells: latest.cells })));
     let origin = latest.version.as_ref().and_then(|it| header(ORIGIN_TX_CLOCK, it.origin));
     let mut response = match latest.version.and_then(|it| Some((it.origin, it.value?))) {
-        // Only the replication link fetches a large value's chunks. The local read may find an even
-        // newer version.
+        // Only the replication link can fetch the chunks of a large value, so wait for the write to
+        // be replicated and then read it locally. That read may find an even newer version.
         Some((write, value)) if value.large_size().is_some() => {
             geo.await_arrival(view, &[(table, range.share.keys.clone())], write, WITHIN).await?;
             row::get(view, verb, row, None, headers).await?

@@ -75,7 +75,7 @@ impl Geo {
         };
         let Some((group, _)) = filling() else { return Ok(()) };
         let status = self.group_status(&group, Instant::now() + PROGRESS_WITHIN).await;
-        // Fetching the status has refreshed the catalog.
+        // Check again, because fetching the status has refreshed the catalog.
         let Some((group, range)) = filling() else { return Ok(()) };
         let full_syncs = status.iter().flat_map(|status| &status.links).flat_map(|link| &link.full_syncs);
         let rows =

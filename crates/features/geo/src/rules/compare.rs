@@ -37,8 +37,8 @@ pub(crate) enum CheckQuestion {
     Conflicts(Bytes),
     /// Requests the number of conflicts since this timestamp.
     ConflictsSince(TxClock),
-    /// Lists divergent writes and their notes. `keys` applies to the key suffix after the group
-    /// name.
+    /// Lists divergent writes and their resolution notes. `keys` applies to the part of the key
+    /// after the group name.
     DivergentWrites { keys: KeyRange, with_values: bool },
 }
 
@@ -58,8 +58,8 @@ pub(crate) enum CheckResponse {
 /// integers.
 pub(crate) type Fingerprints = BTreeMap<usize, BTreeSet<[u8; 4]>>;
 
-/// Rejects more fingerprints than a span can have, because they take many times their encoded size
-/// in memory.
+/// Deserialises fingerprints, and fails if there are more than one span can contain. The limit is
+/// needed because they take many times their encoded size in memory.
 fn of_one_span<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Fingerprints, D::Error> {
     let buckets: Vec<(usize, Vec<[u8; 4]>)> = at_most(BUCKETS_MAX, from)?;
     if SPAN_ROWS < buckets.iter().map(|(_, prints)| prints.len()).sum() {
@@ -320,9 +320,10 @@ impl BothMarks {
     }
 }
 
-/// The timestamp after which a cell with the watermarks `ahead` may have deletions that one with
-/// `behind` has not received. A row that the first cell lacks is lost only if that cell still has
-/// all tombstones after this timestamp.
+/// Given two cells with the watermarks `ahead` and `behind`, returns the timestamp after which the
+/// first may have deletions that the second has not received. A row that is missing from the first
+/// cell can be considered lost, rather than deleted, only if that cell still has all tombstones
+/// after this timestamp.
 pub(crate) fn unsent_after(ahead: &Watermarks, behind: &Watermarks) -> Option<TxClock> {
     ahead.0.iter().filter(|(site, time)| behind.of(**site) < **time).map(|(site, _)| behind.of(*site)).min()
 }

@@ -117,8 +117,9 @@ impl Receipt {
         }
     }
 
-    /// The status of a write according to this receipt. A divergent span applies only below the
-    /// watermark, because the cell may not know yet that the site is writing again.
+    /// The status of a write according to this receipt. A write counts as divergent only if it is
+    /// also below the watermark, because the acknowledging cell may not know yet that the
+    /// originating site has become the writer again.
     pub(crate) fn arrival(&self, time: TxClock) -> Arrival {
         if self.until < time {
             Arrival::Behind
@@ -140,8 +141,8 @@ impl Arrival {
     }
 }
 
-/// Whether a failover of a range has excluded this write. The spans left by switchovers contain no
-/// writes.
+/// Whether a failover of the range has excluded this write. A switchover also excludes a time span,
+/// but that span never contains writes.
 pub(crate) fn has_left_out(group: &GeoGroup, range: &GeoRange, write: Origin) -> bool {
     range
         .epochs

@@ -12,7 +12,8 @@ use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::{Origin, SiteId, TxClock};
 use std::collections::BTreeMap;
 
-/// Gaps accumulate only while a cell of the group is unreachable.
+/// The maximum number of gaps per site. Gaps accumulate only while a cell in the group is
+/// unreachable.
 const GAPS_MAX: usize = 64;
 
 /// Disjoint time spans for one site, in ascending order, as (exclusive start, inclusive end).

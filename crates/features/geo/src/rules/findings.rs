@@ -17,7 +17,7 @@ pub(crate) fn unescape(text: &str) -> Bytes {
     percent_decode_str(text).collect()
 }
 
-/// `TABLE/KEY`, with the key percent-encoded.
+/// Formats a row name as `TABLE/KEY`, with the key percent-encoded.
 pub(crate) fn row_name(group: &GeoGroup, table: TableId, key: &[u8]) -> String {
     let range = group.ranges.iter().find(|range| range.share.table == table);
     format!("{}/{}", range.map_or("", |range| &range.share.name), escape(key))

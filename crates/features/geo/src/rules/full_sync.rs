@@ -15,9 +15,10 @@ use skein_catalog::geo::watermarks::Watermarks;
 use skein_model::planted::{self, Bug};
 use skein_model::{Origin, SiteId, TableId, Ttl, TxClock};
 
-/// Above this number, deletions without a tombstone always need an operator's approval.
+/// A full sync that would delete more than this many rows without finding tombstones for them
+/// always needs an operator's approval.
 const DELETIONS_MAX: u64 = 1_000;
-/// Up to this number, deletions never need approval, however small the table is.
+/// A full sync may delete up to this many rows without approval, however small the table is.
 const DELETIONS_MIN: u64 = 10;
 /// The maximum number of keys to list for pending deletions.
 const LISTED_MAX: usize = 100;
@@ -102,14 +103,16 @@ impl RangeSync {
         let is_gone = |version: RowHead, head: Option<RowHead>| {
             head.is_none_or(|it| it.is_deletion && it < version && !version.is_deletion)
         };
-        // Until the range is cleaned, links may have skipped this version as divergent.
+        // A sync that removes divergent writes cannot infer a local deletion from a missing
+        // version, because the links may have skipped that version as divergent.
         let is_deleted_here = |it: RowHead| {
             is_gone(it, own)
                 && have.covers(it.origin)
                 && it.origin.time <= tombstones.own
                 && self.cleans.is_none()
         };
-        // Before its initial copy, the other cell may have lost rows outside of the group.
+        // Infer a remote deletion only once the other cell has its initial copy. Before that, it
+        // may be missing rows that it lost while it was not in the group.
         let is_deleted_there = |it: RowHead| {
             is_gone(it, theirs)
                 && self.coverage.covers(it.origin)
@@ -122,12 +125,13 @@ impl RangeSync {
             {
                 SyncAction::Delete
             }
-            // The link will deliver this version in order.
+            // Skip a version above the watermark, because normal replication will deliver it in
+            // order.
             (_, Some(theirs)) if self.is_anti_entropy && !have.marks.cover(theirs.origin) => SyncAction::Keep,
             (_, Some(theirs)) if is_deleted_here(theirs) => SyncAction::Keep,
             (_, Some(_)) if own < theirs => SyncAction::Take,
-            // Submit a new version even if it loses, so that the conflict is recorded. Writes from
-            // the same site never conflict.
+            // Submit a new version even if the local version takes precedence, so that the conflict
+            // is recorded. Writes from the same site never conflict.
             (Some(own), Some(theirs))
                 if own.origin.site != theirs.origin.site && !have.covers(theirs.origin) =>
             {

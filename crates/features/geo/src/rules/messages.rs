@@ -87,7 +87,7 @@ pub(crate) enum Question {
     /// Requests the newest version of each row in a range, starting at a given key.
     Rows {
         range: usize,
-        /// The timestamp of an earlier page; `None` reads the current state.
+        /// The timestamp at which the earlier pages were read, or `None` to read the current state.
         at: Option<TxClock>,
         from: Bytes,
         /// Values are omitted for the versions that these watermarks cover.
@@ -103,11 +103,12 @@ pub(crate) enum Question {
         #[serde(deserialize_with = "few")]
         rows: Vec<(TableId, Bytes)>,
     },
-    /// The cell's receipts for this write's site. The cell waits briefly for the write to arrive.
+    /// Requests the cell's acknowledgements for the site that made this write. The cell waits
+    /// briefly for the write to arrive before it responds.
     Receipts(Origin),
     /// Requests the cell's cohorts and replication lag.
     Routes,
-    /// A chunk of a row's large value.
+    /// Requests one chunk of a row's large value.
     Chunk { table: TableId, key: Bytes, upload: UploadId, number: u32 },
 }
 
@@ -234,7 +235,7 @@ pub(crate) struct Copied {
     pub(crate) table: TableId,
     pub(crate) key: Bytes,
     pub(crate) origin: Origin,
-    /// `None` for a deletion.
+    /// The value, or `None` for a deletion.
     pub(crate) value: Option<Value>,
     pub(crate) ttl: Option<Ttl>,
     /// Whether the value's contents are omitted.
@@ -277,7 +278,8 @@ impl Copied {
     }
 }
 
-/// Decodes a list whose elements are much larger in memory than on the wire.
+/// Decodes a list with a length limit, for elements that are much larger in memory than on the
+/// wire.
 fn few<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
     at_most(256 << 10, from)
 }

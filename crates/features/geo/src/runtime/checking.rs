@@ -38,7 +38,7 @@ const SPAN_TIME: Duration = Duration::from_secs(1);
 const SPAN_SLACK: usize = 25_000;
 /// The batch size for looking up and repairing suspect rows.
 const BATCH_ROWS: usize = 1_000;
-/// How many named rows are read at once.
+/// The number of explicitly requested rows that are read concurrently.
 const KEYS_AT_ONCE: usize = 8;
 /// The number of attempts, each with new cuts, before a step gives up, and the pause between them.
 const ATTEMPTS: u32 = 4;
@@ -161,7 +161,8 @@ impl Geo {
         let mut attempt = 0;
         loop {
             let mut reached = Some(from.clone());
-            // Use a smaller span, so that it completes before its cuts fall behind the horizon.
+            // Use a smaller span on a retry, so that the comparison finishes while the history at
+            // its cuts is still retained.
             let span_rows = request.limit.unwrap_or(usize::MAX).clamp(1, SPAN_ROWS >> (2 * attempt));
             let outcome = async {
                 let mut comparison =
@@ -271,7 +272,8 @@ impl Geo {
             ));
         }
         let (own_cut, their_cut) = (now.state.cut, reply.state.cut);
-        // Unexpired rows would otherwise be treated as deleted.
+        // Do not compare if the clocks are far apart, because unexpired rows would be treated as
+        // deleted.
         let earlier_wall = now.state.wall.min(reply.state.wall);
         if AHEAD_MAX < Duration::from_micros(own_cut.max(their_cut).0.saturating_sub(earlier_wall.0)) {
             return Err(GeoError::Unfinished(format!("the clocks of {} and {with} are far apart", group.me)));
@@ -294,8 +296,8 @@ impl Geo {
         })
     }
 
-    /// The reason, if any, why a range's watermarks do not determine which rows this cell should
-    /// have.
+    /// Returns the reason, if any, that a range cannot be compared now. A comparison requires the
+    /// watermarks to determine which rows this cell should have.
     async fn obstacle(&self, now: &GeoCut, position: usize) -> Result<Option<String>, GeoError> {
         let range = now.group.ranges.get(position).ok_or_else(malformed)?;
         let full_sync = self.full_syncs(&now.group, Some(now.state.cut)).await?.swap_remove(position);
@@ -532,7 +534,7 @@ impl Comparison<'_> {
         };
         span.shorten(extent.stop);
         wanted.keys.end = span.stop.clone().or(wanted.keys.end);
-        // The next attempt uses a different secret.
+        // This fails on a fingerprint collision. The next attempt uses a different hash key.
         let suspects = span.suspects(wanted.buckets, difference, extent.sum).ok_or(GeoError::Changed)?;
         let is_sound = suspects.iter().all(|row| wanted.keys.contains(&row.key));
         is_sound.then_some(suspects).ok_or_else(|| self.wrong_response())
@@ -542,7 +544,7 @@ impl Comparison<'_> {
         self.hashing.see(&row.key, row.origin, row.value.as_ref(), row.ttl)
     }
 
-    /// Compares a prefix of these rows, and returns its length.
+    /// Compares one batch from the start of `keys`, and returns the number of rows compared.
     async fn named(&mut self, keys: &[Bytes]) -> Result<usize, GeoError> {
         let (table, mut suspects) = (self.share().table, Vec::new());
         let fetched = self.fetch(keys.iter().take(BATCH_ROWS)).await?;
@@ -569,8 +571,8 @@ impl Comparison<'_> {
         Ok(suspects.len())
     }
 
-    /// Fetches the other cell's versions for a prefix of these rows. The prefix is empty only if
-    /// the input is.
+    /// Fetches the other cell's versions for as many of these rows as fit in one response, in
+    /// order. Returns at least one row unless the input is empty.
     async fn fetch(
         &mut self,
         keys: impl Iterator<Item = &Bytes>,
@@ -594,11 +596,12 @@ impl Comparison<'_> {
         }
     }
 
-    /// Resolves a prefix of these suspect rows, and returns its length.
+    /// Resolves one batch from the start of `suspects`, and returns the number of rows resolved.
     async fn settle(&mut self, suspects: &[SuspectRow]) -> Result<usize, GeoError> {
         let mut needed = Vec::new();
         for (at, row) in suspects.iter().enumerate() {
-            // The other cell may have a tombstone, which checksums do not include.
+            // Fetch the remote version if a repair needs it, or if the row seems to be absent
+            // there. The other cell may have a tombstone, which the checksums do not include.
             if let RowVerdict::Differs(kind) = self.marks.judge(row.own, row.theirs)
                 && (row.theirs.is_none() || (self.repairs && kind.is_repaired_here()))
             {
@@ -700,8 +703,8 @@ impl Comparison<'_> {
                 self.cell.throttle(std::mem::take(&mut bytes), rows).await;
             }
         }
-        // If the cut fell behind the horizon, rows without a version were treated as changed and
-        // skipped.
+        // Fail if the history at the cut is no longer retained. In that case, the writes above
+        // treated rows without a version as changed and skipped them.
         if 0 < count && !self.cell.remembers(&self.group, self.position, self.own_cut).await? {
             return Err(GeoError::Changed);
         }

@@ -94,7 +94,8 @@ impl Geo {
                 };
                 group = present;
                 if positions.iter().any(|position| has_left_out(&group, &group.ranges[*position], write)) {
-                    // After a retry, this peer may not know yet that its cell is the writer again.
+                    // Refresh the catalog once before reporting a divergent write. After a retry,
+                    // this peer may not know yet that its cell is the writer again.
                     if !std::mem::replace(&mut is_refreshed, true) && self.refresh(deadline).await.is_ok() {
                         continue;
                     }
@@ -236,7 +237,8 @@ impl Geo {
         Box::pin(async move {
             let began = Instant::now();
             loop {
-                // This peer may not know about the group yet.
+                // If no known range matches, keep waiting, because this peer may not have learned
+                // about the group yet.
                 let is_known = write.site == self.home().site
                     || self.groups().iter().flat_map(|it| &it.ranges).any(|it| is_read(it, keys));
                 let mut arrivals = Vec::from_iter((!is_known).then_some(Arrival::Behind));
@@ -314,7 +316,8 @@ impl Geo {
         if ranges().all(|range| range.epochs.is_none()) {
             return Ok(Arrival::Here);
         }
-        // A link may have skipped the write because of an epoch that this peer does not know yet.
+        // Refresh the catalog, because a link may have skipped the write on the basis of a writer
+        // epoch that this peer has not seen yet.
         self.refresh(deadline.max(Instant::now() + HOLD)).await?;
         let present = self.group(&group.name)?;
         let is_steady =

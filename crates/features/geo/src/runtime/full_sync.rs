@@ -40,7 +40,7 @@ struct FullSync<'a> {
     group: &'a GeoGroup,
     range: &'a GeoRange,
     position: usize,
-    /// The coverage of this cell.
+    /// The writes that this cell has already applied to the range.
     have: Coverage,
     /// The operations buffered for the next transaction, and their total size.
     ops: Vec<RowOp>,
@@ -67,9 +67,9 @@ impl GeoLink<'_> {
         let have = progress.marks(range.id);
         let recovers = group.recovers_from(range, self.source);
         let is_cleaner = !recovers && range.is_cleaned_from(self.source, &group.me);
-        // A writer adopts its divergent writes only once it has its initial copy, which may require
-        // a full sync. If the writer was restored, that sync replaces the divergent writes from its
-        // backup.
+        // A writer rewrites its divergent writes as valid writes only once it has its initial copy,
+        // which may require a full sync. If the writer was restored, that sync replaces the
+        // divergent writes that came from its backup.
         let fills_writer = !range.filled && range.adopts_divergent_writes(&group.me);
         let cleans = range.cleaning.filter(|_| is_cleaner || fills_writer && !recovers && !have.has_any());
         let is_other_turn = group.rollback.is_some()
@@ -90,17 +90,20 @@ impl GeoLink<'_> {
         let own_mark = if have.has_any() || recovers { TxClock::MAX } else { TxClock::ZERO };
         let have = Coverage { marks: have.with(own, own_mark), gaps };
         let earlier = progress_row.value.clone();
-        // A cell that has left the group cannot finish its full sync.
+        // If the source of an unfinished full sync has left the group, a new full sync is needed to
+        // replace it.
         let is_needed = is_needed || earlier.as_ref().is_some_and(|it| it.is_orphaned(group));
         let is_current = |it: &RangeSync| {
             (it.cleans, it.recovers) == (cleans, recovers)
                 && (it.site != state.site || it.can_continue(state, position))
         };
-        // Two concurrent full syncs could each pass a row before the other writes it.
+        // Allow only one full sync per range at a time. With two, each could scan past a key before
+        // the other writes that row.
         let mut full_sync = match progress_row.value.take().filter(is_current) {
             Some(full_sync) if full_sync.site == state.site => full_sync,
             other
-                // A cleaning sync from a former writer would never resume.
+                // A link that removes divergent writes does not wait for the existing sync. If that
+                // sync is from a former writer, it would never resume.
                 if other.as_ref().is_some_and(|it| !is_cleaner && !self.run.is_silent(it.site))
                     || !(is_needed || is_anti_entropy_due) =>
             {
@@ -238,7 +241,8 @@ impl GeoLink<'_> {
             _ if !full_sync.can_continue(&state, range) => Ok(None),
             LinkResponse::Gone => Ok(None),
             LinkResponse::Rows { rows, next, tombstones_after } => {
-                // A row that is out of order would look deleted.
+                // Validate the key order, because the merge would mistake an out-of-order row for a
+                // deleted row.
                 let keys = || rows.iter().map(|row| &row.key).chain(&next);
                 let is_sound = keys().is_sorted_by(|a, b| a < b)
                     && keys().all(|key| from <= *key && share.keys.contains(key))
@@ -338,7 +342,8 @@ impl FullSync<'_> {
         if !full_sync.recovers
             && theirs.iter().any(|row| self.group.is_divergent(&divergent_writes, row.origin))
         {
-            // The sync's timestamp is fixed, so it would never finish.
+            // The source's snapshot contains divergent writes. Invalidate this sync, because it
+            // reads at a fixed timestamp and so could never finish.
             let mut progress_row: ProgressRow<RangeSync> =
                 cell.progress_row(self.group, ProgressKey::Merge(self.range.id), None).await?;
             progress_row.value =
@@ -385,7 +390,8 @@ impl FullSync<'_> {
                     self.take(full_sync, key, their, own).await?
                 }
                 (SyncAction::Take, ..) => self.take(full_sync, key, their, None).await?,
-                // The cleaning sync preserves the divergent value.
+                // Leave a divergent value in place. The sync that removes divergent writes will
+                // save a copy of it.
                 (SyncAction::Delete, ..) if is_divergent => {}
                 (SyncAction::Delete, Some(own), Some(head)) if full_sync.deletes => {
                     // Reuse the value's origin, so that the deletion supersedes only this value.
@@ -455,7 +461,8 @@ impl FullSync<'_> {
                 ..RowOp::new(DIVERGENT_WRITES, key, WriteOp::Update(value))
             });
         }
-        // Any later change that the writer makes to the row must supersede this deletion.
+        // Give the deletion a minimal origin timestamp, so that any later change that the writer
+        // makes to the row supersedes it.
         let op = op.unwrap_or_else(|| self.deletion(key, Origin { time: TxClock(1), ..origin }));
         // If the row was modified concurrently, the record is stale and the page is retried.
         self.push(RowOp { or_skip: false, ..op }, &divergent_write);

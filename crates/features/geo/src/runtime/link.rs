@@ -18,7 +18,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// A write is deferred while its origin timestamp is more than this far ahead of the wall clock.
 pub(super) const AHEAD_MAX: Duration = Duration::from_secs(10);
-/// The minimum time between requests for changes, which amortises the cost of each interval.
+/// The minimum time between requests for changes. Waiting batches more writes into each
+/// transaction, which amortises its cost.
 const ROUND_MIN: Duration = Duration::from_millis(20);
 /// The approximate time that a link spends on one task before switching to the others.
 pub(super) const TURN: Duration = Duration::from_secs(1);
@@ -113,7 +114,8 @@ impl GeoLink<'_> {
             .extend(group.ranges.iter().enumerate().filter(|(_, it)| cleans_here(it)).map(|(at, _)| at));
         let progress = self.cell.progress(&group, None).await?;
         full_syncs.extend((0..group.ranges.len()).filter(|position| {
-            // This cell's own lost writes are fetched during rollback recovery.
+            // Ignore the gaps for this cell's own site, because rollback recovery fetches those
+            // lost writes.
             let mut coverage = progress.coverage(group.ranges[*position].id);
             coverage.gaps.remove(&own);
             group.rollback.is_none() && state.has_writes_skipped_by(&coverage, *position)
@@ -127,7 +129,7 @@ impl GeoLink<'_> {
             group.ranges.iter().zip(&state.marks).enumerate().filter(|(_, it)| is_due(*it)).map(|(at, _)| at),
         );
         self.check_clock(&state)?;
-        // A blocked full sync does not delay the others.
+        // Defer errors, so that a blocked full sync does not delay the others.
         let mut synced = Ok(());
         for position in full_syncs {
             match self.full_sync(&group, position, &state, needed.contains(&position)).await {
@@ -144,7 +146,8 @@ impl GeoLink<'_> {
     }
 
     fn check_clock(&self, state: &SourceState) -> Result<(), GeoError> {
-        // The source's watermarks may be ahead of its clock by the same margin as ours.
+        // Allow for the source's watermarks being up to `AHEAD_MAX` ahead of its clock, just as
+        // this cell's may be.
         let marks = state.marks.iter().flat_map(|it| it.0.values());
         let time =
             marks.map(|it| it.0.saturating_sub(AHEAD_MAX.as_micros() as u64)).fold(state.cut.0, u64::max);
@@ -190,8 +193,8 @@ impl GeoLink<'_> {
 
     /// For each range, the timestamp after which this cell needs a site's writes.
     fn after(&self, group: &GeoGroup, progress: &SiteProgress) -> Vec<TxClock> {
-        // A valid write might lose to a divergent write, so a range with divergent writes waits for
-        // its full sync.
+        // A range that contains divergent writes is not replicated until its full sync has run,
+        // because a valid write could lose a conflict against a divergent write.
         let after = |it: &GeoRange| {
             if it.awaits_cleaning(&group.me) { TxClock::MAX } else { progress.of(it.id).watermark }
         };
@@ -271,7 +274,9 @@ impl GeoLink<'_> {
             {
                 (Err(GeoError::Rows(RequestError::Gone { oldest })), _) => {
                     let after = self.after(group, &progress).into_iter().enumerate();
-                    // A former site's watermark can reach its limit, but never passes `oldest`.
+                    // Also compare with the range's limit. The watermark of a site that no longer
+                    // writes stops at that limit, and would otherwise always appear to be behind
+                    // `oldest`.
                     let behind = after.filter(|(position, after)| *after < oldest.min(limits[*position]));
                     memory.beyond_retention.extend(behind.map(|(position, _)| position));
                     return Ok((state, too_old));
@@ -294,8 +299,8 @@ impl GeoLink<'_> {
     ) -> Result<(), GeoError> {
         let (is_direct, is_rolled_back) =
             (site == state.site, self.cell.group(&group.name)?.rollback.is_some());
-        // A heartbeat after a gap makes it possible to detect later whether the site was rolled
-        // back to yet another history.
+        // If the site has gaps, also record its heartbeat, so that a further rollback of the site
+        // can be detected later.
         let has_gaps = state.gaps.iter().any(|it| it.contains_key(&site));
         let reported = if is_direct && !has_gaps { SeenHistory::default() } else { state.seen_of(site) };
         for interval in changes.intervals {
@@ -308,8 +313,8 @@ impl GeoLink<'_> {
                 let watermark = interval.end.min(changes.limits[position]);
                 if arrived.watermark < watermark && !range.awaits_cleaning(&group.me) {
                     let theirs = state.gaps[position].get(&site).cloned().unwrap_or_default();
-                    // The site must have found its other gaps to be empty; otherwise it would
-                    // require a full sync.
+                    // Close the gaps that the site no longer reports. They must have contained no
+                    // writes, because the site would otherwise require a full sync.
                     if is_direct && !is_rolled_back && seen.lost <= state.indexed_after[position] {
                         arrived.gaps.fill(watermark, &theirs);
                     }

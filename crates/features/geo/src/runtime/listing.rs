@@ -28,7 +28,8 @@ use std::collections::BTreeMap;
 
 /// How many rows of a system table one cell examines for a page.
 const PAGE_ROWS: usize = 1_000;
-/// A resolution note outlives its divergent write, which another cell may record much later.
+/// The TTL of a resolution note. It is longer than the TTL of the divergent write, because another
+/// cell may record that write much later.
 const NOTES_KEPT: Ttl = Ttl::fixed(2 * DIVERGENT_WRITES_KEPT.seconds);
 
 /// The cells that did not respond, with the reasons.
@@ -84,8 +85,8 @@ impl Geo {
         decision: DivergentWriteDecision,
     ) -> BoxFuture<'a, Result<GeoListing<DecidedDivergentWrite>, GeoError>> {
         Box::pin(async move {
-            // If this cell is the current writer, it has all resolution notes from previous
-            // writers.
+            // Refresh the catalog to learn whether this cell is the current writer. If so, it has
+            // all resolution notes from previous writers.
             self.refresh(step_deadline()).await?;
             let group = self.group(name)?;
             let only = decision.row.as_ref().map(|row| {
@@ -259,7 +260,7 @@ impl Geo {
         }
     }
 
-    /// A page of the group's conflicts that this cell's writes won.
+    /// Returns a page of the group's conflicts that were resolved in favour of this cell's writes.
     pub(super) async fn own_conflicts(
         &self,
         group: &GeoGroup,
@@ -366,7 +367,8 @@ impl Geo {
                 }
             }
         }
-        // A divergent write whose value is omitted must not be mistaken for a deletion.
+        // If values were requested, drop entries whose value is missing, so that they are not
+        // mistaken for deletions.
         page.entries
             .retain(|(_, it)| !with_values || it.is_note || it.record.is_deletion || it.value.is_some());
         Ok(page)

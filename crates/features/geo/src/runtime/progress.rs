@@ -238,7 +238,8 @@ impl Geo {
         range: &'a GeoRange,
     ) -> BoxFuture<'a, Result<TxClock, RequestError>> {
         Box::pin(async move {
-            // A full sync cannot deliver tombstones that its source has already purged.
+            // Take past full syncs into account, because they could not deliver tombstones that
+            // their source had already purged.
             let progress = self.progress(group, None).await?;
             let synced = progress.0.values().map(|site| site.of(range.id).synced).max().unwrap_or_default();
             let mut time = range.indexed_after.unwrap_or_default();

@@ -30,12 +30,12 @@ pub(crate) struct ReceiptKey {
     pub(crate) site: SiteId,
 }
 
-/// See the [module](self).
+/// The receipt state for all remote cells. See the [module documentation](self).
 #[derive(Default)]
 pub(crate) struct ReceiptBooks(Mutex<BTreeMap<ReceiptKey, watch::Sender<ReceiptBook>>>);
 
 impl ReceiptBooks {
-    /// Returns the receipt book for this key. A book that has been unused for a while starts empty.
+    /// Returns the receipt state for this key. State that has been unused for a while is reset.
     pub(crate) fn open(&self, key: ReceiptKey) -> watch::Sender<ReceiptBook> {
         let (mut books, now) = (locked(&self.0), Instant::now());
         books.retain(|_, it| 1 < it.sender_count() || now < it.borrow().ask_at + RESPONSE_LASTS);

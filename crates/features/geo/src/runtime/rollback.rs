@@ -85,7 +85,8 @@ impl Geo {
             };
             tracing::error!(group = group.name, %time, "this cell was rolled back: it is missing a write \
                  that it previously replicated");
-            // Different cohorts may have been snapshotted at different times.
+            // With several cohorts, the rollback may be partial, because their snapshots may have
+            // been taken at different times.
             let is_partial = 1 < self.slices(step_deadline()).await?.len();
             self.change_group(&group.name, GeoChange::RolledBack { lost: time, is_partial }, step_deadline())
                 .await?;
@@ -176,7 +177,8 @@ impl Geo {
             let heartbeat = self.progress_row(group, ProgressKey::Heartbeat, Some(cut)).await?;
             let (examined, committed) = heartbeat.value.zip(heartbeat.time).unwrap_or_default();
             let mut downtime = Gaps::default();
-            // A snapshot that includes memory may have been taken during the heartbeat's commit.
+            // Also examine the period during which the heartbeat was committing, because a machine
+            // snapshot that includes memory may have been taken then.
             for (since, until) in [(examined, committed.prev()), (committed, cut)] {
                 let mut since = group.indexed_after().max(since);
                 while let Err(error) = self.find_downtime(since, until, &mut downtime).await {
@@ -193,8 +195,9 @@ impl Geo {
         })
     }
 
-    /// Commits a heartbeat and the downtime before it, together with `ops`. Closes the gaps up to
-    /// `confirmed`, which all other cells have passed without finding a lost write in them.
+    /// Commits a heartbeat and a record of any downtime before it, together with `ops`. Also closes
+    /// the gaps up to `confirmed`, the timestamp up to which all other cells have replicated
+    /// without finding a lost write.
     pub(super) fn heartbeat<'a>(
         &'a self,
         group: &'a GeoGroup,

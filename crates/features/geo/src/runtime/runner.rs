@@ -127,7 +127,7 @@ pub(super) struct LinkFacts {
     pub(super) heard: Instant,
     /// Whether the cell responded to the last request.
     pub(super) answers: bool,
-    /// How far ahead the cell's wall clock was.
+    /// How far the remote cell's wall clock was ahead of the local clock.
     pub(super) ahead: Duration,
     pub(super) timeout: Duration,
     /// The rows applied since the last report.
@@ -180,7 +180,8 @@ impl GeoRun {
     /// Whether no link is delivering a site's writes directly from that site's cell.
     pub(super) fn is_silent(&self, site: SiteId) -> bool {
         let is_new = self.began.elapsed() < SILENT_AFTER;
-        // A link that has not failed may be busy with a large response.
+        // Count a link as active if its last request succeeded, however long ago, because it may be
+        // busy with a large response.
         let brings = |it: &LinkFacts| match &it.state {
             Some(state) => state.site == site && (it.answers || it.heard.elapsed() < SILENT_AFTER),
             None => is_new,
@@ -248,7 +249,8 @@ impl GeoRun {
         for range in &group.ranges {
             let marks = progress.marks(range.id);
             let writer = range.epochs.as_ref().map_or(&group.me[..], |epochs| epochs.last_open());
-            // The other cells may not have seen any writes from a restored writer.
+            // If this cell is the writer, any watermark shows that the initial copy is complete.
+            // After a restore, the other cells may not have seen any of its writes.
             if !range.filled
                 && (writer != group.me || group.may_open(range, &marks))
                 && (group.reached(&marks, writer) != TxClock::ZERO || (writer == group.me && marks.has_any()))
@@ -273,7 +275,9 @@ impl GeoRun {
     /// Ends the recovery from a rollback, once all other cells have sent their rows.
     async fn complete_recovery(&self, group: &GeoGroup) -> Result<(), GeoError> {
         let time = self.cell.present_cut().await?;
-        // The clock may have been rolled back, too. Links would skip a write below a watermark.
+        // Wait until this cell's clock, which may also have been rolled back, has passed the
+        // watermarks that the other cells hold for it. Their links would skip a write below a
+        // watermark.
         let is_past = |state: &SourceState| state.marks.iter().all(|it| it.of(self.home.site) < time);
         if group.awaited_for_recovery().next().is_none()
             && locked(&self.links).values().all(|it| it.state.as_ref().is_some_and(is_past))
@@ -381,7 +385,7 @@ impl GeoRun {
             (cell.full_syncs(&group, None).await?, cell.progress(&group, None).await?);
         self.group_alert(AlertKind::GroupStuck, stalls.observe(&group, &full_syncs, Instant::now()));
         let status = |(source, it): (&String, &mut LinkFacts)| {
-            // Another peer may have begun a full sync.
+            // Pick up any full syncs that another peer started.
             let own = |(_, full_sync): &(usize, &Option<RangeSync>)| {
                 full_sync.as_ref().is_some_and(|it| it.source == *source || it.is_orphaned(&group))
             };
@@ -414,7 +418,8 @@ impl GeoRun {
         report.value = Some((cell.wall().0, links));
         match group.fenced_at {
             Some(_) => cell.heartbeat(&group, self.confirmed(), vec![report.op()]).await,
-            // New ranges have yet to inherit their gaps.
+            // Skip the heartbeat, because new ranges have not yet inherited the gaps of their
+            // parent ranges.
             None => cell.commit(vec![report.op()]).await.map(drop),
         }
     }
@@ -448,7 +453,8 @@ impl GeoRun {
         let wall = self.cell.wall().0;
         let reached = |range: &GeoRange| group.reached(&progress.marks(range.id), source);
         let complete = group.ranges.iter().map(reached).min().filter(|time| *time != TxClock::ZERO);
-        // Measure against the other cell's own clock. On an idle link, the request is held briefly.
+        // Measure the lag against the other cell's clock. Ignore a short time without a response,
+        // because requests on an idle link are long polls.
         let unheard = facts.heard.elapsed();
         let unheard = if facts.answers && unheard < SILENT_AFTER { 0 } else { unheard.as_micros() as u64 };
         let present = facts.state.as_ref().map_or(wall, |state| state.cut.0.saturating_add(unheard));
@@ -493,7 +499,7 @@ impl GeoRun {
 }
 
 impl Drop for GeoRun {
-    /// Another peer takes over reporting.
+    /// Clears the group's alerts and metrics, because another peer takes over reporting them.
     fn drop(&mut self) {
         self.group_alert(AlertKind::CellRolledBack, None);
         self.group_alert(AlertKind::GroupStuck, None);

@@ -17,9 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The minimum interval between counts, and between checks of the schedule.
+/// The minimum interval at which conflicts and divergent writes are counted, and at which the
+/// schedule is polled.
 const LOOK: Duration = Duration::from_secs(5);
-/// The pause after a count, as a multiple of its duration, capped at [`COUNT_PAUSE_MAX`].
+/// The pause after counting, as a multiple of the time that counting took, capped at
+/// [`COUNT_PAUSE_MAX`].
 const REST: u32 = 10;
 const COUNT_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The maximum pause after a check that has failed or found a difference.
@@ -50,7 +52,8 @@ impl ScheduledCheck {
             let Ok(last) = self.cell.last_check(&self.group, other.cell).await else { continue };
             let due = last.map_or(0, |last| match last.differing {
                 0 => time.after(TxClock(last.ended)),
-                // A repair in the other cell may have resolved the difference.
+                // After finding a difference, check again after `AGAIN` instead of following the
+                // schedule, because a repair in the other cell may have resolved it.
                 _ => last.ended.saturating_add(AGAIN.as_micros() as u64),
             });
             let outcome = if due <= self.cell.wall().0 { self.check(with).await } else { Ok(()) };
@@ -147,7 +150,7 @@ impl ScheduledCheck {
 }
 
 impl Drop for ScheduledCheck {
-    /// Another peer takes over reporting.
+    /// Resets the reported differences and counts, because another peer takes over reporting them.
     fn drop(&mut self) {
         self.group.others().for_each(|with| self.show_differing(with, 0, false));
         self.show_counts((0, 0));

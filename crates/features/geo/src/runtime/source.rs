@@ -39,7 +39,8 @@ const KEYS_AT_ONCE: usize = 8;
 /// The prefix of the error message for a request that was meant for another cell.
 pub(super) const LEADS_ELSEWHERE: &str = "its address leads to the cell";
 
-/// A settled group at a current consistent cut.
+/// The state of a group at a current consistent cut, after all cohorts have applied the group's
+/// latest change.
 pub(super) struct GeoCut {
     pub(super) group: Arc<GeoGroup>,
     pub(super) progress: GeoProgress,
@@ -172,7 +173,8 @@ impl Geo {
     }
 
     async fn answer(&self, now: &GeoCut, question: &Question) -> Result<LinkResponse, GeoError> {
-        // A later timestamp would advance this cell's clocks.
+        // Clamp the requested timestamp to the cut, because reading at a later timestamp would
+        // advance this cell's clocks.
         let time = |at: &Option<TxClock>| at.map_or(now.state.cut, |at| at.min(now.state.cut));
         match question {
             Question::State => Ok(LinkResponse::State),
@@ -218,8 +220,8 @@ impl Geo {
         if after.len() != group.ranges.len() {
             return Err(malformed());
         }
-        // The sender has read-only access, so its claim does not trigger fencing. That is left to
-        // this cell's own link.
+        // The sender has only read access, so its report of a lost write must not fence this cell.
+        // Fencing happens only when this cell's own link detects the loss.
         if site == now.state.site && self.has_lost(group, wanted.last_write).await? {
             return Err(GeoError::Refused(
                 "the remote cell was rolled back, and has not contacted this cell yet".to_owned(),

@@ -80,7 +80,8 @@ impl Geo {
                 error => error,
             })?;
                 group = newer;
-                // Such a survivor serves no full sync, and may itself be waiting for a lost cell.
+                // A surviving cell that is removing divergent writes or recovering from a rollback
+                // cannot serve a full sync, and may itself be waiting for a lost cell.
                 unable.extend((state.is_cleaning || state.is_rolled_back).then(|| cell.clone()));
                 let state = Arc::new(state);
                 wanted
@@ -95,7 +96,8 @@ impl Geo {
                 for (range, full_sync) in
                     group.ranges.iter().zip(full_syncs).filter(|(it, _)| ranges.contains(&it.id))
                 {
-                    // Other full syncs wait for the one that replaces divergent writes.
+                    // If the sync that replaces divergent writes needs a lost cell, the range's
+                    // other full syncs are blocked behind it, so do not wait for them.
                     let is_blocked = lost.iter().any(|cell| range.is_cleaned_from(cell, &group.me));
                     is_syncing |= full_sync.is_some_and(|it| !unable.contains(&it.source) && !is_blocked);
                     if !progress.marks(range.id).has_any() {
@@ -105,7 +107,8 @@ impl Geo {
                         );
                         return Err(GeoError::Refused(why));
                     }
-                    // An earlier writer may have lost its own writes in a restore.
+                    // Check that the writes made by earlier writers still exist in some cell,
+                    // because an earlier writer may have lost them in a restore.
                     let own = progress.marks(range.id);
                     let theirs = wanted.iter().filter(|(id, at, state)| {
                         *id == range.id && has_first_copy(state.site, &state.marks[*at])
@@ -208,8 +211,9 @@ impl Geo {
         group.ranges.iter().filter(is_concerned).map(result).collect()
     }
 
-    /// As the writer of a range, rewrites the divergent versions that this cell holds. Its clients
-    /// may have read them, and the other cells cannot accept them as they are.
+    /// Rewrites the divergent versions that this cell holds as new writes, once it is the range's
+    /// writer. Local clients may have read those versions, but the other cells cannot accept them
+    /// unless they are rewritten.
     pub(super) async fn adopt_divergent_writes(
         &self,
         group: &GeoGroup,

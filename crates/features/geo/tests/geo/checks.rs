@@ -218,7 +218,8 @@ async fn a_repair_does_not_bring_back_rows_whose_deletion_a_lapsed_cell_has_miss
 async fn a_repair_after_a_merge_does_not_bring_back_a_row_whose_deletion_the_merge_has_skipped() {
     let world = World::open(&[1, 1, 1]).await;
     let [ams, nyc, osl] = [0, 1, 2].map(|at| &world.cells[at]);
-    // This cell never purges tombstones, but it never receives this one.
+    // With this schema, nyc never purges tombstones. However, it never receives the tombstone for
+    // the deletion below.
     nyc.admin().put_schema("table orders { id: 1; }; table carts { id: 2; };", None, soon()).await.unwrap();
     world.join("1s").await;
     [0, 2].into_iter().for_each(|other| world.cut(1, other, true));

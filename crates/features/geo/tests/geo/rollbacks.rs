@@ -1,4 +1,4 @@
-//! A rollback that stays undetected until the history and the tombstones are gone.
+//! Tests a rollback that stays undetected until the history and the tombstones have been purged.
 
 use crate::world::{ORDERS, World, eventually, put, rows, soon};
 use skein_geo::Geo;
@@ -24,7 +24,7 @@ async fn forget_history(world: &World) {
     }
 }
 
-/// Three cells, after ams has written `old` and has been restarted for a snapshot.
+/// Sets up three cells, in which ams has written `old` and was then restarted to take a snapshot.
 async fn with_snapshot() -> World {
     let mut world = World::open(&[1, 1, 1]).await;
     for cell in &world.cells {
@@ -44,7 +44,8 @@ fn isolate(world: &World, cell: usize) {
     }
 }
 
-/// Only nyc has the writes that ams has lost, and osl's watermark has passed them.
+/// Sets up an undetected rollback: only nyc has the writes that ams has lost, and osl's watermark
+/// has already advanced past them.
 async fn with_undetected_rollback() -> World {
     let mut world = with_snapshot().await;
     isolate(&world, OSL);

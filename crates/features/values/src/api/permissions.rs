@@ -108,8 +108,8 @@ impl From<UploadError> for Box<Problem> {
     fn from(error: UploadError) -> Box<Problem> {
         match error {
             UploadError::Overtaken => upload_overtaken(),
-            // The transaction ID belongs to a chunk write; the state of the row itself is not in
-            // doubt.
+            // Report a timeout rather than an unknown outcome. Only a chunk write is in doubt, not
+            // the row itself.
             UploadError::Rows(RequestError::Unknown { why, .. }) => Problem::new(
                 Kind::TimedOut,
                 format!(

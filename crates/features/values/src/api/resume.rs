@@ -29,7 +29,7 @@ const UPLOAD_LENGTH: HeaderName = HeaderName::from_static("upload-length");
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Session {
-    /// `None` once the row is written.
+    /// The upload ID, or `None` once the row has been written.
     upload: Option<UploadId>,
     stored: StoredBytes,
     /// The total size declared by the client.
@@ -145,7 +145,8 @@ struct Resumed<'a> {
 
 impl<'a> Resumed<'a> {
     async fn new(view: &'a View<'a>, row: RowName, id: &TxId) -> HttpResult<Resumed<'a>> {
-        // Deriving the session name may assign the user a number, which modifies the catalog.
+        // Check permissions first, because deriving the session name may assign the user a number,
+        // which modifies the catalog.
         permissions::check_upload(view, row.table, &row.key).await?;
         Ok(Resumed { name: view.session_name(id).await?, view, row })
     }
@@ -169,7 +170,8 @@ impl<'a> Resumed<'a> {
         headers: &RequestHeaders<'_>,
         pieces: &mut Pieces<'_>,
     ) -> HttpResult {
-        // Only the last chunk may be partial, so it is rewritten.
+        // Only the last chunk may be partial, so a stored partial chunk is rewritten with the new
+        // bytes appended.
         let (whole, first) = match session.stored.size as usize % CHUNK_BYTES {
             0 => (session.stored, Bytes::new()),
             size => {
@@ -182,7 +184,8 @@ impl<'a> Resumed<'a> {
             Some(length) if length < stored.size => Err(session.wrong_length(stored.size)),
             _ => Ok(Some((&self.name[..], Session { stored, ..session.clone() }.value()))),
         };
-        // A request with an empty body changes nothing, so that it cannot invalidate its own retry.
+        // Write nothing if the body is empty, so that this request cannot cause a concurrent retry
+        // of itself to fail.
         let (known, first) = (first.len(), pieces.next(first, CHUNK_BYTES).await?);
         if known < first.len() {
             session.stored = store(self.view, &mut upload, whole, first, Some(pieces), with).await?;
@@ -257,7 +260,8 @@ pub(crate) async fn begin(
         copies: headers.copies.map(|copies| copies.as_bytes().to_vec()),
     };
     session.learn_length(headers, &pieces)?;
-    // A retry of the first request starts from the beginning.
+    // An existing session means that the first request is being retried. An unfinished upload then
+    // restarts from the beginning.
     match resumed.find().await? {
         Some((_, Some(earlier))) => Box::pin(earlier.cancel(&resumed.name)).await?,
         Some((_, None)) if is_last(headers)? => {
@@ -329,7 +333,8 @@ pub(crate) async fn answer(
             session.learn_length(headers, &pieces)?;
             return resumed.add(session, upload, headers, &mut pieces).await;
         }
-        // The response to the last request may have been lost.
+        // The upload is complete, but the client may be retrying the final request because the
+        // response was lost.
         (Verb::Patch, None) if is_last(headers)? => {
             let (size, offset) = (session.stored.size, number("Upload-Offset", headers.upload_offset)?);
             if offset.is_none() || offset != size.checked_sub(measure(&mut pieces).await?.size) {

@@ -26,7 +26,7 @@ use skein_server::http::rows::{RowName, WriteOptions};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The limit on recomputing a write after it loses a race with another write.
+/// The maximum number of attempts when a write conflicts with concurrent writes.
 const TRIES: u32 = 16;
 
 /// A piece of the new value.
@@ -46,7 +46,7 @@ pub(crate) async fn splice(
     body: &mut RequestBody,
 ) -> HttpResult {
     let range = headers.content_range.map(ranges::written).transpose()?;
-    // The response reveals information about the value.
+    // Also require read permission, because the response reveals information about the value.
     view.check(&Action::Get(TableRef::Table(row.table), &row.key))?;
     let (total, range) = (range.as_ref().and_then(|it| it.total), range.map(|it| it.bytes));
     let mut pieces = Pieces::new(view.config(), body);
@@ -129,7 +129,8 @@ pub(crate) async fn splice(
         let mut guarded = options.clone();
         guarded.expect.push(Expect::unchanged(old.value.as_ref().map(|_| old.time)));
         match guarded.commit(view, headers, &row, value, closings).await {
-            // A rejection under a client-supplied ID is final.
+            // Retry after a conflict, unless the client supplied a transaction ID, for which the
+            // rejection is final.
             Err(problem) if problem.kind == Kind::Stale && options.id.is_none() && tries < TRIES => {
                 tries += 1
             }

@@ -26,7 +26,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// The interval at which a peer checks the schema and its own leadership.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The pause after a round that left nothing to do. Another peer may have used an old schema.
+/// The pause after a round that left nothing to do. The job still checks again, because another
+/// peer may have applied an outdated schema.
 const REST: Duration = Duration::from_secs(30);
 /// The minimum delay before retrying an index that is waiting for an operator.
 const STUCK_PAUSE: Duration = Duration::from_secs(2);
@@ -89,7 +90,8 @@ impl Job for BuildIndexes {
 }
 
 impl Values {
-    /// Whether any table needs, or has previously needed, a configuration.
+    /// Whether any table has, or previously had, indexes or compression settings to apply to the
+    /// cohorts.
     fn has_configured_tables(&self) -> bool {
         let is_configured = |(_, cohort): &(_, Cohort)| {
             cohort.rows().table_states().values().any(|state| *state.config() != TableConfig::default())
@@ -104,7 +106,8 @@ impl Values {
             for table in self.tables_to_configure().await? {
                 while self.configure(table).await?.is_none() {}
             }
-            // The leader of the first slice does the rest.
+            // If the build does not finish in time, the leader of the first slice completes it in
+            // the background.
             let _ = timeout_at(build_until, self.build_indexes()).await;
             Ok(())
         })
@@ -134,8 +137,8 @@ impl Values {
         table: TableId,
     ) -> Result<Option<(Option<TxClock>, TableIndexes)>, RequestError> {
         let (version, mut indexes) = self.table_indexes(table, None, step_deadline()).await?;
-        // Reading the schema second ensures that it is at least as new as the one that the state is
-        // based on.
+        // Read the schema after the table state, so that it is at least as new as the schema from
+        // which that state was derived.
         self.refresh(step_deadline()).await?;
         let wanted = self.schema().configs().get(&table).cloned().unwrap_or_default();
         if indexes.config() == wanted {
@@ -165,7 +168,7 @@ impl Values {
             let mut round = BuildRound::default();
             for table in self.tables_to_configure().await? {
                 match self.advance_table(table, &mut round).await {
-                    // A drop that was interrupted leaves the name in the schema.
+                    // Skip dropped tables, which remain in the schema if the drop was interrupted.
                     Ok(()) | Err(RequestError::TableDropped { .. }) => {}
                     Err(error) => return Err(error),
                 }

@@ -74,8 +74,8 @@ impl LargeRow {
         }
     }
 
-    /// Returns a hold on the row. The hold also orders the transaction relative to events on the
-    /// row's table.
+    /// Returns a `Hold` operation for the row, which leaves the row unchanged. It also orders the
+    /// transaction relative to table events, such as a drop.
     pub(crate) fn hold(&self) -> RowOp {
         RowOp::new(self.table, self.key.clone(), WriteOp::Hold)
     }

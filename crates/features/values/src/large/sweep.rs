@@ -93,7 +93,8 @@ impl Values {
         }
         let unchanged =
             RowOp { expect: vec![Expect::unchanged(read.value.map(|_| read.time))], ..row.hold() };
-        // An expired upload has a record even if it has no chunks.
+        // Run at least once, because the record of an expired upload must be cleaned up even if it
+        // has no chunks.
         for numbers in unused.chunks(CHUNKS_AT_ONCE).chain(unused.is_empty().then_some(&[][..])) {
             let mut record = upload.record.clone();
             record.open_seconds = 0;

@@ -183,7 +183,8 @@ impl Host {
         Ok((!outbox.stopped).then_some(response))
     }
 
-    /// Sends the manifest. The manifest cannot carry log lines from top-level code.
+    /// Sends the manifest. Anything that the app's top-level code has logged is discarded, because
+    /// a manifest cannot carry log lines.
     pub fn announce(&self, manifest: &str) -> Result<(), &'static str> {
         let mut outbox = self.outbox();
         *outbox = Outbox::default();
@@ -256,7 +257,7 @@ fn is_stop(response: &[u8]) -> bool {
     struct Stop {
         stop: bool,
     }
-    // Check the length first, to avoid parsing rows twice.
+    // Check the length first, so that large responses containing rows are not parsed twice.
     response.len() < 64
         && response.windows(6).any(|it| it == b"\"stop\"")
         && serde_json::from_slice(response).is_ok_and(|it: Stop| it.stop)

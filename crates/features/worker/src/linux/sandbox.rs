@@ -77,7 +77,8 @@ pub fn filter(readable: Option<i32>) -> Result<(), Box<dyn Error>> {
         (libc::SYS_write, vec![only(0, Eq, 1)?, only(0, Eq, 2)?]),
         (libc::SYS_mmap, vec![SeccompRule::new(vec![no_code.clone(), no_file])?]),
         (libc::SYS_mprotect, vec![SeccompRule::new(vec![no_code])?]),
-        // Advice values from this one upwards let root take physical pages out of service.
+        // Block `MADV_HWPOISON` and higher advice values, which let root take physical pages out of
+        // service.
         (libc::SYS_madvise, vec![only(2, Lt, libc::MADV_HWPOISON)?]),
         // `abort` sends a signal to its own process.
         (libc::SYS_tgkill, vec![only(0, Eq, process::getpid().as_raw_nonzero().get())?]),

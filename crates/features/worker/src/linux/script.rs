@@ -91,7 +91,8 @@ impl<'js> Script<'_, 'js> {
         }
     }
 
-    /// Some built-in functions turn an interruption into a rejected promise, which hides it.
+    /// Checks the CPU time limit explicitly, because some built-in functions hide an interruption
+    /// by turning it into a rejected promise.
     fn check_time(&self) -> Result<(), String> {
         if self.interrupted.get() {
             Err(format!("{}: {}", self.file, self.settings.too_slow()))

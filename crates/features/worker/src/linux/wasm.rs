@@ -149,7 +149,8 @@ fn read(mut caller: Caller<'_, Exchange>, address: u32) -> Result<(), Error> {
 fn ask(mut caller: Caller<'_, Exchange>, address: u32, length: u32) -> Result<u32, Error> {
     let report = report(&caller, address, length)?;
     let exchange = caller.data_mut();
-    // The host would treat any other report as final, and respond with the next call.
+    // Only requests may be sent here. The host would treat any other report as the end of the call,
+    // and respond with the next call.
     if !report.is_question || !exchange.in_call || exchange.last.is_some() {
         return Err(Error::new(
             "`ask` requires a request, and can be used only during a call, before `finish`",

@@ -24,7 +24,8 @@ pub fn start(host: Arc<Host>) -> io::Result<Option<i32>> {
     let statm = File::open("/proc/self/statm").ok();
     let descriptor = statm.as_ref().map(File::as_raw_fd);
     let page_bytes = rustix::param::page_size();
-    // Starting a thread requires system calls that the sandbox blocks.
+    // Wait until the thread is running, because starting it requires system calls that the sandbox
+    // will block.
     let started = Arc::new(Barrier::new(2));
     let barrier = started.clone();
     thread::Builder::new().name("watchdog".to_owned()).spawn(move || {
@@ -32,7 +33,7 @@ pub fn start(host: Arc<Host>) -> io::Result<Option<i32>> {
         loop {
             thread::sleep(PAUSE);
             let Some(settings) = host.busy() else { continue };
-            // Growing the heap may require copying it.
+            // Allow twice the heap limit, because growing the heap may require copying it.
             let allowed = settings.memory_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
             if statm.as_ref().and_then(resident_pages).is_some_and(|pages| allowed / page_bytes < pages) {
                 host.give_up_if(|settings| Some(settings.too_big()));

@@ -35,7 +35,8 @@ fn handlers_in_rust_run_in_a_worker() {
     let Some(code) = build() else {
         return skip("wasm-target", format_args!("rustc has no target {TARGET}"));
     };
-    // Both the module and the worker's compiler are unoptimised builds.
+    // Use a generous time limit, because both the module and the worker's compiler are unoptimised
+    // builds.
     let (mut worker, manifest) = Worker::load_within(code, 30_000);
     let on = json!({"order": [], "picture": [], "count": ["every 1h"]});
     assert_eq!(manifest, json!({"table": "stock", "on": on, "workflows": []}));

@@ -39,7 +39,7 @@ impl LogCursor {
     }
 }
 
-/// Fails when standard output is closed.
+/// Prints log lines. Fails if standard output is closed.
 fn print(lines: &[LogLine]) -> io::Result<()> {
     lines.iter().try_for_each(|LogLine { time, handler, text, .. }| {
         writeln!(
@@ -86,7 +86,7 @@ pub(super) async fn log(admin: &mut AppAdmin, app: &str, follow: bool, json: boo
             return Ok(Exit::Done);
         }
         sleep(LOOK_EVERY).await;
-        // The peer may be restarting.
+        // Keep polling after an error, because the peer may be restarting.
         lines = last.report(cursor.next(admin, app).await).unwrap_or_default();
     }
     Ok(Exit::Interrupted)
@@ -106,7 +106,7 @@ pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit
     read(file)?;
     let mut exists = admin.apps().await?.iter().any(|it| it.name == app);
     if exists {
-        // Skip the old lines, which came from earlier code.
+        // Skip the existing log lines, which came from earlier versions of the app.
         cursor.next(admin, &app).await?;
     }
     output::err(format_args!("deploying {} whenever it is saved; press Ctrl-C to stop", file.display()));

@@ -31,7 +31,7 @@ pub(super) async fn top(admin: &mut AppAdmin, app: Option<&str>, json: bool) -> 
     loop {
         output::out(format_args!("{CLEAR_SCREEN}{text}"));
         tokio::time::sleep(REFRESH_EVERY).await;
-        // The peer may be restarting.
+        // Display the error instead of exiting, because the peer may be restarting.
         text = look(admin, app).await.map_or_else(|it| harmless(&it.render(), ""), |apps| screen(&apps));
     }
 }

@@ -17,7 +17,7 @@ use skein_api::geo::survey::{GeoPlan, RangePlan};
 const ROWS_PER_SECOND: u64 = 50_000;
 const BYTES_PER_SECOND: u64 = 20 << 20;
 
-/// A document that all named cells would accept.
+/// A replication group document that all of the specified cells would accept.
 struct CheckedDocument {
     name: String,
     text: Bytes,
@@ -126,7 +126,8 @@ impl CheckedDocument {
         self.document.cells.keys().filter(|cell| self.plans.iter().all(|plan| plan.cell != **cell))
     }
 
-    /// Prints the links that would not work. Returns whether there are any.
+    /// Prints a warning for the replication links that would not work. Returns `true` if there are
+    /// any.
     fn warn(&self) -> bool {
         let mut has_any = false;
         for plan in &self.plans {
@@ -140,7 +141,7 @@ impl CheckedDocument {
     }
 }
 
-/// One line for each initial copy.
+/// Returns one line of output for each initial copy that the plans require.
 fn copies(plans: &[GeoPlan], limit: Option<u64>) -> Vec<Vec<String>> {
     let has_had = |plan: &GeoPlan, name: &str| plan.ranges.iter().any(|it| it.range == name && !it.is_new);
     let mut lines = Vec::new();

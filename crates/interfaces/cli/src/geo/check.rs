@@ -55,8 +55,8 @@ pub(super) async fn check(cells: Vec<CellAdmin>, args: &CompareArgs) -> Result<E
     CheckRun::new(args, false)?.run(cells).await
 }
 
-/// Repairs each cell from the others. With `yes_delete`, if any full sync is waiting for
-/// confirmation, only gives that confirmation.
+/// Repairs each cell from the others. If `yes_delete` is set and a full sync is waiting for
+/// confirmation, confirms the sync instead of running a repair.
 pub(super) async fn repair(
     mut cells: Vec<CellAdmin>,
     args: &CompareArgs,
@@ -97,7 +97,8 @@ impl<'a> CheckRun<'a> {
 
     async fn run(mut self, mut cells: Vec<CellAdmin>) -> Result<Exit, CliError> {
         let (name, mut exit) = (&self.args.name, Exit::Done);
-        // For each pair of cells, the report of the later repair wins.
+        // Keep one report per pair of cells. If a pair is repaired twice, the later report replaces
+        // the earlier one.
         let mut reports: BTreeMap<BTreeSet<String>, PairReport> = BTreeMap::new();
         let is_alone = cells.len() == 1;
         for cell in &mut cells {

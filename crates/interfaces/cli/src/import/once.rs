@@ -152,8 +152,8 @@ pub async fn load(
         lanes: 4,
         retry_for: Duration::from_secs(60),
         file: load.file.clone(),
-        // There is no user to ask. The last batches are not reapplied as long as the cell retains
-        // their outcomes.
+        // Resume without confirmation, because there is no user to ask. The last batches are not
+        // reapplied as long as the cell retains their outcomes.
         late: true,
     };
     let started = Instant::now();

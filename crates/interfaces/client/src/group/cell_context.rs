@@ -83,7 +83,8 @@ impl CellContext {
             Err(error) => super::kind_of(error) == IN_GROUP,
         };
         if is_outside && !self.needs_group() {
-            // The awaited write was to another row, in a replicated part of the table.
+            // This row is not replicated, so the awaited write must have been to another row in the
+            // table. Retry without waiting for it.
             request.call = plain;
             response = client.inner.run(&request).await;
         }
@@ -117,7 +118,8 @@ impl CellContext {
         deadline: Instant,
     ) -> Result<(Written, Bytes), Error> {
         if self.needs_group() && client.copies.is_none() {
-            // The cell rejects this header for rows outside a replication group.
+            // Add a `Copies` header, which makes the cell reject the write if its rows are outside
+            // a replication group.
             call = call.header("copies", 1);
         }
         let (call, inner) = (client.inner.pool.in_cell(call), &client.inner);
@@ -128,7 +130,8 @@ impl CellContext {
             && self.failover == Failover::IfNotApplied
             && Instant::now() < deadline
         {
-            // Later requests need not wait for this request.
+            // Mark the cell as failed now, so that later requests can fail over while this write
+            // keeps retrying.
             self.cells.fail(self.cell, None);
             result = inner.write_with_response(&call, scope, Some(&id.clone()), deadline).await;
         }

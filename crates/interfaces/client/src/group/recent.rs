@@ -1,8 +1,8 @@
 //! Read-your-writes consistency across cells: tracks a client's latest writes, so that reads in
 //! other cells can wait for them.
 //!
-//! Writes are tracked per row, so a write that a lost cell never replicated blocks only reads of
-//! its own row.
+//! Writes are tracked per row, so if a cell fails before replicating a write, only reads of that
+//! row are blocked.
 
 use skein_model::Origin;
 use std::collections::{BTreeMap, HashMap};
@@ -62,8 +62,8 @@ impl RecentWrites {
     }
 }
 
-/// Responses may arrive out of order. A write made after a failure is later, regardless of
-/// timestamps.
+/// Keeps the later of two writes, whose responses may have arrived out of order. A write made after
+/// a cell failure counts as later, regardless of timestamps.
 fn keep_later(known: &mut PastWrite, write: PastWrite) {
     if known.cell != write.cell || known.origin < write.origin {
         *known = write;

@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Far longer than any test takes.
+/// A timeout far longer than any test should take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn config(peers: &[&Peer]) -> Config {
     let mut config = Config::new(peers.iter().map(|peer| peer.address()));
     config.deadline = PATIENCE;
     config.attempt = PATIENCE;
-    // Refresh only after failures, so that the tests control it.
+    // Refresh the topology only after failures, so that the tests control when refreshes happen.
     config.refresh = PATIENCE;
     config
 }
@@ -113,7 +113,7 @@ async fn a_refusal_after_a_lost_answer_is_settled_by_asking_what_became_of_the_t
 async fn a_peer_of_another_cell_gets_no_rows() {
     let ours = Peer::start(row).await;
     let theirs = Peer::start(row).await;
-    // The topology even lists the foreign peer as the leader.
+    // The topology even lists the peer from the other cell as the leader.
     ours.set_topology(&topology_json(
         "0xC",
         &[("0x1", &ours.address()), ("0x2", &theirs.address())],
@@ -605,7 +605,7 @@ async fn arguments_that_cannot_be_are_refused_before_anything_is_sent() {
     assert!(matches!(client.put(&table, "k", bad).await, Err(Error::Invalid { what: "content type", .. })));
     let slices = ScanOptions { slices: 3, ..ScanOptions::default() };
     assert!(matches!(client.scan(&table, slices).await, Err(Error::Invalid { what: "slices", .. })));
-    // Each key alone would fit.
+    // Either key would fit in the URL on its own, but together they exceed the length limit.
     let (start, end) = (vec![0; 16 * 1024].into(), Some(vec![1; 16 * 1024].into()));
     let keys = ScanOptions { start, end, until: Some(TxClock(1)), ..ScanOptions::default() };
     let first = client.scan(&table, keys).await.unwrap().next().await;

@@ -60,7 +60,8 @@ pub(crate) async fn accept<H: Handler>(
                     let _ = stream.set_nodelay(true);
                     tokio::spawn(open(handler.clone(), https.clone(), stream, slot));
                     if connections.is_full(port) {
-                        // Lets this connection read its request before later ones can evict it.
+                        // Yield, so that this connection can read its request before newer
+                        // connections can evict it.
                         tokio::task::yield_now().await;
                     }
                 }

@@ -26,7 +26,8 @@ pub(crate) const TICK: Duration = Duration::from_millis(250);
 /// The minimum average rate at which a client must read while the server waits for it: 16 KiB per
 /// second. An unread response holds memory.
 const RESPONSE_BYTES_PER_TICK_MIN: usize = 4 << 10;
-/// At the limit, a connection that has been idle for this long is closed in favour of a new one.
+/// When the connection limit is reached, a connection that has been idle for this long is closed to
+/// make room for a new one.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
 
 /// How long requests may continue after the client's certificate has expired.
@@ -200,7 +201,8 @@ impl Connection {
         self.order.load(Ordering::Relaxed) == CUT
     }
 
-    /// The connection's current order. Wakes the task when the order changes.
+    /// Returns the current instruction for this connection, and registers the task to be woken when
+    /// it changes.
     pub(crate) fn poll_order(&self, cx: &Context<'_>) -> Order {
         self.waker.register(cx.waker());
         match self.order.load(Ordering::Acquire) {
@@ -315,7 +317,8 @@ impl Connections {
     }
 
     fn live(&self) -> MutexGuard<'_, HashMap<u64, Arc<Connection>>> {
-        // Each change to the map is a single call, so a panic elsewhere leaves it consistent.
+        // Ignore lock poisoning: each map update is a single call, so a panic cannot leave the map
+        // inconsistent.
         locked(&self.live)
     }
 

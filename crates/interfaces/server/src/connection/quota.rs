@@ -90,7 +90,8 @@ impl Quotas {
             connections,
             growth: MemoryBudget::new(memory.limit()),
             users: Default::default(),
-            // The pool is outside the budget, so that a full budget cannot block a health check.
+            // The evictable pool is not charged to the memory budget, so that an exhausted budget
+            // cannot block a health check.
             pool: Mutex::new(EvictablePool::new([4, 4, 8].map(|part| memory.limit() / part))),
             evicted: counter!("skein_http_connections_evicted_total"),
         }
@@ -153,7 +154,8 @@ enum Payer {
     #[default]
     OpenCell,
     Unauthenticated,
-    /// The principal is kept only to detect when its credentials become invalid.
+    /// An authenticated user. The principal is kept only to detect when its credentials become
+    /// invalid.
     User(Principal, Arc<Quota>),
 }
 
@@ -331,7 +333,8 @@ impl Connection {
             account.pooled = Some((key, (class, bytes)));
         }
         if class == Class::Large && matches!(account.payer, Payer::User(..)) {
-            // Closing between requests frees the buffers and is less disruptive than eviction.
+            // Close the connection gracefully between requests. This frees its buffers and is less
+            // disruptive than eviction.
             self.drain();
         }
         true

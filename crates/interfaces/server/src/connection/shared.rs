@@ -150,7 +150,8 @@ pub(crate) async fn serve<H: Handler, S: ByteStream>(
             ready!(line.outbox.poll_write(&mut line.socket, cx))?;
             gathered = false;
             if open && !full && !(line.ended && in_flight.is_empty()) {
-                // Each source of further work has registered this task's waker.
+                // It is safe to return `Pending`, because every source of further work has
+                // registered this task's waker.
                 return Poll::Pending;
             }
         }
@@ -193,7 +194,8 @@ impl<S: ByteStream> Line<S> {
                     None => self.outbox.put(number, overloaded(), false)?,
                 }
                 if room == 0 || self.outbox.is_full() {
-                    // The socket has not registered the waker, and more frames may be waiting.
+                    // Reschedule this task explicitly: more frames may be waiting, and the socket
+                    // has not registered the waker.
                     cx.waker().wake_by_ref();
                     return Ok(());
                 }
@@ -308,7 +310,7 @@ pub(crate) fn parse(message: &Bytes) -> Result<Request<RequestBody>, Malformed> 
 /// Responses waiting to be sent.
 #[derive(Default)]
 struct Outbox {
-    /// Complete pieces, sent before `tail`.
+    /// Completed output buffers, which are sent before `tail`.
     whole: VecDeque<Bytes>,
     whole_bytes: usize,
     tail: BytesMut,

@@ -20,7 +20,7 @@ const HEAD_BYTES_FREE: usize = 8 << 10;
 /// The maximum size of a connection's read or write buffer.
 pub(crate) const BUFFER_BYTES_MAX: usize = 128 << 10;
 
-/// A stream that reports to its [`Connection`].
+/// A stream wrapper that reports read and write activity to its [`Connection`].
 pub(crate) struct Watched<S> {
     stream: S,
     conn: Arc<Connection>,
@@ -183,7 +183,7 @@ impl<S: ByteStream> AsyncWrite for Watched<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        // A stream with its own buffer, such as TLS, waits for the client here.
+        // A buffered stream, such as a TLS stream, blocks on a slow client when it is flushed.
         if flushed.is_pending() {
             self.write_waits();
         } else if self.flush_waits {

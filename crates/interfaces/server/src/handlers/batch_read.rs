@@ -115,7 +115,7 @@ pub(crate) async fn batch_read(
     let authors = view.authors();
     let mut out = BytesMut::from(&b"["[..]);
     let keys: Vec<Bytes> = rows.iter().map(|(_, key)| key.clone()).collect();
-    // Count values as they arrive, rather than in response order.
+    // Count each value against the size limit as soon as it arrives, rather than in response order.
     let read_bytes = &AtomicUsize::new(0);
     let count = move |bytes| match read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= BATCH_BYTES_MAX {
         true => Ok(()),
@@ -143,7 +143,8 @@ pub(crate) async fn batch_read(
         }
         if !permit.try_cover(out.len()) {
             drop((out, permit));
-            // Retrying cannot help if the values also exceed the batch size limit.
+            // Finish the remaining reads first. If the values also exceed the batch size limit,
+            // report that error instead, because a retry cannot succeed.
             while replies.next().await.map(|(reply, _)| reply).transpose()?.is_some() {}
             return Err(Problem::no_memory_for_answer());
         }

@@ -70,7 +70,8 @@ async fn delete_unchanged(view: &View<'_>, ops: &[RowOp]) -> HttpResult<usize> {
             None => {}
             Some((TxOutcome::Refused(Refusal::Stale { op, .. }), rest)) if (op as usize) < rest.len() => {
                 let (before, after) = (&rest[..op as usize], &rest[op as usize + 1..]);
-                // Halving bounds the work if many rows have changed.
+                // Split the remaining operations in half, which bounds the work if many rows have
+                // changed.
                 let (near, far) = after.split_at(after.len() / 2);
                 pending.extend([far, near, before]);
                 deleted -= 1;

@@ -233,7 +233,8 @@ pub(crate) async fn write(
     body: &mut RequestBody,
 ) -> HttpResult {
     row.check()?;
-    // Checked again before the write. This early check avoids reading the body.
+    // Check the permission early, to avoid reading the body of a forbidden request. It is checked
+    // again before the write.
     view.check(&Action::Write(TableRef::Table(row.table), &row.key))?;
     if headers.upload_length.is_some() && headers.upload_complete.is_none() {
         return Err(Problem::bad_request("Upload-Length needs Upload-Complete. Nothing changed."));
@@ -364,8 +365,8 @@ pub(crate) async fn commit(
     let id_from_client = client_id.is_some();
     let id = client_id.unwrap_or_else(|| view.draw_tx_id(&ops));
     let id_value = HeaderValue::try_from(id.to_string()).ok();
-    // Only single-row writes have their own conditions. The list is usually empty, so the clone is
-    // free.
+    // Keep a single-row write's preconditions for the error message. The list is usually empty, so
+    // cloning it is cheap.
     let expect = if let [op] = &ops[..] { op.expect.clone() } else { Vec::new() };
     let transaction = Transaction { id, id_from_client, condition, author: None, ops };
     let (outcome, changed) = match view.commit(transaction, hidden).await {
@@ -387,7 +388,7 @@ pub(crate) async fn commit(
                 headers.insert(TRANSACTION_ID, id);
             }
             if let Some(value) = changed {
-                // Used by `show`.
+                // Attach the updated value, so that `show` can add it to the response body.
                 response.extensions_mut().insert(value);
             }
             return match in_group {
@@ -437,7 +438,7 @@ pub fn stale(
 /// The error for a patch that cannot be applied, or for a value that an index rejects.
 pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem> {
     let schema = view.schema();
-    // The index may have been removed since.
+    // The lookup may fail, because the index may have been dropped since it rejected the value.
     let index = why.index().and_then(|number| schema.index_name(row.table, number));
     let (row, named) = (row.display(view), index.map_or(String::new(), |name| format!(" `{name}`")));
     let (kind, detail) = match why {
@@ -515,7 +516,7 @@ fn unmet(expect: &[Expect], condition: Option<TxClock>, latest: TxClock) -> Stri
     }
 }
 
-/// The error for an upload whose chunks have changed since the request read them.
+/// The error returned when an upload's chunks were modified after the request read them.
 pub fn upload_overtaken() -> Box<Problem> {
     let why = "the upload has expired, or another request has continued or cancelled it";
     Problem::new(Kind::UploadOffset, format!("This request was stopped because {why}. The row is unchanged."))

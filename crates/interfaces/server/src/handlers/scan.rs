@@ -61,8 +61,8 @@ impl ScanParams {
         let (key, end) = raw.range()?;
         let mut from = raw.time.map_or(Ok(TxClock::MAX), |t| time("time", t))?;
         if raw.prefix.is_some() && raw.key()?.unwrap_or_default() != key {
-            // `time` applies to the requested key, but the prefix moves the start of the scan to a
-            // different key.
+            // Ignore `time`: it applies to the requested key, but the prefix has moved the start of
+            // the scan to a different key.
             from = TxClock::MAX;
         }
         let since = raw.since.map_or(Ok(TxClock::ZERO), |t| time("since", t))?;
@@ -393,7 +393,7 @@ impl Writer {
 
     fn take(&mut self) -> Bytes {
         let chunk = std::mem::take(&mut self.out);
-        // The next chunk will have about the same length.
+        // Preallocate the buffer, assuming that the next chunk will have about the same length.
         self.out = BytesMut::with_capacity(TEXT_RESERVED_BYTES.min(chunk.len() + chunk.len() / 8));
         chunk.freeze()
     }

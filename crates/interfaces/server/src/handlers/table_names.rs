@@ -82,8 +82,9 @@ pub(crate) async fn find(view: &View<'_>, name: &str, or_id: bool) -> HttpResult
     if let Some(id) = known(view, name, or_id) {
         return Ok(Some(id));
     }
-    // A table's permissions and name are stored in the same catalog, so a refresh would not help.
-    // Response timing must not reveal whether the table exists.
+    // Skip the catalog refresh for users with restricted visibility, so that response timing does
+    // not reveal whether the table exists. A refresh would not help, because a table's permissions
+    // and name are stored in the same catalog.
     if !sees_all(view) {
         return Err(view.forbidden_table());
     }
@@ -132,7 +133,8 @@ pub(crate) fn table_or_id(schema: &Schema, text: &str) -> Option<TableId> {
     }
 }
 
-/// Names begin with a letter, `_` or `$`, and IDs with a digit or `#`.
+/// Whether the text looks like a table ID. IDs begin with a digit or `#`, whereas names begin with
+/// a letter, `_` or `$`.
 pub(crate) fn looks_like_an_id(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_digit() || c == '#')
 }

@@ -22,7 +22,7 @@ pub(crate) fn complete(response: &mut Response<Body>, is_row: bool, has_users: i
     } else if has_users() {
         headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("private, no-cache"));
     }
-    // nginx before 1.23 reads only the last line of `Vary`.
+    // Combine multiple `Vary` headers, because nginx before 1.23 reads only the last one.
     if headers.keys_len() < headers.len() && headers.get_all(VARY).iter().nth(1).is_some() {
         let lines: Vec<_> = headers.get_all(VARY).iter().map(HeaderValue::as_bytes).collect();
         if let Ok(joined) = HeaderValue::from_bytes(&lines.join(&b", "[..])) {

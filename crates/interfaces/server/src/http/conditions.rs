@@ -56,9 +56,9 @@ pub struct Conditions {
     pub if_match: Option<Tags>,
     /// `If-None-Match`.
     pub if_none_match: Option<Tags>,
-    /// Seconds since the Unix epoch.
+    /// The `If-Modified-Since` date, in seconds since the Unix epoch.
     pub(crate) modified_since: Option<u64>,
-    /// Seconds since the Unix epoch.
+    /// The `If-Unmodified-Since` date, in seconds since the Unix epoch.
     pub(crate) unmodified_since: Option<u64>,
 }
 

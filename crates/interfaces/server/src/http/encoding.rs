@@ -71,7 +71,8 @@ fn is_text(media_type: &str) -> bool {
 /// response is sent uncompressed.
 pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memory: &MemoryBudget) {
     if response.status() == StatusCode::NOT_MODIFIED {
-        // A cache copies the headers of a 304 to its stored response, which may be compressed.
+        // A cache copies the headers of a 304 to its stored response. If that response may be
+        // compressed, the 304 needs the headers of a compressed response.
         let mut tags = request.get_all(IF_NONE_MATCH).iter().peekable();
         let may_be_compressed = tags.peek().is_none() || tags.any(|tag| tag.as_bytes().starts_with(b"W/"));
         if may_be_compressed && Coding::accepted(request).is_some() {
@@ -79,7 +80,8 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
         }
         return;
     }
-    // Clients that download a large value need its size, and must be able to resume.
+    // Skip small bodies, and also large values, whose clients need the size and must be able to
+    // resume a download.
     let size = response.body().size_hint().exact();
     if size.is_some_and(|size| !(COMPRESSED_BYTES_MIN..=VALUE_BYTES_MAX as u64).contains(&size)) {
         return;
@@ -91,7 +93,8 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
     let Some(permit) = memory.try_reserve_for_answer(ENCODER_BYTES) else { return };
     let Ok(mut encoder) = Encoder::new(coding, size) else { return };
     *response.body_mut() = match response.body_mut() {
-        // A small response keeps its `Content-Length`, and releases the encoder immediately.
+        // Compress a small response in one step, so that it has a `Content-Length` and the encoder
+        // is released immediately.
         Body::Bytes(plain) if plain.len() <= PIECE_BYTES => {
             let Ok(bytes) = encoder.write(plain).and_then(|first| Ok([first, encoder.finish()?].concat()))
             else {
@@ -111,7 +114,7 @@ pub(crate) fn compress(request: &HeaderMap, response: &mut Response<Body>, memor
     mark_as_compressed(headers);
 }
 
-/// Adds to `Vary`, and makes the `ETag` weak.
+/// Adds `Accept-Encoding` to the `Vary` header, and makes the `ETag` weak.
 fn mark_as_compressed(headers: &mut HeaderMap) {
     headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
     let strong = headers.get(ETAG).map(HeaderValue::as_bytes).filter(|tag| tag.starts_with(b"\""));

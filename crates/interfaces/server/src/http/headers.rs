@@ -46,9 +46,9 @@ pub(crate) const BINDING: [&str; 17] = [
     "Idempotency-Key",
 ];
 
-/// If an unknown lower-case header looks like a misspelt binding header, returns the correct name.
-/// The first letter must match, because proxies and tracing systems add headers such as
-/// `X-Transaction-ID`.
+/// If an unknown lower-case header looks like a misspelling of a header in `BINDING`, returns the
+/// correct name. The first letter must match, because proxies and tracing systems add headers such
+/// as `X-Transaction-ID`.
 #[cold]
 fn resembled(unknown: &str) -> Option<&'static str> {
     match unknown {
@@ -92,7 +92,7 @@ pub struct RequestHeaders<'a> {
     pub cell: Option<&'a HeaderValue>,
     pub copies: Option<&'a HeaderValue>,
     pub after: Option<&'a HeaderValue>,
-    /// The attempt that an external worker reports on.
+    /// Identifies the call attempt for which an external worker is sending a report.
     pub call: Option<&'a HeaderValue>,
     /// The client's credentials.
     pub authorization: Option<&'a HeaderValue>,
@@ -274,7 +274,8 @@ impl<'a> RequestHeaders<'a> {
     /// The value of `Transaction-ID`, or the SHA-256 digest of `Idempotency-Key`.
     pub fn transaction_id(&self) -> HttpResult<Option<TxId>> {
         if let Some(key) = self.idempotency_key.map(HeaderValue::as_bytes) {
-            // The IETF draft quotes the key, but most clients do not.
+            // Accept the key with or without quotes. The IETF draft requires them, but most clients
+            // omit them.
             let key = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\"")).unwrap_or(key);
             if key.is_empty() || self.transaction_id.is_some() {
                 return Err(Problem::bad_request(
@@ -311,7 +312,8 @@ impl<'a> RequestHeaders<'a> {
                 age = Some(age.unwrap_or(u64::MAX).min(seconds.into()));
             }
         }
-        // A stale read might miss the write specified in `After`.
+        // Ignore `max-age` if `After` is present, because a stale read might miss the specified
+        // write.
         age.filter(|seconds| *seconds != 0 && self.after.is_none()).map(Duration::from_secs)
     }
 
@@ -344,7 +346,7 @@ impl<'a> RequestHeaders<'a> {
     }
 }
 
-/// Whether a parameter of an `Accept` entry is a weight of zero.
+/// Whether a parameter in an `Accept` entry is `q=0`, which marks the media type as unacceptable.
 fn refuses(parameter: &str) -> bool {
     let weight = parameter.strip_prefix("q=").or_else(|| parameter.strip_prefix("Q="));
     weight.and_then(|q| q.trim().parse::<f32>().ok()).is_some_and(|q| q <= 0.0)

@@ -143,7 +143,7 @@ pub(crate) fn push_row(
         if shown < value_len {
             push_number(out, b",\"clipped\":", value_len);
         }
-        // Without this field, a stored `null` would look like a deletion.
+        // Add `"exists":true` to a stored `null`, which would otherwise look like a deletion.
         let json = row.value.as_ref().filter(|it| it.content_type == ContentType::Json);
         if json.is_some_and(|it| it.bytes.trim_ascii() == b"null") {
             out.extend_from_slice(b",\"exists\":true");
@@ -205,7 +205,7 @@ fn push_encoded(out: &mut BytesMut, media_type: &str, bytes: &[u8]) {
 
 fn push_base64(out: &mut BytesMut, bytes: &[u8]) {
     let mut buffer = [0u8; 4096];
-    // Groups of three bytes need no padding, so only the last piece can have any.
+    // The piece size is a multiple of three bytes, so only the last piece can need base64 padding.
     for piece in bytes.chunks(3072) {
         // This cannot fail: 3072 bytes make exactly 4096 characters.
         if let Ok(len) = STANDARD.encode_slice(piece, &mut buffer) {

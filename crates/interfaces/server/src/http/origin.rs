@@ -37,8 +37,9 @@ pub(crate) fn check(
         check_host(headers.host, shared)?;
         check_proxy(headers)?;
     }
-    // A link from another site shows a value to the visitor, but reveals nothing to that site. A
-    // frame or an `<object>` also navigates, but its page can observe whether it loaded.
+    // Allow links from other sites: following a link shows the value to the visitor, but reveals
+    // nothing to that site. Frames and `<object>` elements also count as navigation, but are
+    // excluded because the embedding page can observe whether they loaded.
     let is_link = headers.fetch_mode.is_some_and(|mode| mode == "navigate")
         && headers.fetch_dest.is_some_and(|destination| destination == "document");
     if changes || (is_private && !is_link) { check_site(headers, shared) } else { Ok(()) }
@@ -60,7 +61,8 @@ pub(crate) fn check_destination(headers: &RequestHeaders<'_>) -> HttpResult<()> 
 /// Rejects cross-site requests.
 fn check_site(headers: &RequestHeaders<'_>, shared: &str) -> HttpResult<()> {
     let own = match (headers.fetch_site.map(HeaderValue::as_bytes), headers.origin) {
-        // The browser knows the address that the user sees, even if a proxy has changed `Host`.
+        // Prefer `Sec-Fetch-Site`, because the browser knows the original address even if a proxy
+        // has rewritten `Host`.
         (Some(site), _) => matches!(site, b"same-origin" | b"none"),
         (None, Some(origin)) => is_of(origin, headers.host) && is_ours(origin, shared),
         (None, None) => true,

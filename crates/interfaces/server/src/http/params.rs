@@ -32,7 +32,7 @@ pub enum Place {
     Query,
 }
 
-/// Decodes percent-encoded text once.
+/// Removes one level of percent-encoding.
 pub fn decode(raw: &str, place: Place) -> Result<Cow<'_, [u8]>, BadEscape> {
     let raw = raw.as_bytes();
     let special = |b: &u8| *b == b'%' || (place == Place::Query && *b == b'+');
@@ -104,7 +104,8 @@ pub fn pairs<'a>(query: Option<&'a str>) -> impl Iterator<Item = (&'a str, &'a s
 /// resolving a query-only link.
 pub fn same_path(path: &str) -> String {
     let last = path.rsplit('/').next().unwrap_or_default();
-    // Text before a colon would be parsed as a URL scheme.
+    // Prefix a segment that contains a colon with `./`, or the text before the colon would be
+    // parsed as a URL scheme.
     if last.contains(':') { format!("./{last}") } else { last.to_owned() }
 }
 
@@ -266,7 +267,7 @@ pub fn clip_bytes(raw: Option<&str>) -> HttpResult<Option<usize>> {
         .map_err(|_| Problem::bad_request("The parameter `clip` must be a non-negative number of bytes."))
 }
 
-/// Decodes a key once.
+/// Removes one level of percent-encoding from a key.
 pub fn key_bytes(what: &str, raw: &str, place: Place) -> HttpResult<Bytes> {
     Ok(match decoded(what, raw, place)? {
         Cow::Borrowed(bytes) => Bytes::copy_from_slice(bytes),

@@ -29,8 +29,8 @@ pub fn number_value(number: u64) -> HeaderValue {
 /// Seconds since the Unix epoch as an HTTP date. `None` after the year 9999.
 pub(crate) fn date_value(seconds: u64) -> Option<HeaderValue> {
     thread_local! {
-        // Cache two dates, because a response contains both the row's date and the current date,
-        // which will be needed again soon.
+        // Cache two formatted dates, so that formatting a row's date does not evict the current
+        // date, which will be needed again soon.
         static KNOWN: RefCell<[Option<(u64, HeaderValue)>; 2]> = const { RefCell::new([None, None]) };
     }
     if DATE_SECONDS_END <= seconds {
@@ -84,7 +84,7 @@ pub fn empty(status: StatusCode) -> Response<Body> {
     response
 }
 
-/// A 200 with this body.
+/// Builds a 200 response with the given body.
 pub fn whole(content_type: &'static str, bytes: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Body::full(bytes));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

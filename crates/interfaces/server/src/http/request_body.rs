@@ -65,7 +65,7 @@ fn poll_decoded(
 ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
     let undecodable = |error| format!("it does not match its Content-Encoding: {error}");
     while let Some(decoder) = slot {
-        // One frame may expand to gigabytes.
+        // Yield cooperatively, because a single frame may decompress to gigabytes.
         ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
         let mut plain = decoder.next().map_err(undecodable)?;
         if plain.is_empty() && decoder.unread.is_empty() {
@@ -94,7 +94,8 @@ impl http_body::Body for RequestBody {
             RequestBody::Arriving(body) => {
                 let frame = ready!(Pin::new(body).poll_frame(cx));
                 if frame.is_none() {
-                    // hyper does not record that a chunked body has ended.
+                    // hyper does not record that a chunked body has ended, so replace it with an
+                    // empty body.
                     *this = RequestBody::Whole(Bytes::new());
                 }
                 Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
@@ -300,7 +301,7 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(mut body: Pin<&mut
             }
         }
     };
-    // The connection is closed in either case.
+    // Ignore a timeout, because the connection is closed either way.
     let _ = tokio::time::timeout(DISCARD_TIME_MAX, all).await;
 }
 

@@ -1,5 +1,5 @@
-//! Request validation against the route table: every query parameter and every binding header of a
-//! request either takes effect or causes a 400.
+//! Request validation against the route table. Every query parameter, and every header listed in
+//! `BINDING`, either takes effect or causes a 400.
 
 use crate::http::headers::{BINDING, RequestHeaders, clip};
 use crate::http::params::{pairs, time};
@@ -23,7 +23,7 @@ pub(crate) fn check_headers(
         return Err(unknown("header", name, names()));
     }
     match headers.misspelt {
-        // Many clients send `Expires: 0` with a read, to bypass caches.
+        // Tolerate `Expires` on reads, because many clients send `Expires: 0` to bypass caches.
         Some((name, meant)) if changes || name != "expires" => Err(Problem::bad_request(format!(
             "There is no header {name}. Did you mean {meant}? Nothing changed."
         ))),

@@ -14,7 +14,7 @@ use skein_model::limits::CONTENT_TYPE_BYTES_MAX;
 use skein_model::{ContentType, Value};
 use std::time::Duration;
 
-/// How error messages describe a value that must fit in its row.
+/// The term used in error messages for a value that must be stored inline in its row.
 pub const JSON_VALUE: &str =
     "A JSON value (any value without a Content-Type such as application/octet-stream)";
 /// The number of bytes of an invalid value to quote in an error message.

@@ -13,7 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// A separate rate limit for each problem type.
 #[derive(Debug)]
 pub(crate) struct ProblemLogLimits {
-    /// In the order of [`Kind::ALL`].
+    /// One rate limiter per problem type, in the order of [`Kind::ALL`].
     limits: [LogLimit; Kind::ALL.len()],
 }
 

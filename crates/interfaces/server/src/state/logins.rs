@@ -112,7 +112,7 @@ impl KeyFile {
             return None;
         }
         let read = found.map_err(|error| error.to_string()).and_then(|found| match found.len() {
-            // Reading from a pipe would block.
+            // Accept only regular files, because reading from a pipe would block.
             _ if !found.is_file() => Err("it is not a regular file".to_owned()),
             bytes if FILE_BYTES_MAX < bytes => Err(format!("it has {bytes} bytes")),
             _ => std::fs::read(path).map_err(|error| error.to_string()),
@@ -155,7 +155,8 @@ impl Job for Issuers {
 
 impl Issuers {
     pub(crate) fn new() -> Issuers {
-        // Fails if another server in this process has already installed the provider.
+        // Ignore the error, which means that another server in this process has already installed
+        // the provider.
         let _ = RING.install_default();
         Issuers::default()
     }

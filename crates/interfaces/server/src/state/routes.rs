@@ -47,7 +47,7 @@ pub(crate) enum RowPath {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Target {
-    /// The hot path, which allocates no future.
+    /// A row request. This is the hot path, so it is dispatched without boxing a future.
     Rows(RowPath),
     Handler(Handler),
 }
@@ -150,8 +150,9 @@ impl Route {
         self
     }
 
-    /// Adds parameters and headers. Requests with other parameters, or with other headers that must
-    /// take effect, are rejected before the handler runs.
+    /// Declares parameters and headers that the route accepts. A request is rejected before the
+    /// handler runs if it has an undeclared parameter, or an undeclared header that must not be
+    /// ignored.
     pub fn parameters(mut self, parameters: &[Parameter]) -> Route {
         let known = &mut self.description.parameters;
         for new in parameters {

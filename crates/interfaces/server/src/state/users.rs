@@ -51,7 +51,8 @@ impl State {
             }
             None => self.identify(conn, headers, &access)?,
         };
-        // This depends on the request, so it also applies if the local key was cached.
+        // The local key is valid only from this machine. Check this on every request, even if the
+        // token lookup was cached.
         if user.is_internal() && !(conn.is_local() && headers.forwarded_for.is_empty()) {
             return Err(refuse(conn, "this token is only valid on the server's own machine"));
         }
@@ -85,7 +86,8 @@ impl State {
     pub(crate) fn sweep_connections(&self) {
         let (access, now) = (self.catalog.borrow().access.clone(), self.cell.now());
         self.connections.sweep(self.asks_for_users(), |user| {
-            // A concurrent request may have seen a newer access list.
+            // The user's version may be ahead of `access`, because a concurrent request may have
+            // seen a newer access list.
             let is_current = access.version() <= user.version() && user.ends().is_none_or(|ends| now < ends);
             if is_current { Some(user.clone()) } else { self.issuers.renewed(&access, user, now).ok() }
         });
@@ -184,8 +186,8 @@ fn recognise(
     }
 }
 
-/// Returns the same user with the permissions that `access` now grants. In a locked cell, users
-/// need a token.
+/// Returns the same user with the permissions that `access` now grants. If the cell requires
+/// authentication, a user without a token is rejected.
 fn renew<'a>(
     access: &AccessState,
     issuers: &Issuers,

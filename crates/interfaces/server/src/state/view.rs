@@ -277,7 +277,8 @@ impl View<'_> {
                 WriteOp::Hold => Action::Hold(table, &op.key),
                 _ => Action::Write(table, &op.key),
             };
-            // The response to a partial update reveals information about the value.
+            // A partial update also requires read permission, because its response reveals
+            // information about the value.
             let get = matches!(op.op, WriteOp::Change(_)).then_some(Action::Get(table, &op.key));
             for action in get.iter().chain([&action]) {
                 if let Err(why) = user.check(action) {
@@ -296,14 +297,16 @@ impl View<'_> {
         transaction.author = user.author();
         let mut written = transaction.ops.iter().filter(|op| op.op != WriteOp::Hold);
         if let Err(refusal) = written.try_for_each(|op| self.check_writable(op.table)) {
-            // This may be a retry of a request that committed before the table was closed.
+            // Look for a recorded outcome before rejecting the write: this may be a retry of a
+            // request that committed while the table was still writable.
             let known = Box::pin(self.state.cell.tx_look(transaction.id.clone(), self.deadline())).await;
             known.map_err(|error| error.about(&id))?.ok_or(refusal)?;
         }
         self.distrust_undone_times(&mut transaction);
         self.restrict_conditions(&mut transaction);
         if !hidden.is_empty() {
-            // The client's condition timestamp does not apply to the hidden rows, which are newer.
+            // Apply the condition timestamp to each of the client's operations instead of the whole
+            // transaction, because the hidden chunk rows are newer and would fail it.
             let is_bound = |op: &&mut RowOp| !matches!(op.op, WriteOp::Create(_));
             let condition = transaction.condition.take();
             transaction
@@ -342,8 +345,8 @@ impl View<'_> {
         )
     }
 
-    /// The user with current permissions. A user from an external issuer is assigned a number at
-    /// the first write.
+    /// Returns the user with current permissions. An externally authenticated user is assigned a
+    /// user number on their first write.
     async fn numbered<'a>(&'a self, user: Cow<'a, Principal>) -> HttpResult<Cow<'a, Principal>> {
         if user.number().is_some() || user.login().is_none() {
             return Ok(user);
@@ -370,7 +373,8 @@ impl View<'_> {
     pub async fn transaction_status(&self, id: &TxId) -> HttpResult<Result<Option<TxStatus>, RequestError>> {
         let user = self.state.present(self.user)?;
         if user.number().is_none() && user.login().is_some() {
-            // A user from an external issuer is assigned a number before the first transaction.
+            // An externally authenticated user is assigned a user number before their first
+            // transaction, so this user cannot have any transactions yet.
             return Ok(Ok(None));
         }
         let id_of_user = stored_id(&user, id)?;
@@ -389,7 +393,7 @@ impl View<'_> {
     pub async fn check_range(&self, table: TableId, start: &[u8], end: Option<&[u8]>) -> HttpResult<()> {
         self.check(&Action::Read { table: TableRef::Table(table), start, end })?;
         if OUTCOMES <= table {
-            // Reserved tables contain data about the rows of all tables.
+            // Reject reserved tables, because they contain data about rows in all other tables.
             check_not_reserved(table)?;
         }
         self.audit_read(table, start, Some(end));
@@ -497,8 +501,9 @@ impl View<'_> {
         if large.is_empty() { Ok(large) } else { self.values()?.recover_chunks(self, large).await }
     }
 
-    /// Waits for a timestamp that is at most two seconds in the future, and rejects a later one.
-    /// The cell does this itself for every timestamp that could advance its clock.
+    /// Waits until the clock reaches `time`, or rejects it if it is more than two seconds in the
+    /// future. The cell performs this check itself for every timestamp that could advance its
+    /// clock.
     pub async fn await_timestamp(&self, time: TxClock) -> HttpResult<()> {
         Ok(self.state.cell.await_timestamp(time, self.deadline()).await.map(drop)?)
     }
@@ -556,8 +561,8 @@ fn check_not_reserved(table: TableId) -> HttpResult<()> {
     Ok(())
 }
 
-/// The internal ID of this user's transaction. A user can neither retry nor settle another user's
-/// transaction, even by guessing its ID.
+/// The internal ID of this user's transaction. IDs are scoped per user, so a user can neither retry
+/// nor abort another user's transaction, even by guessing its ID.
 fn stored_id(user: &Principal, id: &TxId) -> HttpResult<TxId> {
     let Some(number) = user.number() else { return Ok(id.clone()) };
     id.of_user(number.0).map_err(|why| Problem::bad_request(format!("Bad Transaction-ID: {why}")))

@@ -180,7 +180,7 @@ fn heads_that_are_too_long_are_refused() {
 #[test]
 fn slow_senders_are_cut() {
     let server = Running::with(true, |config| {
-        // Long enough for a well-behaved client on a slow machine.
+        // This timeout is long enough for a well-behaved client on a slow machine.
         config.header_timeout = Duration::from_secs(2);
         config.idle_timeout = Duration::from_secs(2);
         config.body_timeout = Duration::from_millis(1);
@@ -221,7 +221,7 @@ fn a_reader_that_stops_reading_is_cut_before_the_end_of_the_scan() {
 #[test]
 fn over_its_memory_budget_the_server_sheds_load_and_recovers() {
     let server = Running::with(true, |config| config.memory = MemoryBudget::new(200_000));
-    // Responses may use half of the budget.
+    // Keep the small value under half of the budget, which is the most that responses may use.
     let small = "1".repeat(90_000);
     let large = "1".repeat(210_000);
     assert_eq!(server.put("/table/1?key=a", &small).status, 200);
@@ -257,7 +257,8 @@ fn connections_past_the_limit_are_refused_and_places_come_free() {
     within("a place comes free", || {
         let mut stream = connect(server.data);
         let _ = stream.write_all(b"GET /health/live HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
-        // The rejection can be lost if the connection closes before the server reads the request.
+        // Check the raw bytes, because a rejection can be lost if the connection closes before the
+        // server reads the request.
         read_to_end(&mut stream).starts_with(b"HTTP/1.1 200")
     });
 }

@@ -49,7 +49,7 @@ fn post(peer: &Peer, target: &str, data: Value) -> Reply {
     peer.ask("POST", target, &[], &data.to_string())
 }
 
-/// Waits until a row has a value.
+/// Waits until a row has the given value.
 #[track_caller]
 fn becomes(peer: &Peer, row: &str, value: Value) {
     within(|| Some(peer.get(row)).filter(|reply| reply.status == 200 && reply.json() == value));
@@ -289,7 +289,7 @@ fn a_trigger_hears_the_size_of_a_large_value_and_a_handler_cannot_read_it() {
     problem_saying(&post(&peer, "/f@read/dune", json!(0)), 413, "too-large", "handlers can read at most");
 }
 
-/// There are far fewer workers than workflows.
+/// There are far fewer workers than workflows, so a waiting workflow must not occupy a worker.
 #[test]
 fn two_hundred_workflows_wait_for_others_without_a_worker() {
     let ground = Ground::new();

@@ -74,7 +74,8 @@ fn a_known_target_that_is_empty_gets_no_file_and_every_peer_reports_it() {
     let _second = ground.start_with(SECOND, Some(&first), &["--backup-to", &target]);
     first.server.raises("backup-late");
     within(|| first.command(&["status"]).contains("is empty now").then_some(()));
-    // The rename fails unless the target directory is empty.
+    // This also checks that nothing was written to the target, because the rename fails on a
+    // non-empty directory.
     fs::rename(&away, &target).unwrap();
     first.server.clears("backup-late");
     await_archive(&first);
@@ -137,7 +138,8 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
     assert!(files_in(&target, "unfinished").is_empty());
     assert!(!ends(0, &["backup", "prune", &target, "--key-file", &key]).contains("in a day"));
 
-    // The first attempt fails near the end. The second one would fail if it read the beginning.
+    // The first restore fails on a corrupt file near the end. The second must resume from there,
+    // and would fail if it reread the start of the backup.
     let late_run = runs.iter().find(|run| run.to_string_lossy().ends_with("-6")).unwrap();
     let restore = ["restore", &target, &dir, "--key-file", &key, "--cohorts", "2"];
     flip_a_bit(late_run);
@@ -156,7 +158,7 @@ fn an_interrupted_backup_and_an_interrupted_restore_resume() {
         assert!(new.get(&format!("/table/2?key={row:03}")).body == noise(row, MIB), "row {row}");
     }
 
-    // A restore that has recorded the old users must not be resumed.
+    // An interrupted restore must start over if the users have changed since it recorded them.
     flip_a_bit(&first_run);
     let token = peer.command(&["user", "add", "root", "--grant", "all"]);
     let create = ["backup", "create", &target, "--key-file", &key, "--url", &peer.server.admin];

@@ -22,11 +22,12 @@ fn held(peer: &Peer, host: &str) -> usize {
     atlas.iter().filter(|cohort| cohort["hosts"][0] == host).count()
 }
 
-/// Sets a schedule that is due soon, through each peer, so that all of them compete for the run.
-/// Returns the outcome.
+/// Schedules an imminent rebalance through every peer, so that they all compete to run it. Returns
+/// the outcome.
 fn run_by_schedule(peers: &[&Peer]) -> String {
     let before = within(|| balancing(peers[0]))["last"].clone();
-    // On a slow machine the time may pass before the schedule is set.
+    // Retry with longer lead times, because on a slow machine the due time may pass before the
+    // schedule is set.
     for ahead in [2, 8, 30] {
         let due = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + ahead;
         let at = format!("{:02}:{:02}:{:02}", due / 3600 % 24, due / 60 % 60, due % 60);
@@ -83,7 +84,8 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
     assert_eq!((held(&first, FIRST), held(&first, holder.host)), (2, 2));
     assert!((0..20).all(|key| first.get(&format!("/table/0x1?key={key}")).text() == "1"));
 
-    // The cell reports a peer as missing only if that peer has joined.
+    // Wait until all peers have joined, because only a peer that has joined can be reported as
+    // missing.
     within(|| first.status()["peers"].as_array()?.iter().all(|peer| !peer["store"].is_null()).then_some(()));
     idle.server.terminate();
     within(|| balance(&first, &[]).contains(&format!("{} is ", idle.host)).then_some(()));

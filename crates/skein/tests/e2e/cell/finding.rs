@@ -142,7 +142,7 @@ fn forged_replayed_and_foreign_packets_get_no_answer_and_lead_to_no_connection()
     assert!(trap.accept().is_err());
 }
 
-/// Three machines on one network, without a default route.
+/// Tests discovery among three machines on one network that has no default route.
 fn three_machines_find_each_other(has_ipv4: bool) {
     let Some(nets) = or_skip("namespaces", Nets::new(3)) else { return };
     for at in (0..3).filter(|_| !has_ipv4) {

@@ -29,7 +29,8 @@ fn a_peer_creates_no_cell_before_the_hailed_address_answers_unless_that_is_its_o
     assert!(said(&refused).contains("no peer specified with --hail"), "{}", said(&refused));
     within(|| unanswered(&second).then_some(()));
 
-    // This peer advertises a different address from the one at which it hails itself.
+    // This peer has its own listen address as a seed (`--hail`), but advertises a different
+    // address.
     let flags = ["--hail", &addr, "--peer-addr", &addr, "--advertise-peer-addr", "127.0.0.1:9"];
     second.server.stop();
     let first = ground.start_with(FIRST, None, &flags);

@@ -15,7 +15,7 @@ const MIB: usize = 1 << 20;
 const FILM: (&str, &str) = ("Content-Type", "video/mp4");
 const ROW: &str = "/films/dune";
 
-/// Retries a request that wrote nothing because the machine is busy.
+/// Sends a request, and retries if it fails without writing anything because the machine is busy.
 fn send(peer: &Peer, method: &str, target: &str, headers: Headers<'_>, body: &[u8]) -> Reply {
     within(|| Some(ask(&peer.server.http, method, target, headers, body)).filter(|reply| reply.status != 503))
 }
@@ -94,7 +94,8 @@ fn an_upload_that_is_cut_a_hundred_times_ends_with_the_same_bytes() {
         let headers = [("Upload-Offset", &at.to_string()[..]), ("Upload-Complete", "?1")];
         let mut connection = Connection::open(&peer.server.http);
         let end = (at + usize::from(chance) * 5557).min(film.len() - 1);
-        // The server may reject this, because the previous request may have stored another chunk.
+        // The server may reject this offset, because the previous request may have stored another
+        // chunk in the meantime.
         let _ =
             connection.send(&[&head("PATCH", &upload, &headers, &film[at..])[..], &film[at..end]].concat());
         connection.finish();
@@ -201,8 +202,8 @@ fn a_download_keeps_its_version_while_the_row_is_replaced() {
     download.wait_for_bytes();
     peer.put(ROW, "\"new\"");
     within(|| (deleted_chunks(&peer.server) == 30).then_some(()));
-    // Wait until the chunks are beyond retention. The witness then shows that retention has been
-    // applied.
+    // Wait until the chunks are beyond retention. A 410 from the `witness` table then shows that
+    // retention has been applied.
     std::thread::sleep(Duration::from_secs(2));
     peer.command(&["table", "set", "witness", "--retain", "1s"]);
     within(|| (peer.ask("GET", "/witness/a", &[("Read-TxClock", &before)], "").status == 410).then_some(()));

@@ -121,8 +121,9 @@ fn no_lease_has_two_holders_and_none_ends_late() {
             addresses.lock().unwrap()[victim] = peers[victim].server.http.clone();
         }
     });
-    // Watchers receive the recorded deletions. Each one follows its expiry within a second, unless
-    // the cohort had no leader or a rival came first.
+    // Check the recorded deletions, which are what watchers receive. Each deletion must follow the
+    // lease's expiry within a second, unless the cohort had no leader or a competing client
+    // acquired the lease first.
     let versions: Vec<Value> =
         serde_json::from_value(send("GET", "/table/0x1?pick=between", &[]).json()).unwrap();
     let delay = |pair: &[Value]| {

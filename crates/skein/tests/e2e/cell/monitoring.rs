@@ -113,7 +113,7 @@ fn a_plan_is_that_of_the_command_and_can_be_applied_and_cancelled() {
     first.command(&["atlas", "apply", "--hosts", FIRST, "--yes"]);
     first.put("/table/0x1?key=a", "1");
     assert_eq!(first.status()["mayFail"], 0);
-    // Sizes may change between the two requests.
+    // Retry until the two plans match, because data sizes may change between the requests.
     within(|| {
         let plan = ok(&first, "POST", "/admin/atlas/plan", r#"{"spread":["all"],"cohorts":4}"#);
         assert!(plan["text"].as_str().unwrap().starts_with("1 cohort becomes 4"), "{plan}");
@@ -253,7 +253,8 @@ fn the_status_shows_peer_names_even_for_a_peer_that_is_down() {
     let text = first.command(&["status"]);
     assert!(text.contains("as seen by db1\n") && text.contains(&format!("db1 ({FIRST})")), "{text}");
 
-    // The name survives both the departure of its peer and a restart of the observer.
+    // A peer's name is still shown after that peer has stopped and the observing peer has
+    // restarted.
     first.server.stop();
     second.server.stop();
     let second = ground.start(SECOND, Some(&third));

@@ -71,7 +71,8 @@ fn a_move_that_waits_for_a_dead_peer_says_so_and_can_be_cancelled() {
 fn a_move_can_be_aimed_elsewhere_at_any_moment() {
     let ground = Ground::new();
     let [first, second, third] = self::ground(&ground);
-    // Whatever the state of the copy when the next atlas arrives, the last atlas wins.
+    // The most recent atlas takes effect, no matter how far the previous move had progressed when
+    // it arrived.
     let aims: [(&[&str], u64); 5] = [
         (&[FIRST, SECOND, THIRD], 400),
         (&[SECOND], 900),

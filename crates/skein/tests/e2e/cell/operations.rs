@@ -107,7 +107,8 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
         replacement.kill();
     }
 
-    // A host that is still connected cannot have lost its data directory.
+    // `skein forget` rejects a host that is still connected, because that host cannot have lost its
+    // data directory.
     let url = second.server.admin_url();
     let refused = run(&["forget", FIRST, "--yes", "--url", &url]);
     assert!(
@@ -123,7 +124,8 @@ fn a_peer_that_lost_its_directory_is_refused_until_it_is_forgotten_and_then_fill
     within(|| {
         let status = first.status();
         let replicas = status["cohorts"][0]["replicas"].as_array()?.clone();
-        // The old directory remains a member, without lag, until the new one has caught up.
+        // Check the store ID too, because the lost replica remains a member, with zero lag, until
+        // its replacement has caught up.
         let caught_up = replicas.iter().any(|replica| {
             replica["host"] == THIRD
                 && replica["store"] != lost

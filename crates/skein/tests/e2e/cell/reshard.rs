@@ -82,7 +82,7 @@ fn watcher(doors: &Doors, name: usize, stop: &AtomicBool) -> usize {
 /// The versions of each row that were acknowledged to a writer.
 type Versions = BTreeMap<String, BTreeMap<u64, u64>>;
 
-/// Increments its own rows until stopped.
+/// Increments this client's own rows until stopped.
 fn counter(doors: &Doors, name: usize, stop: &AtomicBool) -> Versions {
     let mut versions = Versions::new();
     let mut count = 0u64;

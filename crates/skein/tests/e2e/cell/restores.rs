@@ -59,7 +59,8 @@ fn a_repeated_write_is_done_once_whether_it_came_before_or_after_the_restored_mo
             }
         }
         assert!(write(&new, "PUT", "/table/0x2?key=other", "1", "1").text().contains("reused"));
-        // The row is there, so "aborted" would be wrong.
+        // The row was restored, so the status query must return 410 rather than report its
+        // transaction as aborted.
         assert_eq!([new.get("/table/0x2?key=drawn").status, tx_status(&new, &drawn).status], [200, 410]);
         assert_eq!(new.get("/table/0xFFFFFFFF00000004").status, 400);
     }

@@ -41,7 +41,7 @@ fn large_transfers_end_with_their_user() {
 fn queued_calls_survive_a_rotation_and_no_revocation() {
     let cell = Locked::new();
     cell.user("bank", "write orders");
-    // Without workers, the calls wait.
+    // The app has no workers, so calls to it stay queued.
     assert_eq!(cell.admin(&cell.root, "PUT", "/admin/apps/bank", r#"{"on":{"pay":[]}}"#).status, 200);
     let queue = |user: &str| {
         let token = cell.user(user, "call bank");

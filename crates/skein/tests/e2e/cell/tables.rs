@@ -41,7 +41,8 @@ fn a_table_in_memory_keeps_the_rows_used_last_until_its_leader_changes() {
     let ground = Ground::new();
     let mut peers = Vec::from(ground.cell_of_three(&[]));
     peers[0].command(&["table", "create", "cache", "--keep", "memory", "--size", "8KiB"]);
-    // Leadership may still be transferred to the preferred peer, which starts empty.
+    // Retry, because leadership may still move to the preferred peer, whose in-memory table starts
+    // empty.
     within(|| {
         peers[0].put("/cache/hits", "0");
         let counts = |n: usize| {
@@ -83,7 +84,7 @@ fn two_hundred_articles_are_sold_exactly_once_while_the_leader_dies() {
         let ask = |peer: &Peer| {
             peer.ask("PATCH", "/table/0x1?key=stock&add=-1&min=0", &[("Transaction-ID", &id)], "")
         };
-        // The first response is lost.
+        // Simulate a lost response by ignoring it and retrying on another peer.
         ask(&peers[0]);
         if within(|| Some(ask(&peers[1]).status).filter(|status| *status < 500)) == 200 {
             sold.fetch_add(1, Ordering::Relaxed);

@@ -90,7 +90,7 @@ async fn three_commands_make_a_locked_cell_with_tls() {
 
     let ticket = |ip: &str| acme.join(format!("{ip}.ticket"));
     let dir = |name: &str| scratch.path().join(name);
-    // An interrupted start may have left incomplete files.
+    // Simulate an incomplete file left behind by an interrupted startup.
     std::fs::create_dir_all(dir(b).join("tls")).unwrap();
     std::fs::write(dir(b).join("tls/host.pem"), "half").unwrap();
     let servers = [a, b, c].map(|ip| join(&ticket(ip), ip, &dir(ip)));

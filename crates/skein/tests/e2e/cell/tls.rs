@@ -43,7 +43,7 @@ fn peers_with_certificates_talk_and_one_without_is_not_let_in() {
     assert_eq!(first.get("/table/0x1?key=a").text(), "1");
     second.server.stop();
 
-    // The same host without TLS, and a third one with another host's certificate.
+    // Try the same host without TLS, and then a third host that uses another host's certificate.
     let plain = ground.start(SECOND, Some(&first));
     within(|| {
         let status = first.status();

@@ -5,7 +5,7 @@ use crate::support::peers::{FIRST, Ground, Peer, SECOND, THIRD, settled, wait_fo
 use crate::support::{run, said, skein, within};
 use std::process::Stdio;
 
-/// Starts three peers with four cohorts, each on all of them.
+/// Starts three peers, with four cohorts replicated on every peer.
 fn three(ground: &Ground) -> [Peer; 3] {
     let first = ground.start(FIRST, None);
     let second = ground.start(SECOND, Some(&first));

@@ -240,7 +240,8 @@ fn a_table_with_another_id_under_an_old_name_takes_no_right_along() {
     assert_eq!(put.status, 200, "{put:?}");
     problem(&cell.data(&web, "GET", "/orders", ""), 403, "forbidden");
     assert_eq!(cell.data(&web, "GET", "/airports", "").status, 200);
-    // Nor does a later change of the list, whose author may not know of the swap.
+    // A later change to the access list must not grant access to the swapped table either, because
+    // its author may be unaware of the swap.
     let (done, _, trouble) = cell.command(&["add", "other", "--grant", "read orders"]);
     assert!(!done && trouble.contains("the name orders now refers to a different table"), "{trouble}");
     problem(&cell.data(&web, "GET", "/orders", ""), 403, "forbidden");
@@ -440,7 +441,8 @@ fn the_local_key_is_for_the_owner_and_ends_with_the_server() {
     let key = std::fs::read_to_string(&file).unwrap();
     let as_local = [("Authorization", &*bearer(key.trim()))];
     assert_eq!(ask(&http, "PUT", "/table/1?key=a", &as_local, b"1").status, 200);
-    // In a container, this is `docker exec`.
+    // Create the first user with the local key. In a container, an administrator would do this
+    // through `docker exec`.
     let mut add = skein();
     add.args(["user", "add", "me", "--grant", "all", "--url", &admin]).env("SKEIN_DIR", &dir);
     let added = add.output().unwrap();

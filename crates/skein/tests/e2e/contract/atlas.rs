@@ -52,7 +52,7 @@ fn a_server_that_was_never_told_its_place_answers_504_and_how_to_tell_it() {
             assert!(reply.header("server-txclock").is_some());
         }
     });
-    // Other errors are still reported first.
+    // Errors such as a malformed key take precedence over the `no-atlas` error.
     problem_saying(&get("/fruit/apple"), 503, "not-in-cell", "no atlas");
     problem(&get("/table/0x1?key=%zz"), 400, "bad-request");
     problem(&ask(&server.admin, "PUT", "/admin/schema", &[], b"table a { id : 1; };"), 504, "no-atlas");

@@ -96,8 +96,8 @@ fn a_stale_batch_says_the_latest_version_of_all_its_rows() {
         r#""key":"c","op":"create","value":2"#,
         r#""key":"b","op":"hold""#,
     ];
-    // The create of c collides. After c is deleted, only a and b are stale, because c still has the
-    // latest write of all.
+    // Creating row `c` causes a collision. Once `c` is deleted, only `a` and `b` are stale,
+    // although `c` still has the latest write.
     problem(&batch(&table, &[("Condition-TxClock", &at)], &ops), 409, "collision");
     let last = {
         assert!(first < last);

@@ -125,7 +125,8 @@ fn every_timestamp_far_in_the_future_is_rejected_with_the_current_time() {
     let (row, scan, name) = (table.row("a"), table.path(), table.name());
     let delete = |more: &str| format!(r#"[{{"table":"{name}","key":"a","op":"delete"{more}}}]"#);
     let read = format!(r#"[{{"table":"{name}","key":"a"}}]"#);
-    // Even a very busy machine does not take four minutes for this test.
+    // A timestamp four minutes ahead stays in the future for the whole test, even on a very busy
+    // machine.
     for time in [wall() + 240 * SECOND, u64::MAX] {
         let (text, tag) = (time.to_string(), etag(time));
         let mut replies = Vec::new();
@@ -174,7 +175,7 @@ fn every_timestamp_far_in_the_future_is_rejected_with_the_current_time() {
 
 #[test]
 fn a_request_waits_for_a_timestamp_in_the_near_future_instead_of_advancing_the_clock() {
-    // A new server's clock matches the wall clock.
+    // Use a new server, whose clock still matches the wall clock.
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
     let ask = |method, query: &str, headers: &[(&str, &str)]| {
@@ -275,7 +276,7 @@ fn an_answer_that_may_be_old_says_which_time_it_shows() {
     std::thread::sleep(Duration::from_secs(1));
     let read = table.ask("GET", "a", &[("Cache-Control", "max-age=1")], "");
     assert_eq!((read.status, read.text()), (200, "1"), "the write is more than a second old");
-    // An explicit timestamp takes precedence.
+    // An explicit read timestamp takes precedence over `max-age`.
     let past = (time - 1).to_string();
     let read = table.ask("GET", "a", &[("Cache-Control", "max-age=3600"), ("Read-TxClock", &past)], "");
     assert_eq!((read.status, read.number("read-txclock")), (404, time - 1));

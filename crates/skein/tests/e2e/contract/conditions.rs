@@ -163,7 +163,7 @@ fn every_combination(method: &str) {
         let cases = cases(method);
         let versions = rows(&table, row, method, cases.len());
         let work: Vec<_> = cases.iter().zip(versions).enumerate().collect();
-        // Run the cases in parallel, so that writes share their syncs.
+        // Run the cases in parallel, so that the writes benefit from group commit.
         std::thread::scope(|scope| {
             for part in work.chunks(work.len().div_ceil(16)) {
                 let table = &table;

@@ -105,7 +105,7 @@ fn the_work_of_a_batch_over_several_cohorts_has_one_limit() {
         (cohorts.len() == 4 && cohorts.iter().all(|it| it["state"] == "settled")).then_some(())
     });
     let time = written(&server.batch(&batch(16, "create", &json!(vec![0; 10_000]))));
-    // Each row takes a tenth of the limit.
+    // Patching one row uses a tenth of the work limit, so 16 rows exceed it.
     problem(&server.batch(&batch(16, "patch", &shifts(300))), 413, "too-large");
     assert_eq!(server.get(&format!("/plain?since={time}")).text(), "[]", "nothing was written");
     written(&server.batch(&batch(4, "patch", &shifts(300))));

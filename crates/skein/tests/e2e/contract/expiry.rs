@@ -101,7 +101,8 @@ fn every_read_by_key_extends_a_sliding_ttl_without_a_new_version() {
     let send = |method, target: &str, headers: &[(&str, &str)], body: &str| {
         ask(&server.http, method, target, headers, body.as_bytes())
     };
-    // Ten minutes are left, so the next use must extend the TTL.
+    // Write rows with only ten minutes left of a one-hour sliding TTL, so that the next read must
+    // extend it.
     let end = send("GET", "/s/none", &[], "").number("read-txclock") + 600_000_000;
     let put = |row: &str| written(&send("PUT", row, &[("Expires-In", &format!("1h idle until {end}"))], "1"));
     let keys = ["app", "batch", "get", "head", "recent", "snapshot", "unused"];

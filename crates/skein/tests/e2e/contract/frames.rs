@@ -84,7 +84,8 @@ fn any_request_with_a_whole_answer_may_ask_for_it_and_has_that_answer_in_the_fir
     table.put("a", "1");
     let solo = &table.solo;
     let wish = [("connection", "upgrade"), ("upgrade", frames::PROTOCOL)];
-    // Errors and streams of rows are sent as usual, and the admin port ignores the upgrade.
+    // The connection is not upgraded if the response is an error or a stream of rows, or if the
+    // request is sent to the admin port.
     assert_eq!(solo.ask("GET", "/nothing", &wish, "").status, 404);
     assert_eq!(solo.ask("GET", &table.path(), &wish, "").status, 200);
     assert_eq!(solo.admin("GET", "/health/live", &wish, "").status, 200);

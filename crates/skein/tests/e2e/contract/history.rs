@@ -26,8 +26,8 @@ fn history_reaches_back_to_midnight_of_yesterday() {
     let server = Server::solo(dir.path());
     let ask = |target: &str, headers: &[(&str, &str)]| ask(&server.http, "GET", target, headers, b"");
     let before = yesterday();
-    // The first retention check runs right after the start, but not before requests are served. At
-    // midnight the horizon moves again.
+    // Retry until the retention horizon is stable: requests may be served before the first
+    // retention check runs, and the horizon moves again at midnight.
     let refused: Reply = within(|| {
         let reply = ask("/table/0x1?key=a", &[("Read-TxClock", "1")]);
         (reply.status == 410 && !midnight_is_near()).then_some(reply)
@@ -48,8 +48,8 @@ fn history_reaches_back_to_midnight_of_yesterday() {
     let scan = ask("/table/0x1", &[("Read-TxClock", &(oldest - 1).to_string())]);
     problem(&scan, 410, "history-gone");
     assert_eq!(ask(&format!("/table/0x1?until={oldest}"), &[]).text(), "[]");
-    // An incremental copy that continues from there would miss removed history, above all
-    // deletions.
+    // An incremental scan that starts before the retention horizon is rejected, because it would
+    // miss discarded versions, particularly deletions.
     for pick in ["between", "through"] {
         let scan = |since: u64| ask(&format!("/table/0x1?pick={pick}&since={since}"), &[]);
         assert_eq!(problem(&scan(oldest - 1), 410, "history-gone")["oldest"], oldest);

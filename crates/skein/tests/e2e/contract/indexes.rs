@@ -196,7 +196,8 @@ fn rows_whose_index_rows_fill_several_log_entries_expire_and_are_deleted() {
     let rewind = format!("/admin/tables/t/rewind?to={last}");
     assert_eq!(ask(&shop.server.admin, "POST", &rewind, &[], b"").json()["rows"], 8);
 
-    // All of these rows expire while the server is down, so that one round finds them.
+    // All of these rows expire while the server is down, so that a single expiry pass finds them
+    // all.
     keys("brief").for_each(|key| _ = time(&key));
     let Shop { server, _dir: dir } = shop;
     server.kill();

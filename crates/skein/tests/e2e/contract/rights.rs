@@ -50,7 +50,8 @@ fn needed(path: &str, method: &str) -> Option<&'static [&'static str]> {
         | "/admin/groups/{group}/strays" => &["access"],
         "/admin/apps" | "/admin/apps/{app}" | "/admin/apps/{app}/status" | "/{app}@" if reads => &["observe"],
         _ if path.starts_with("/admin/apps") || path.starts_with("/admin/work") => &["access"],
-        // Without a run, a DELETE is malformed for every user.
+        // A DELETE that does not specify a run is rejected as malformed, regardless of the user's
+        // permissions.
         "/{app}@" => {
             &["observe", "operate", "schema", "backup", "read airports", "copy shop", "copy zoo", "call shop"]
         }

@@ -295,12 +295,12 @@ fn parameters_that_would_have_to_mean_something_for_a_row_are_not_passed_over() 
     }
     let all = table.solo.ask("PUT", &format!("{}&end=z", table.row("a")), &[], "1");
     problem_saying(&all, 400, "bad-request", "/batch-write");
-    // The key is "AT&T". The row "AT" must not change.
+    // The client intends the key "AT&T" but does not encode the "&". The row "AT" must not change.
     for method in ["GET", "PUT", "DELETE"] {
         let torn = table.solo.ask(method, &table.row("AT&T"), &[], "1");
         problem_saying(&torn, 400, "bad-request", "%26");
     }
-    // The same applies to "C" if the client does not encode the "#".
+    // Likewise, the row "C" must not change if the client fails to encode a "#" in the key.
     table.put("C", "3");
     for target in [table.row("C#1"), table.named_row("C#1")] {
         problem_saying(&table.solo.ask("DELETE", &target, &[], ""), 400, "bad-request", "%23");

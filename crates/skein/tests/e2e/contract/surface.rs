@@ -182,14 +182,15 @@ fn every_method_that_is_listed_is_served_and_no_other() {
                     // The body is not a valid atlas, schema, batch or value, so nothing changes.
                     let reply = ask(addr, method, &path, &[], if method == "GET" { b"" } else { b"{" });
                     if path.starts_with("/admin/tables/") {
-                        // The table may have been dropped or purged by now.
+                        // Restore or recreate the table, because the request may have dropped or
+                        // purged it.
                         about("POST", "/restore");
                         let id = format!("{{\"id\":\"{}\"}}", table.id());
                         table.solo.admin("PUT", &format!("/admin/tables/{}", table.name()), &[], &id);
                     }
                     if methods.contains(&method) {
-                        // This cell has no groups or apps, and a HEAD response has no body to
-                        // report that in.
+                        // This cell has no replication groups or apps, so those routes return 404.
+                        // For HEAD, there is no body in which to check the problem type.
                         let lacks = |paths: &[&str], problem| {
                             paths.iter().any(|it| path.starts_with(it))
                                 && reply.status == 404

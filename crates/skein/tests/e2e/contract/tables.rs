@@ -20,7 +20,7 @@ fn a_scan_can_answer_keys_alone_or_their_number() {
     assert_eq!(table.scan("count&prefix=a").json()["count"], 2);
     assert_eq!(table.scan(&format!("count&until={}", time - 1)).json()["count"], 4);
     assert_eq!(table.scan("count&pick=between").json()["count"], 5);
-    // Deletions are still marked as such.
+    // A keys-only scan still marks deletions with a `null` value.
     let versions = table.scan("keys&pick=between&prefix=a2").json();
     assert_eq!((&versions[0]["value"], versions[1].get("value")), (&Value::Null, None));
     let page = table.scan("keys&limit=1");

@@ -110,7 +110,7 @@ fn a_refused_write_is_aborted_and_answers_the_same_again() {
     for id in [&collides, &stale] {
         problem(&status(&table, id), 409, "transaction-aborted");
     }
-    // This holds even if the write would now succeed.
+    // A retry returns the original failure, even if the write would now succeed.
     table.delete("a");
     problem(&post(), 409, "collision");
     let again = put();

@@ -119,7 +119,7 @@ impl Scan {
     }
 }
 
-/// The published hash of a row: MurmurHash3 (x86, 32 bits, seed 0) of table ID and key.
+/// The documented row hash: MurmurHash3 (x86, 32 bits, seed 0) of the table ID and the key.
 fn row_hash(table: &Table, key: &[u8]) -> u32 {
     let id = u64::from_str_radix(&table.id()[2..], 16).unwrap();
     let mut bytes = id.to_le_bytes().to_vec();

@@ -154,7 +154,7 @@ fn a_server_whose_own_name_is_unknown_starts_and_says_so() {
         peer.server.complaints()
     );
     peer.server.raises("address-unresolved");
-    // The peer works normally otherwise.
+    // Despite the alert, the peer works normally.
     within(|| {
         run(&["atlas", "apply", "--hosts", FIRST, "--yes", "--url", &peer.server.admin_url()])
             .status

@@ -125,8 +125,8 @@ fn a_follower_that_lost_the_end_of_its_log_is_rebuilt_and_counts_again() {
     follower.server.kill();
     tear(&cell.dir(host), 500);
     let follower = cell.start(host);
-    // A leader elected in the meantime does not know which entries the follower had, and sends them
-    // again.
+    // Also accept a change of term: a new leader does not know which entries the follower had, and
+    // simply resends them.
     let is_rebuilt = || follower.server.complaints().contains("the replica has been rebuilt");
     within(|| (is_rebuilt() || term(&peers[0]) != before).then_some(()));
     within(|| {
@@ -135,7 +135,7 @@ fn a_follower_that_lost_the_end_of_its_log_is_rebuilt_and_counts_again() {
         let counts = |it: &serde_json::Value| it["votes"] == true && it["lag"] == 0;
         (replicas.len() == 3 && replicas.iter().all(counts)).then_some(())
     });
-    // The follower votes and has all acknowledged writes.
+    // Check that the recovered follower can vote and has all acknowledged writes.
     let third = other.host;
     other.server.kill();
     write(&peers[0], 60..70);
@@ -161,7 +161,8 @@ fn an_older_copy_of_a_directory_does_not_vote_acknowledged_writes_away() {
             other.status()["peers"].as_array()?.iter().filter(|it| it["connected"] == true).count();
         (connected == 3).then_some(())
     });
-    // Each peer records what it received in the handshake after the other end has responded.
+    // Give the peers time to record the handshake data, which each does only after the other end
+    // has responded.
     std::thread::sleep(Duration::from_millis(500));
     other.server.kill();
     write(&leader, 20..120);
@@ -258,7 +259,7 @@ fn the_last_directory_recovers_the_cell_and_the_lost_ones_never_rejoin() {
     assert_rows(&first, 0..20);
     write(&first, 20..30);
 
-    // The decision survives a crash.
+    // The forced recovery survives a crash.
     first.server.kill();
     let first = cell.start(FIRST);
     let audit = within(|| {
@@ -286,11 +287,12 @@ fn forked_cell() -> (Cell, Peer, Peer) {
     let (cell, mut peers) = Cell::new(&[FIRST, SECOND, THIRD]);
     write(&peers[0], 0..10);
     let first = peers.remove(0);
-    // The copy is made after the second peer has stopped, so that peer cannot recognise it.
+    // Copy the third peer's directory after the second peer has stopped, so that the second peer
+    // cannot later detect the copy as stale.
     peers.into_iter().for_each(|peer| peer.server.kill());
     cell.copy(THIRD);
     let third = cell.start(THIRD);
-    // A resharding can be undone only if the catalog has also diverged.
+    // Make the catalog diverge too, because otherwise a resharding cannot be undone.
     for value in ["1", "2"] {
         within(|| (first.ask("PUT", "/catalog/fork", &[], value).status < 300).then_some(()));
     }
@@ -315,7 +317,8 @@ fn a_resharding_does_not_delete_overruled_writes() {
     overruled_writes_survive_an_atlas_of(2);
 }
 
-/// The side that lacks the writes places `cohorts` cohorts solely on the second peer.
+/// The peers that lack the writes apply an atlas that places `cohorts` cohorts solely on the second
+/// peer.
 fn overruled_writes_survive_an_atlas_of(cohorts: usize) {
     let (cell, second, third) = forked_cell();
     let atlas = cell.ground.path("atlas.json");

@@ -9,8 +9,8 @@ use skein_testkit::or_skip;
 use std::time::{Duration, Instant};
 
 const PEERS: usize = 5;
-/// An election takes up to 4 s, because two leases must expire first. The rest is a margin for a
-/// busy machine.
+/// The time allowed for a failover. An election takes up to 4 s, because two leases must expire
+/// first. The rest is a margin for a busy machine.
 const SOON: Duration = Duration::from_secs(20);
 
 fn host(peer: usize) -> String {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The limit for "within seconds" on a busy machine.
+/// The timeout for events that should happen within seconds, with a margin for a busy machine.
 const SOON: Duration = Duration::from_secs(20);
 
 const IN_USE: i32 = 4;
@@ -152,7 +152,7 @@ fn a_server_stops_when_its_directory_is_not_its_own_any_more() {
         let server = Server::start(&["--solo"], &dir);
         put(&server.http, "/table/1?key=a", "1");
         act(&dir);
-        // The server detects the loss even without any writes.
+        // The server detects the loss of its directory even without any writes.
         ends(server, what);
     }
 }
@@ -338,7 +338,8 @@ fn a_flipped_bit_in_a_format_number_is_told_as_damage() {
         let doctor = doctor(&dir);
         let text = said(&doctor);
         assert!(!text.contains("release"), "{file}: {text}");
-        // The log's control file has two copies, and one of them is enough.
+        // The damage must be reported even for the log's control file, which has two copies and
+        // needs only one.
         assert!(text.contains("damaged"), "{file}: {text}");
         fs::remove_dir_all(&dir).unwrap();
     }

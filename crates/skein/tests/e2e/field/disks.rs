@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 /// Enough rows to populate every cohort.
 const ROWS: usize = 24;
-/// Longer than any test, in milliseconds.
+/// A delay that outlasts any test, in milliseconds.
 const FOR_EVER: i64 = 3_600_000;
 
 /// The library that injects faults. Compiled once.
@@ -181,8 +181,8 @@ fn hands_over_when_its_disk_hangs(cohorts: usize) {
     });
     assert_latency(longest, Duration::from_secs(5));
 
-    // The peer reports the cause, and still serves requests by forwarding them. It may have just
-    // transferred leadership for another reason.
+    // The peer reports the cause, and still serves requests by forwarding them. Poll for the
+    // report, because the peer may have just transferred leadership for another reason.
     let why = within(|| Some(ready(leader)).filter(|(status, _)| *status == 503)).1;
     assert!(why.contains("has been running"), "{why}");
     leader.server.raises("disk-slow");
@@ -398,7 +398,8 @@ fn a_machine_that_was_paused_without_noticing_answers_no_read_with_what_was_true
     let paused = Instant::now();
     signal(leader, rustix::process::Signal::STOP);
     other.put("/table/0x1?key=a", "2");
-    // The network card of a paused machine would hold these requests until it resumes.
+    // Send reads while the leader is suspended. They are queued until it resumes, as they would be
+    // by a paused machine's network card.
     for read in &mut reads {
         read.send(&head("GET", "/table/0x1?key=a", &[], b"")).unwrap();
     }

@@ -175,7 +175,8 @@ fn copies_and_nested_directories_are_refused() {
         assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
         assert!(refusal(to).contains("the directory is a copy"));
     }
-    // Each start increments the drive's mark. A difference of one could be due to a crash.
+    // Each startup increments a counter (the mark) on the drive. Start twice, because a difference
+    // of one could be explained by a crash.
     (0..2).for_each(|_| Server::solo(&a).kill());
     std::fs::remove_dir_all(&a).unwrap();
     assert!(refusal(&old).contains("an older copy than its drive"));
@@ -193,7 +194,8 @@ fn a_peer_whose_data_directory_has_died_keeps_the_replicas_on_its_other_drives()
         files.filter(|it| it.file_stem().is_some_and(|it| it == "life")).collect()
     };
     let kept = ids(&ground.path("b"));
-    // Other peers record the directory's mark at startup, and then every ten seconds.
+    // Restart the peer, so that the others record its directory's mark now. They do this at
+    // startup, and then only every ten seconds.
     peers.remove(0).server.kill();
     let restarted = ground.start(FIRST, peers.first());
     within(|| (ready(&restarted).0 == 200).then_some(()));

@@ -148,7 +148,7 @@ fn rows_on_any_peer_keep_a_table_in_the_schema() {
     within(|| (first.status()["peers"].as_array().unwrap().len() == 2).then_some(()));
     first.put_atlas(&[&[FIRST], &[SECOND]]);
     wait_for_atlas(&[&first, &second], &settled(&[&[FIRST], &[SECOND]]));
-    // By the published hash, these keys belong to the second cohort.
+    // The documented row hash assigns these keys to the second cohort.
     put_schema(&first, "table fruit { id: 1; };");
     second.put("/fruit/apple", "1");
     for peer in [&first, &second] {
@@ -318,7 +318,7 @@ fn a_caching_proxy_never_serves_the_past_as_the_present() {
     let dir = tempfile::tempdir().unwrap();
     let Some((_nginx, proxy)) = caching_nginx(dir.path(), &table.solo.server.http) else { return };
     let (row, name, gzip) = (table.named_row("a"), table.name(), ("Accept-Encoding", "gzip"));
-    // Long enough to be compressed.
+    // Pad the value so that it is long enough to be compressed.
     let value = |n: u8| format!(r#"{{"n":{n},"padding":"{}"}}"#, "0".repeat(2000));
     let first = table.put("a", &value(1));
     let past = || ask(&proxy, "GET", &row, &[gzip, ("Read-TxClock", &first.to_string())], b"");
@@ -376,7 +376,8 @@ fn pages_lead_on_and_watches_speak_through_a_proxy_with_its_defaults() {
     }
     for accept in ["application/x-ndjson", "text/event-stream"] {
         let mut stream = TcpStream::connect(&proxy).unwrap();
-        // The timeout is far too short for closed timestamps alone to fill an nginx buffer.
+        // The timeout is far too short for the watch's closed-timestamp events to fill an nginx
+        // buffer, so the read fails if nginx buffers the stream.
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let target = format!("{}?watch", table.path());
         stream.write_all(&head("GET", &target, &[("Accept", accept)], b"")).unwrap();

@@ -210,7 +210,7 @@ fn an_import_asks_also_when_retention_has_removed_the_deletions() {
         200
     );
     within(|| {
-        // The horizon advances with writes.
+        // Write a row, because writes advance the retention horizon.
         put(&place.addr, "/table/0x2?key=clock", "1");
         let version = |key| ask(&place.addr, "GET", &format!("/table/0x1?key={key}"), &[], b"");
         keys.iter().all(|key| version(key).header("value-txclock") == Some("0")).then_some(())
@@ -336,8 +336,8 @@ fn rows_without_a_key_of_their_own_are_reported() {
     assert_latency(began.elapsed(), Duration::from_secs(8));
     assert_eq!(rows(&place.addr, "0x3").len(), 301);
 
-    // This also works if the first row was written before the second one is read. Rows from before
-    // the import do not count.
+    // A duplicate key is also detected if its first row was written before the second is read. Rows
+    // that existed before the import do not count as duplicates.
     put(&place.addr, "/table/0x4?key=7", "1");
     let orders: String = (0..400).map(|n| format!("{{\"order\":{},\"n\":{n}}}\n", n % 100)).collect();
     let text = import("0x4", "order", "c.jsonl", &orders, &["--batch", "10"]);
@@ -370,7 +370,7 @@ fn an_export_is_imported_as_it_was_without_further_flags() {
     };
     import("piped", &["-"]);
     import("file", &[file.to_str().unwrap()]);
-    // A user may select the field "key" with --key.
+    // Explicitly selecting the `key` field with `--key` gives the same result.
     import("named", &["--key", "key", file.to_str().unwrap()]);
     let scan = |table: &str| get(&place.addr, &format!("/table/{table}")).body;
     let without_times = |text: String| {
@@ -440,7 +440,7 @@ fn a_new_table_never_gets_the_id_of_rows_or_of_an_earlier_table() {
     let dropped = ask(&server.admin, "PUT", "/admin/schema", &[("if-match", "*")], b"");
     assert_eq!(dropped.status, 200, "{dropped:?}");
     assert_eq!(create("fruit", "{\"id\":\"apple\"}"), ["apple"]);
-    // An explicit ID gives access to its existing rows.
+    // Creating a table with an explicit ID exposes the rows already stored under that ID.
     let named = ask(&server.admin, "PUT", "/admin/tables/old", &[], b"{\"id\":\"0x1000\"}");
     assert_eq!((named.status, &named.json()["id"]), (201, &"0x0000000000001000".into()), "{named:?}");
     assert_eq!(rows(&place.addr, "old").len(), 1);

@@ -27,7 +27,7 @@ fn write_without_followers() -> bool {
     let leads = within(|| {
         let status = peers[0].status();
         let cohort = &status["cohorts"][0];
-        // Any other leader is about to transfer leadership.
+        // Wait for the preferred leader, because any other leader is about to transfer leadership.
         let leader = cohort["leader"].as_str().filter(|leader| cohort["preferred"] == *leader)?;
         peers.iter().position(|peer| peer.host == leader)
     });

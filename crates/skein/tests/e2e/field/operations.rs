@@ -41,8 +41,8 @@ fn growing_from_three_peers_to_five_explains_itself_and_keeps_the_copies() {
         (!ran.1.contains("atlas-unsupported")).then_some(ran)
     });
     assert!(code == Some(0) && text.contains("settled: 1 cohort"), "{code:?}: {text}");
-    // Settled means that any one of the three peers may fail, so the others must have the catalog,
-    // too.
+    // Once the atlas has settled, the cell must tolerate the loss of any of the three peers, so the
+    // catalog must also be replicated.
     let catalog = first.status()["catalog"].clone();
     let votes = catalog["members"].as_array().unwrap().iter().filter(|member| member["votes"] == true);
     assert_eq!(votes.count(), 3, "{catalog}");
@@ -118,8 +118,8 @@ fn the_last_peer_answers_for_a_moment_ago_whoever_led() {
     let keys: Vec<String> = (0..24).map(|key| format!("/table/1?key={key}")).collect();
     keys.iter().for_each(|key| drop(first.put(key, "1")));
     let recent = |key: &String| third.ask("GET", key, &[("cache-control", "max-age=60")], "").status;
-    // While clients read from it, the peer learns closed timestamps from the leaders, including
-    // itself.
+    // Keep reading from the third peer, so that it learns closed timestamps from all cohort
+    // leaders, including itself.
     let began = Instant::now();
     while began.elapsed() < Duration::from_secs(3) {
         keys.iter().for_each(|key| assert_eq!(recent(key), 200));
@@ -225,7 +225,8 @@ fn a_start_that_fails_leaves_no_directory_behind() {
         let left: Vec<_> = std::fs::read_dir(&old).unwrap().map(|it| it.unwrap().file_name()).collect();
         assert_eq!(left, ["skein.toml"], "{flags:?}");
     }
-    // After a failed start, other IDs can be used.
+    // After a failed startup, the directories can still be initialised with different host and cell
+    // IDs.
     Server::start(&["--solo", "--init", "--host", "2", "--cell", CELL], &new).stop();
     Server::start(&["--solo", "--init", "--host", "2", "--cell", CELL], &old).stop();
 }

@@ -68,8 +68,8 @@ fn the_space_of_deleted_rows_is_freed_though_something_else_was_reclaimed_meanwh
     let dir = tempfile::tempdir().unwrap();
     let server = Server::solo(dir.path());
     put_schema(&server, "table t { id: 3; retain: 10s; };");
-    // A row that changed a little earlier: its history expires while the large deletion is still
-    // readable.
+    // Update another row a little earlier, so that its history is reclaimed while the rows deleted
+    // below are still within retention.
     (0..20).for_each(|_| put(&server, "/t/counter"));
     std::thread::sleep(Duration::from_secs(5));
     for first in (0..20_000).step_by(500) {
@@ -158,8 +158,9 @@ fn an_administrator_frees_the_space_at_once_on_all_peers_and_hears_what_stays() 
         let output: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!(output["peers"].as_array().unwrap().len(), 3, "{output}");
         assert_eq!(output["running"], false, "{output}");
-        // A new leader waits a minute before advancing the horizon, to protect scans that it is
-        // unaware of. A peer may also learn the new horizon just after receiving the request.
+        // Several attempts may be needed. A new leader waits a minute before advancing the
+        // retention horizon, to protect scans that it is unaware of. A peer may also learn the new
+        // horizon just after receiving the request.
         if output["readableBytes"] == 0 && output["leftBytes"] == 0 {
             break;
         }

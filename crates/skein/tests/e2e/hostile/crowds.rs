@@ -78,7 +78,7 @@ fn bodies_that_want_more_than_the_memory_budget_are_turned_away() {
     // of rejected requests for a while, but it must not accumulate.
     let resident = server.resident_bytes();
     assert!(resident < 240 << 20, "{resident} bytes for bodies that never end");
-    // Reads do not need this memory.
+    // Reads still succeed, because they do not need the memory that these clients hold.
     assert_eq!(ask(&server.http, "GET", "/table/0x1?key=a", &[], b"").text(), "1");
     let mut turned_away = 0;
     for sender in &mut senders {
@@ -165,7 +165,8 @@ fn clients_that_vanish_leave_nothing_behind() {
             .find_map(|l| l.strip_prefix("skein_request_memory_bytes "))
             .unwrap()
             .to_owned();
-        // Other tests use the same server, but none of them for long.
+        // Other tests share this server but hold memory only briefly, so the usage eventually
+        // reaches zero.
         (used == "0").then_some(())
     });
     unharmed(&table);

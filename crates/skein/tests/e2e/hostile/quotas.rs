@@ -56,7 +56,8 @@ fn unauthenticated_clients_take_no_memory_from_users_and_do_not_block_tls() {
     for (count, bytes) in [(10, &compressed[..]), (600, long_head.as_bytes()), (1100, &handshake)] {
         let connect = || runtime.block_on(connector.connect(&cell.server.http)).unwrap();
         let earlier = connect();
-        // The handshake may complete later on the server than on the client.
+        // Send other requests before the flood, because the server may complete the TLS handshake
+        // later than the client.
         assert_served(&cell, &user, 1);
         let _attack = flood(&cell.server.http, count, bytes);
         for mut stream in [connect(), earlier] {
@@ -179,7 +180,8 @@ fn keys_and_small_values_do_not_keep_their_large_neighbours_in_memory() {
     server.stop();
 
     let server = crate::support::Server::start(&["--solo"], dir.path());
-    // Counting reads every block without retaining any.
+    // Run a count to establish the baseline memory peak: it reads every block without retaining
+    // any.
     request(&server, "GET", "/table/1?count", b"");
     let before = server.peak_bytes();
     assert_eq!(request(&server, "GET", "/table/1?keys", b"").json().as_array().unwrap().len(), 2 * ROWS);

@@ -15,11 +15,11 @@ pub const LARGE_BYTES: usize = (16 << 20) + 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
-    /// Has indexes and compression. It is renamed, dropped and restored.
+    /// A table with indexes and compression, which the test renames, drops and restores.
     Docs,
-    /// Has a sliding TTL of [`BRIEF_SECONDS`] by default, and a trigger.
+    /// A table with a trigger and a default sliding TTL of [`BRIEF_SECONDS`].
     Brief,
-    /// Has indexes, compression and a trigger, and is replicated to a second cell.
+    /// A table with indexes, compression and a trigger, which is replicated to a second cell.
     Shared,
     /// An in-memory table.
     Cache,
@@ -115,7 +115,8 @@ impl Expiry {
     }
 }
 
-/// A version with a value. Its copies in the history share the expiry, which reads extend.
+/// A row version that has a value. Its copies in the history share one expiry time, which reads can
+/// extend.
 #[derive(Debug, Clone)]
 pub struct Row {
     pub body: Body,
@@ -235,7 +236,8 @@ impl Model {
             && old.earliest < at + seconds * SECOND
         {
             let new = Expiry::sliding(seconds, at, done);
-            // The extension comes too late if the row expires during the request.
+            // If the row may have expired during the request, the TTL may not have been extended,
+            // so keep the old lower bound.
             let earliest = if old.earliest <= done { old.earliest } else { new.earliest };
             row.expiry.set(Some(Expiry { earliest, ..new }));
         }

@@ -355,7 +355,8 @@ impl Run {
             self.model.rows = after.unwrap_or_else(|status| panic!("expected {status}: {reply:?}"));
             return;
         }
-        // A rejection has no timestamp. It must be correct at some moment during the request.
+        // A rejection carries no timestamp, so accept it if the model would reject the write at any
+        // point during the request.
         let ends = self.model.rows.values().filter_map(|row| Some(row.expiry.get()?.latest));
         let moments = ends.filter(|end| (began..=self.cells.now).contains(end)).chain([began]);
         let expected: Vec<_> = moments.map(|at| self.model.after(ops, user, began, at).map(drop)).collect();
@@ -419,7 +420,8 @@ impl Run {
             let mut found = mirror.get(&format!("k{}", key.1)).cloned().unwrap_or_default();
             match self.model.rows.get_mut(&key).filter(|row| row.may_be_live(closed)) {
                 Some(row) => {
-                    // A watcher is not notified of TTL extensions.
+                    // A watcher is not notified of TTL extensions, so take a sliding TTL's expiry
+                    // time from the model.
                     row.idle()
                         .and(row.expiry.get())
                         .iter()

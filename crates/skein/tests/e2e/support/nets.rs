@@ -85,7 +85,8 @@ impl Nets {
 
 impl Drop for Nets {
     fn drop(&mut self) {
-        // Errors mean that a part was never created. Removing a namespace also removes its links.
+        // Ignore errors, which mean that a resource was never created. Removing a namespace also
+        // removes its links.
         for peer in 0..self.peers {
             let _ = ip(&format!("netns del {}", self.name(peer)));
         }

@@ -41,7 +41,7 @@ impl Ground {
         self.root.path().join(name)
     }
 
-    /// Starts the [`HOSTS`] without an atlas. The first one gets additional flags.
+    /// Starts the [`HOSTS`] without an atlas, passing the additional flags to the first host.
     pub fn start_three(&self, more: &[&str]) -> [Peer; 3] {
         let peers = start_all(&HOSTS, |host, hail| {
             self.start_with(host, hail, if hail.is_none() { more } else { &[] })
@@ -61,7 +61,7 @@ impl Ground {
         peers
     }
 
-    /// Starts a peer that hails another one. Initialises its directory if necessary.
+    /// Starts a peer, using `hail` as its seed peer. Initialises the data directory if necessary.
     pub fn start(&self, host: &'static str, hail: Option<&Peer>) -> Peer {
         self.start_with(host, hail, &[])
     }
@@ -83,8 +83,8 @@ impl Ground {
     }
 }
 
-/// Starts each host by calling `start` with the peer to hail. Returns once that peer has discovered
-/// all the others.
+/// Starts each host by calling `start` with the seed peer. Returns once the seed peer has
+/// discovered all the others.
 pub fn start_all(hosts: &[&'static str], start: impl Fn(&'static str, Option<&Peer>) -> Peer) -> Vec<Peer> {
     let mut peers = Vec::new();
     for host in hosts {

@@ -75,7 +75,8 @@ impl Starting {
     pub fn spawn_as(mut binary: Command, flags: &[&str], dir: &Path) -> Starting {
         let scratch = tempfile::tempdir().unwrap();
         if !flags.contains(&"--solo") {
-            // Peers keep redialling a killed peer, and must not reach another test's peer instead.
+            // Use a unique loopback address: peers keep trying to reconnect to a killed peer, and
+            // must not reach another test's peer instead.
             binary.env("SKEIN_PEER_ADDR", format!("{}:0", own_loopback()));
         }
         let mut child = binary

@@ -269,7 +269,8 @@ pub fn ask(addr: &str, method: &str, target: &str, headers: &[(&str, &str)], bod
 /// closes without one.
 pub fn say(addr: &str, bytes: &[u8]) -> Option<Reply> {
     let mut connection = Connection::open(addr);
-    // A server that closes early has still sent its response.
+    // Ignore send errors, because a server that closes the connection early has still sent its
+    // response.
     let _ = connection.send(bytes);
     connection.finish();
     connection.reply_to("GET")

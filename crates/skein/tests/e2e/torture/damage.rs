@@ -19,8 +19,8 @@ const FLAGS: [&str; 7] =
     ["--solo", "--log-segment", "64KiB", "--checkpoint-every", "128KiB", "--log-level", "error"];
 /// The default number of cases, subject to the [`SHORT_FORM`] time limit.
 const CASES: u64 = 40;
-/// The last acknowledged write. It has a log record of its own, which recovery may take for a torn
-/// write if it is damaged.
+/// The key of the last acknowledged write. This write has its own log record, which recovery may
+/// mistake for a torn write if it is damaged.
 const LAST: &str = "last";
 
 /// The directory of a stopped server, and the responses that it must return.

@@ -142,8 +142,8 @@ fn work(
     });
 }
 
-/// Checks the contents. A write that is still missing does not count as dead, because it may be
-/// waiting for space.
+/// Checks the server's contents against the ledger. A missing write is not marked as failed,
+/// because it may still be waiting for disk space.
 fn check_beside_writes(server: &Server, ledger: &Ledger) {
     let mut connection = Connection::open(&server.http);
     let everything = history::versions(&mut connection, &TABLES).unwrap();
@@ -214,7 +214,7 @@ fn dropping_a_table_frees_a_full_disk() {
     (0..200).for_each(|row| assert_eq!(put(&format!("/large/{row:04}")), 200));
     disk.leave(4 * MIB);
     within(|| (put("/large/more") == 507).then_some(()));
-    // The clock passes the leader's timestamp ceiling during this sleep.
+    // Sleep until the clock has passed the leader's timestamp ceiling.
     std::thread::sleep(Duration::from_secs(4));
     for (method, path) in [("DELETE", "/admin/tables/large"), ("POST", "/admin/tables/large/purge")] {
         let reply = ask(&server.admin, method, path, &[], b"");

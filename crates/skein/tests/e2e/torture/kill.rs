@@ -109,7 +109,8 @@ fn work_until_killed(server: Server, load: &mut Load, ledger: &mut Ledger, acks:
     });
 }
 
-/// Checks all contents, then determines the outcome of every unanswered attempt.
+/// Checks all stored data, then determines the outcome of every write attempt that received no
+/// response.
 pub fn settle(server: &Server, ledger: &mut Ledger, rng: &mut Rng) {
     let mut connection = Connection::open(&server.http);
     let before = history::versions(&mut connection, &TABLES).unwrap();

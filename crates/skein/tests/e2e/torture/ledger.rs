@@ -117,8 +117,8 @@ impl Ledger {
     /// Compares the complete contents of a server with all responses so far.
     ///
     /// An attempt with an unknown outcome is marked as committed if its values exist. If its values
-    /// are missing and it has no transaction ID, it is marked as dead, and the values must never
-    /// appear later.
+    /// are missing and it has no transaction ID, it is marked as permanently failed (`Dead`), and
+    /// the values must never appear later.
     pub fn check(&mut self, history: &History) {
         let mut found: BTreeMap<u64, u64> = BTreeMap::new();
         for (row, versions) in history {
@@ -196,7 +196,8 @@ impl Ledger {
         }
     }
 
-    /// The numbers of committed, dead and unknown attempts.
+    /// Returns the number of attempts that committed, that failed permanently, and whose outcome is
+    /// unknown.
     pub fn counts(&self) -> (usize, usize, usize) {
         let count =
             |wanted: fn(&WriteCertainty) -> bool| self.attempts.values().filter(|a| wanted(&a.fate)).count();

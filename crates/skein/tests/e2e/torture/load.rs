@@ -258,7 +258,8 @@ impl<'a> Client<'a> {
         self.load.may_remove.load(Ordering::SeqCst)
     }
 
-    /// The server has no quorum or is about to stop. Another one may be able to respond.
+    /// Handles a rejection from a server that has no quorum or is about to stop. Another server may
+    /// be able to respond.
     fn turned_away(&mut self) -> Next {
         self.connection = None;
         Next::Go

@@ -49,7 +49,8 @@ async fn serve(listener: std::net::TcpListener, mut stopped: oneshot::Receiver<(
                 // The client may have closed the connection before it was accepted.
                 let Ok((mut stream, _)) = accepted else { continue };
                 tokio::spawn(async move {
-                    // An error means that the client closed the connection. The client counts it.
+                    // Ignore errors: they mean that the client closed the connection, and the
+                    // client records the failure.
                     let _ = stream.set_nodelay(true);
                     let mut buffer = [0; 4096];
                     while let Ok(bytes @ 1..) = stream.read(&mut buffer).await {

@@ -70,7 +70,8 @@ async fn serve(listener: std::net::TcpListener, body: Bytes, mut stopped: onesho
             async { Ok::<_, Infallible>(response) }
         });
         tokio::spawn(async move {
-            // An error means that the client closed the connection. The client counts it.
+            // Ignore errors: they mean that the client closed the connection, and the client
+            // records the failure.
             let _ = hyper::server::conn::http1::Builder::new()
                 .serve_connection(TokioIo::new(stream), service)
                 .await;

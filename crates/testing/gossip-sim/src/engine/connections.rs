@@ -16,7 +16,8 @@ pub(super) struct Connection {
     pub free_at: u64,
     /// The connection ID, which is the same at both ends and is never reused.
     pub id: u32,
-    /// The time of the last use in milliseconds; the lowest bit marks a doomed connection.
+    /// The time of last use, in milliseconds. The lowest bit is set if the connection is broken but
+    /// not yet reported as broken.
     state: u32,
 }
 
@@ -128,13 +129,13 @@ impl Connections {
         }
     }
 
-    /// Finds a connection that is not doomed and has been idle since `before`, in microseconds.
+    /// Finds a working connection that has been idle since `before`, in microseconds.
     pub fn idle(&self, before: u64) -> Option<(Node, u32)> {
         let idle = |one: &Connection| one.used() < millis(before) && one.free_at < before && !one.is_doomed();
         self.iter().find(|(_, one)| idle(one)).map(|(peer, one)| (peer, one.id))
     }
 
-    /// Reads both cache lines.
+    /// Prefetches the two cache lines that the table occupies.
     #[inline]
     pub fn touch(&self) -> u64 {
         u64::from(self.peers[0]) ^ self.first[INLINE - 1].free_at

@@ -45,7 +45,8 @@ pub(super) struct Pending<M> {
 pub(super) struct Traffic<P: Protocol> {
     /// Indexed by node, like `connections`.
     pub conditions: Vec<Condition>,
-    /// Whether no peer was ever slow, isolated or dead, so that conditions need not be looked up.
+    /// True if no peer has ever been slow, isolated or dead, in which case look-ups in `conditions`
+    /// can be skipped.
     pub all_well: bool,
     pub connections: Vec<Connections>,
     /// The event queue.

@@ -14,9 +14,9 @@
 //! | `h`, `h5` | runs for one heartbeat interval, or this many |
 //! | `t1000` | runs for this many milliseconds |
 //!
-//! Peers are named like the columns of a spreadsheet: A to Z, AA, AB and so on, in the order in
-//! which they were added. Adjacent words of the same counting kind are merged: `t500.t500` becomes
-//! `t1000`. As a result, each text has one canonical form.
+//! Peers are named like spreadsheet columns: A to Z, AA, AB and so on, in the order in which they
+//! were added. Adjacent actions of the same kind are merged if their counts can be added:
+//! `t500.t500` becomes `t1000`. As a result, each action list has one canonical form.
 
 use std::fmt;
 use std::str::FromStr;
@@ -231,8 +231,9 @@ impl Actions {
         Ok(())
     }
 
-    /// The common prefix of two lists: the number of equal actions, and the common part of the next
-    /// one if it is a counting action of the same kind.
+    /// Returns the common prefix of two lists as the number of identical leading actions. If the
+    /// next actions can be merged and differ only in their counts, also returns the action with the
+    /// smaller count.
     pub fn common_prefix(&self, other: &Actions) -> (usize, Option<Action>) {
         let whole = self.list.iter().zip(&other.list).take_while(|(a, b)| a == b).count();
         let part = match (self.list.get(whole), other.list.get(whole)) {
@@ -282,7 +283,7 @@ fn merged(last: Action, next: Action) -> Option<Action> {
     }
 }
 
-/// The smaller of two counting actions of the same kind.
+/// Given two mergeable actions of the same kind, returns the action with the smaller count.
 fn shorter(a: Action, b: Action) -> Option<Action> {
     match (a, b) {
         (Action::Add(a), Action::Add(b)) => Some(Action::Add(a.min(b))),

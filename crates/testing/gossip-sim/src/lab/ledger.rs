@@ -87,8 +87,8 @@ pub(super) struct LedgerBroadcast {
     pub got: Vec<Option<Got>>,
     /// The number of copies of the payload that were sent.
     pub payloads: u64,
-    /// The announcements, grafts and prunes for this incarnation of the origin, counted from this
-    /// broadcast until its next.
+    /// The number of announcements, grafts and prunes for this incarnation of the origin between
+    /// this broadcast and the origin's next broadcast.
     pub control: u64,
     /// The tag that identifies the origin's incarnation in short IDs.
     tag: u32,

@@ -139,7 +139,7 @@ pub struct Sent {
 }
 
 fn number(node: Node) -> u16 {
-    // A session has at most a thousand peers.
+    // The cast is lossless, because a session has at most a thousand peers.
     node.0 as u16
 }
 
@@ -169,7 +169,7 @@ impl View {
             actions,
             now: world.now().0,
             up: peers.len() - down,
-            // Each dead peer is a component of its own.
+            // Subtract the dead peers, each of which forms its own component.
             parts: graph.components().len() - down,
             origin: origin.map(|origin| origin.0),
             edges: edges(world, &peers, origin),

@@ -113,7 +113,8 @@ fn two_halves_that_were_apart_agree_soon_after_they_meet() {
     let took = cluster.run_while_not(step, Duration::from_secs(45), |cluster| all_know(cluster));
     println!("all know what was said meanwhile {took:?} after the mend");
     assert!(took.is_some());
-    // Some peers may just have been reported as gone by the other half.
+    // Allow more time for full convergence, because some peers may just have been reported as gone
+    // by the other side of the partition.
     let took = agreed(&mut cluster, Duration::from_secs(200));
     println!("all know the same {took:?} after that");
     assert!(took.is_some());

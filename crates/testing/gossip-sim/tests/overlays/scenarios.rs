@@ -10,7 +10,8 @@ const PEERS: usize = 250;
 /// The targets that hold only for ten thousand peers.
 fn only_for_many(name: &str) -> &'static [Measure] {
     match name {
-        // The scouts' round trip is a greater fraction of a shorter path.
+        // Paths are shorter in a small overlay, so the extra round trip needed to build a new tree
+        // is a larger fraction of the delivery time.
         "unseen-origin" => &[Measure::LdtOverBound],
         // With few peers, 40 % of them are slow instead of 1 %.
         "slow-60" | "slow-500" => &[Measure::RoutedAround],

@@ -50,7 +50,7 @@ impl Site {
     fn draw_request(&self, rng: &mut Rng) -> usize {
         let due = rng.one_in(4).then(|| match (rng.one_in(2), rng.below(2_000_000)) {
             (true, micros) => Due::After(Duration::from_micros(micros)),
-            // A client has a correct clock of its own.
+            // Compute the due time from the true time, because clock faults do not affect clients.
             (false, micros) => Due::At(TxClock(EPOCH_MICROS + self.shared.millis() * 1000 + micros)),
         });
         let queued = CallMode::Queued { due, has_record: rng.one_in(2) };
@@ -143,7 +143,8 @@ impl Site {
         let within = Duration::from_millis(if rng.one_in(8) { rng.between(10, 200) } else { 1500 });
         let mode = request.mode;
         let mut response = self.apps.call(request, Instant::now() + within).await;
-        // Replies that arrive while the run may still be in progress must also be complete.
+        // Sometimes fetch the replies while the run may still be in progress, to check that
+        // incomplete replies are never returned.
         if let Ok(Called::Began(run)) = response
             && rng.one_in(2)
             && let Ok(Some(replies)) = self.apps.replies(APP, run, None, Instant::now() + within / 3).await

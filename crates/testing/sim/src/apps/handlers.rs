@@ -141,20 +141,22 @@ impl Conversation<'_> {
             "hear" | "hear-lists" => return self.hear(&call.handler, data).await,
             "tick" => {
                 self.site.shared.count("ticks run");
-                // If the cell's clock is set back, another event may have the same timestamp.
+                // If the cell's clock can be set back, two ticks may have the same timestamp. In
+                // that case, add the call's seed to keep the effect names distinct.
                 let is_set = |it: &Fault| matches!(it, Fault::ClockJump | Fault::ClockOff);
                 let event = if self.site.shared.plan.faults.iter().any(is_set) { call.seed } else { 0 };
                 self.effect(&format!("tick {} {event:x}", data["time"]), Json::Null);
                 return Some(json!({}));
             }
             "poison" => return Some(json!({ "error": "this event always fails" })),
-            // The leader may change meanwhile.
+            // Pause, so that the leader has a chance to change while the handler is running.
             _ => pause(self.rng.below(80)).await,
         }
         Some(json!({ "reply": self.effect(id, result), "emit": emit }))
     }
 
-    /// An event that stays in the cohort of its run, or goes to any cohort.
+    /// Builds an event to emit. It either has no key and stays in the current run's cohort, or has
+    /// a random key that may belong to any cohort.
     fn event(&mut self, name: &str, id: String) -> Json {
         let key = self.rng.one_in(2).then(|| format!("lane-{}", self.rng.below(32)));
         json!({ "name": name, "key": key, "value": { "id": id } })
@@ -183,7 +185,7 @@ impl Conversation<'_> {
         self.ask(json!({ "done": { "value": effect } })).await.map(|_| effect)
     }
 
-    /// Appends the timestamp and the mark of each change to a list for its row.
+    /// Handles a trigger by appending each change's timestamp and `mark` field to a per-row list.
     async fn hear(&mut self, handler: &str, data: Json) -> Option<Json> {
         for change in data.as_array().map_or(std::slice::from_ref(&data), Vec::as_slice) {
             let key = format!("{handler} {}", text(&change["key"]));

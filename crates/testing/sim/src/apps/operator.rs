@@ -56,7 +56,8 @@ impl Site {
             Ok(()) => self.shared.trace.say(|| "the app has kept its promises".into()),
             Err(why) => self.shared.break_with(why),
         }
-        // A dead letter raises an alert, and the cell must end without alerts.
+        // Clear the dead letters, because they raise an alert and the final check requires that
+        // there are no alerts.
         let clear = async || self.apps.clear_dead(&*self.apps.app(APP, soon()).await?, None, false).await;
         self.insist("an empty list of dead events", clear).await;
         self.ledger.borrow_mut().is_judged = true;
@@ -108,7 +109,8 @@ impl Site {
                 events.iter().filter_map(|(key, _)| EventKey::of_row(APP_EVENTS, key)).collect();
             let (now, first) = (self.apps.now(), &keys[..keys.len().min(10)]);
             self.wait_for(format!("{} events at {now:?}: {first:?}", events.len())).await;
-            // A delay that began while the clocks were ahead is measured on the monotonic clock.
+            // Advancing the wall clocks does not help an event whose delay began while the clocks
+            // were ahead, because that delay is measured on the monotonic clock.
             let has_stranded = keys.iter().any(|key| (now.0 + 10_000_000..key.due.0).contains(&key.since.0));
             idle = if events == before && !has_stranded { idle + 1 } else { 0 };
             if idle == IDLE_LOOKS {

@@ -81,7 +81,7 @@ impl Board {
     pub fn wanted(&self, cohort: usize) -> Option<BTreeSet<ReplicaAddr>> {
         let hosts = match self.atlas.cohorts.get(cohort)? {
             Cohort::Moving { target, .. } => target,
-            // Includes settled and issuing cohorts.
+            // A cohort in the settled or issuing state keeps its current hosts.
             other => other.origin(),
         };
         let replicas = self.replicas(hosts);

@@ -252,7 +252,8 @@ impl Inner {
                 true => self.here(cohort, ask.clone(), deadline).await,
                 false => self.there(next, cohort, &ask, deadline).await,
             };
-            // Any attempt may have reached a leader, whatever the response was.
+            // Mark subsequent attempts as retries, because this attempt may have reached a leader
+            // regardless of the response.
             if let Ask::Write { again, .. } = &mut ask {
                 *again = true;
             }
@@ -298,7 +299,8 @@ impl Inner {
         };
         let transport = locked(&self.transport).clone();
         let Some(transport) = transport else { return CohortResponse::Nothing("closed".into()) };
-        // Long enough for a quorum, and short enough to try another peer.
+        // The per-attempt timeout is long enough to reach a quorum, but leaves time to try another
+        // peer.
         let patience = deadline.min(Instant::now() + Duration::from_millis(1500));
         match transport.request(host, ASK, body.into(), patience).await {
             Ok(body) => {
@@ -371,8 +373,8 @@ pub async fn scan(
                     }
                 }
             };
-            // This client has no clock, so its margin always starts at the leaders' current
-            // timestamp.
+            // This client has no wall clock. With `TxClock::MAX`, the safety margin for the
+            // snapshot timestamp is always measured from the leaders' current timestamp.
             find_cut(&vec![Slice::ALL; cohorts], false, TxClock::MAX, ask, deadline).await.map_err(no_cut)?
         }
         Some(at) => {

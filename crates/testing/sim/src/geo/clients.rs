@@ -70,8 +70,8 @@ pub async fn live(stage: Rc<Stage>, region: usize, cell: Geo) {
     }
 }
 
-/// Writes orders whenever the scenario requests it, so that some are in flight when the writer
-/// changes.
+/// Writes to the orders table whenever the scenario requests it, so that writes are in flight when
+/// the writer cell changes.
 pub async fn rush(stage: Rc<Stage>, region: usize, cell: Geo) {
     while stage.clients_run.get() {
         if stage.rush.get() == Some(region) {
@@ -112,7 +112,7 @@ fn deadline() -> Instant {
 
 impl GroupClient {
     fn row(&self, table: TableId) -> Row {
-        // The first row is hot.
+        // Pick the first row more often than the others, to create contention.
         let number = if self.stage.draw(5) == 0 { 0 } else { self.stage.draw(self.stage.plan.keys) };
         Row { table, key: format!("k{number}").into() }
     }
@@ -185,7 +185,8 @@ impl GroupClient {
         let bytes = Bytes::from(number.to_string());
         let more = (0..stage.pick(&[0, 0, 1, 3])).map(|_| self.row(table));
         let rows = more.chain([seen.as_ref().map_or_else(|| self.row(table), |it| it.0.clone())]);
-        // Other cells never learn of a deletion from before the table joined the group.
+        // Delete rows only after the table has joined the replication group, because earlier
+        // deletions are never replicated.
         let change = || match stage.draw(12) {
             0..=2 if is_shared => Change::Delete,
             3 if seen.is_none() => Change::Create(bytes.clone()),

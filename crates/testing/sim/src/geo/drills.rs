@@ -57,7 +57,8 @@ impl Stage {
     ) -> Result<DrillWrite, String> {
         let write = async move |cell: Geo| {
             let row = Row { table, key: key.into() };
-            // No request can advance the clock to the condition, so this bypasses the cell.
+            // Advance each replica's clock to the condition timestamp by reading from the replica
+            // directly. A request through the cell cannot advance the clock that far.
             for (_, cohort) in cell.monitor().replicas().into_iter().filter(|_| condition.is_some()) {
                 let _ = Box::pin(cohort.read(table, &row.key, condition, soon())).await;
             }
@@ -105,7 +106,8 @@ impl Stage {
         self.insist(name, region, look).await
     }
 
-    /// A switchover to a cell that cannot fetch the last writes, and then a wrong clock.
+    /// Checks the alerts raised by a switchover to a cell that cannot fetch the latest writes, and
+    /// then by an incorrect clock.
     async fn alerts(&self) -> Result<(), String> {
         let raises = |region, name| self.await_alert(region, name, true);
         let clears = |region, name| self.await_alert(region, name, false);
@@ -127,7 +129,8 @@ impl Stage {
         self.put(1, (ORDERS, "a".into()), None, None).await.map(drop)
     }
 
-    /// The region is destroyed in the step in which one of two clients gets its last 200.
+    /// Checks that confirmed writes survive the loss of a region. The region is destroyed in the
+    /// same simulation step in which one of two clients receives its last 200 response.
     async fn loss(&self) -> Result<(), String> {
         if self.draw(3) != 0 {
             self.wan.cut(1 + self.draw(2) as usize, 0, true);
@@ -167,7 +170,8 @@ impl Stage {
         self.everywhere(&confirmed).await.map(drop)
     }
 
-    /// An hour takes a minute to simulate, so in most runs all clocks jump instead.
+    /// Tests an hour-long partition. Simulating an hour takes a minute, so most runs advance all
+    /// clocks instead.
     async fn long_cut(&self) -> Result<(), String> {
         self.isolate(0);
         let mut writes = Vec::new();
@@ -205,8 +209,9 @@ impl Stage {
         Ok(())
     }
 
-    /// A write gets the first timestamp after its condition timestamp, if the clock has only just
-    /// reached it.
+    /// Tests conflict resolution between two writes with equal timestamps. Both use the same future
+    /// condition timestamp, and each is assigned the next timestamp after it because the clock has
+    /// only just reached it.
     async fn tie(&self) -> Result<(), String> {
         self.isolate(0);
         let tie = async || {
@@ -225,8 +230,9 @@ impl Stage {
         Ok(())
     }
 
-    /// Each new leader starts at the ceiling, up to 3 s ahead. Timestamps are therefore within a
-    /// second of the true time only before the leadership transfer, and from 8 s after it.
+    /// Tests a peer whose clock is ahead. Each new leader starts at the cohort's timestamp ceiling,
+    /// which is up to 3 s ahead. Timestamps are therefore within a second of the true time only
+    /// before the leadership transfer, and again from 8 s after it.
     async fn peer_ahead(&self) -> Result<(), String> {
         let led_by = async |machine: usize| {
             let count = async |cell: Geo| {

@@ -60,7 +60,8 @@ async fn remains(cell: Geo, region: usize) -> Result<Remains, GeoError> {
     for row in scan(&cell, DIVERGENT_WRITES, Pick::Latest).await?.1 {
         let mut key = &row.key[GROUP.len() + 1..];
         let [_, hash, time, site] = [(); 4].map(|()| key.get_u64());
-        // The value row follows the record row.
+        // A divergent write's value is stored in a separate row with a longer key, which follows
+        // the row that records the write.
         let value = row.value.filter(|_| !key.is_empty()).map(|it| it.bytes);
         divergent_writes.insert((Origin { time: TxClock(time), site: SiteId(site) }, hash), value);
     }

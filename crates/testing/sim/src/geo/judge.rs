@@ -157,8 +157,8 @@ impl Judge<'_> {
                 let removes = |it: &RowWrite<'_>| !it.is_divergent && (it.value.is_none() || it.of.expires);
                 let is_right = match head {
                     Some(head) if write.origin <= head.origin => true,
-                    // A deletion whose tombstone was removed does not win over a write that its
-                    // cell has never seen.
+                    // An older version may legitimately survive a deletion if the deleting cell
+                    // removed the tombstone before it received that version.
                     Some(head) => {
                         let is_unseen =
                             |from| shown.is_none_or(|it| from < it.of.answered.saturating_add(LAG_MICROS));
@@ -290,8 +290,8 @@ impl Judge<'_> {
         checks.iter().try_for_each(|check| check(&history, &truth)).map_err(|it| it.0)
     }
 
-    /// Checks that a cell writes an order only after receiving all earlier valid writes to that
-    /// row.
+    /// Checks that a cell writes a row in the orders table only after receiving all earlier valid
+    /// writes to that row.
     fn one_writer(&self, cell: &Remains, versions: &HeldRows) -> Result<(), String> {
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == ORDERS) {
             let exists =
@@ -333,7 +333,8 @@ impl Judge<'_> {
         let mut copied = Vec::new();
         for write in self.writes.iter().filter(|it| it.region != cell.region && from < it.invoked) {
             let Some(origin) = write.origin else { continue };
-            // A third cell cannot relay a version that lost a conflict there.
+            // With three cells, skip versions that another cell has superseded, because an
+            // intermediate cell cannot relay a version that it discarded in a conflict.
             let is_replaced = |row: &Row| {
                 self.cells.len() == 3
                     && self.of_row(row).iter().any(|it| origin < it.origin && it.origin.site != origin.site)
@@ -384,8 +385,9 @@ impl Judge<'_> {
         }
         for (row, writes) in self.rows.iter().filter(|(row, _)| row.table == CARTS) {
             let Some(loser) = writes.iter().rfind(|it| it.of.region != cell.region) else { continue };
-            // A full sync sees only the newest version, which may be the winner in both cells by
-            // then.
+            // Skip writes from before the initial sync completed. A full sync compares only the
+            // newest versions, so it finds no conflict if both cells already have the winning
+            // version.
             if loser.of.invoked < self.stage.facts.borrow().linked_at {
                 continue;
             }

@@ -28,7 +28,7 @@ enum Procedure {
 
 struct Operator<'a> {
     stage: &'a Stage,
-    /// The name of the cell that writes the orders.
+    /// The name of the writer cell for the orders table.
     writer: &'static str,
     expected: BTreeMap<Row, Bytes>,
     /// A backup and a disk snapshot of some regions.
@@ -138,7 +138,8 @@ impl Operator<'_> {
         stage.until("the cells to have the confirmed writes", is_settled).await
     }
 
-    /// Takes a backup and a disk snapshot of a region, unless there are older ones.
+    /// Takes a backup and a disk snapshot of a region. An existing backup or snapshot is kept
+    /// instead of being replaced.
     async fn save(&mut self, region: usize) -> Result<(), String> {
         let backup = match self.backups.remove(&region) {
             Some(older) => older,
@@ -167,7 +168,8 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// The writer is cut off, and makes divergent writes, which its backup may keep.
+    /// Isolates the writer and fails over to `successor`. The old writer makes divergent writes,
+    /// which may end up in its backup.
     async fn failover(&mut self, successor: usize) -> Result<(), String> {
         let old = self.writer();
         self.stage.isolate(old);
@@ -185,7 +187,8 @@ impl Operator<'_> {
         self.save(old).await
     }
 
-    /// Lets a region write while a third region, if there is one, may miss the writes.
+    /// Writes to a region. If there are three regions, sometimes isolates another region first so
+    /// that it misses the writes, and returns the isolated region.
     async fn write_unevenly(&mut self, region: usize) -> Result<Option<usize>, String> {
         let (stage, others) = (self.stage, self.stage.others(region));
         self.save(region).await?;
@@ -237,7 +240,8 @@ impl Operator<'_> {
         informed.for_each(|it| stage.isolate(it));
         stage.act_in(0, Act::Start(machine));
         stage.count("rollbacks");
-        // Another cell may have been restored since the snapshot.
+        // Reapply the group document, because another cell may have been restored since the
+        // snapshot was taken.
         stage.apply_document(&stage.living(), 2).await?;
         stage.pause(stage.pick(&[stage.draw(3_000), 7_000])).await;
         // The other two cells may sync with each other before the rollback is detected.

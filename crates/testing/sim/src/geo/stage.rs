@@ -114,7 +114,8 @@ impl GeoPlan {
         let stories = [Faults, HandOvers, TakeOver, Lapse, Destruction, Restore, ClockAhead, Growth, Quarrel];
         let story = stories[seed as usize % stories.len()];
         let count = if matches!(story, Destruction | ClockAhead | Growth) { 3 } else { rng.between(2, 3) };
-        // A guided search for a planted bug must not depend on lucky seeds.
+        // In a guided search, choose the scenario that exposes the planted bug, so that finding it
+        // does not depend on the seed.
         let bug = planted::guide();
         let (story, count) = match bug {
             None => (story, count),
@@ -187,7 +188,8 @@ pub struct Facts {
     pub taken_over_at: Option<u64>,
     /// Whether a failover has abandoned two cells, and thus perhaps both copies of a write.
     pub has_given_up_two: bool,
-    /// The timestamp up to which the run's only failover reported having the first writer's writes.
+    /// The timestamp up to which the original writer's writes had been replicated, as reported by
+    /// the run's only failover.
     pub has_until: TxClock,
     /// Each isolated region, and the period in which it could not pull from any other region.
     pub isolations: Vec<(usize, Range<u64>)>,
@@ -205,7 +207,7 @@ pub struct Stage {
     /// The running peers, by machine.
     pub jobs: RefCell<BTreeMap<usize, mpsc::UnboundedSender<PeerJob>>>,
     pub clients_run: Slot<bool>,
-    /// A region whose clients write orders without waiting for responses.
+    /// A region whose clients write to the orders table without waiting for responses.
     pub rush: Slot<Option<usize>>,
     pub writes: RefCell<Vec<ClientWrite>>,
     pub facts: RefCell<Facts>,

@@ -216,7 +216,8 @@ impl Stage {
         self.facts.borrow_mut().isolations.push((region, from..self.micros()));
     }
 
-    /// Retries a switchover until it succeeds. Only the first attempt has a fault of its own.
+    /// Retries a switchover until it succeeds. A peer is deliberately partitioned during the first
+    /// attempt only.
     async fn insist_on_hand_over(&self) -> Result<(), String> {
         let is_first = std::cell::Cell::new(true);
         self.until("a hand-over", async || self.hand_over(is_first.replace(false)).await).await
@@ -228,7 +229,8 @@ impl Stage {
         for region in self.living() {
             if self.status(region).await?.ranges[0].writer == self.regions[region].name {
                 let to = self.regions[self.pick(&self.others(region))].name;
-                // This peer's writes are authorised by a stale catalog, and arrive late.
+                // Partition a peer, so that it accepts writes based on a stale catalog and delivers
+                // them late.
                 if parts_a_peer {
                     self.part_a_peer(region, 700);
                 }
@@ -373,7 +375,7 @@ impl Stage {
         self.insist("a backup", region, back_up).await
     }
 
-    /// The restored cell replaces the first one, which may still be the writer.
+    /// Replaces the first cell, which may still be the writer, with a cell restored from a backup.
     async fn restore(&self) -> Result<(), String> {
         self.pause(1_000).await;
         self.facts.borrow_mut().away_from = Some(self.micros());
@@ -400,7 +402,8 @@ impl Stage {
         let jump = |region: usize| {
             self.regions[region].machines.clone().for_each(|it| self.act_in(0, Act::Jump(it, HOUR_MICROS)));
         };
-        // The peers of a larger cell would take a while to agree on the new time.
+        // Prefer a single-peer cell, because the peers in a larger cell would take a while to agree
+        // on the new time.
         let single: Vec<usize> = self.living().into_iter().filter(|it| self.plan.cells[*it].0 == 1).collect();
         let ahead = single.get(self.draw(single.len() as u64) as usize).copied().unwrap_or(0);
         jump(ahead);

@@ -45,7 +45,7 @@ impl<S: System> Nemesis<S> {
         let recovered = recovered.flatten().inspect(|_| self.shared.count("data directories recovered"));
         let torn = match recovered.or(copy.map(|(_, drives)| drives)) {
             Some(drives) => {
-                // The copy may be from a time when the disk was full.
+                // Clear the disk-full fault, which may have been active when the copy was taken.
                 drives.set_full(false);
                 self.shared.machines.borrow_mut()[victim].drives = drives;
                 true

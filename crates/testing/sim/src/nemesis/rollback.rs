@@ -9,7 +9,8 @@ use crate::system::System;
 use skein_storage::drives::MemDrives;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The time after which the other peers have saved a mark that a snapshot lacks.
+/// How long after a snapshot the other peers have saved a newer rollback detection mark, which lets
+/// them detect that the snapshot was restored.
 const RECOGNISED_MILLIS: u64 = 6000;
 
 #[derive(Debug, Clone, Copy)]
@@ -19,8 +20,8 @@ enum IncidentStep {
     Snapshot(usize),
     Stop(usize),
     Restore(usize),
-    /// The stopped machine gets an empty disk if it was excluded. After a move, the remaining peers
-    /// may be a majority, and then nothing is excluded.
+    /// Gives the stopped machine an empty disk if the forced recovery excluded it. After a cohort
+    /// move, the remaining peers may form a majority, in which case no machine is excluded.
     Wipe(usize),
     Start(usize),
     /// While enabled, newly started processes do not start their clients.
@@ -40,8 +41,9 @@ pub(super) struct Incident {
 }
 
 impl Incident {
-    /// The stale minority stops first. Every later write needs all the others, so each of them has
-    /// all writes. The *holders* among them keep their disks, but return last.
+    /// Generates the steps of an incident. A minority of the peers stops first and becomes stale.
+    /// Every later write needs all the remaining peers for a quorum, so each of them has all
+    /// writes. Some of these peers, the *holders*, keep their disks intact but restart last.
     pub(super) fn draw(rollback: Rollback, peers: usize, rng: &mut Rng) -> Incident {
         use IncidentStep::*;
         let all = rng.sample(&(0..peers).collect::<Vec<_>>(), peers);
@@ -67,8 +69,8 @@ impl Incident {
         steps.extend(victims.iter().copied().map(Stop));
         steps.push(Wait(rng.below(2) * rng.below(2000)));
         steps.extend(holders.iter().copied().map(Stop));
-        // A majority that cannot detect the rollback would serve stale data and acknowledge new
-        // writes.
+        // Keep clients stopped unless the rollback is detectable. A majority that cannot detect it
+        // would serve stale data and acknowledge new writes.
         steps.push(HoldClients(rollback != Rollback::Recognised));
         let others = rng.sample(&[stale, victims].concat(), peers - holders.len());
         if rollback != Rollback::LostDisks {
@@ -76,14 +78,16 @@ impl Incident {
             steps.extend(others.iter().flat_map(|machine| [Wait(rng.below(2000)), Start(*machine)]));
         }
         let outage = if rng.one_in(20) { rng.between(60_000, 400_000) } else { rng.between(21_000, 40_000) };
-        // By then a restored peer has dropped the marks by which the holders would recognise it.
+        // Sometimes extend the outage until the restored peers have discarded the marks that would
+        // let the up-to-date peers detect the rollback.
         let outlasts_marks = rollback == Rollback::Unrecognised && rng.one_in(4);
         steps.push(Wait(if outlasts_marks { 600_000 } else { outage }));
         steps.extend(
             holders.iter().flat_map(|machine| [Start(*machine), Wait(rng.below(2) * rng.below(5000))]),
         );
         if rollback != Rollback::Recognised {
-            // Nothing may be lost before the operator intervenes, either.
+            // Delay the forced recovery, to check that no data is lost while the cell waits for the
+            // operator.
             steps.extend([
                 Wait(rng.between(8000, 25_000)),
                 Recover(holders[0]),

@@ -253,7 +253,8 @@ impl Peer for FakePeer {
     async fn put_atlas(&self, cohorts: &[BTreeSet<HostId>]) -> Result<(), Trouble> {
         let wanted: Vec<Cohort> =
             cohorts.iter().map(|hosts| Cohort::Settled { hosts: hosts.clone() }).collect();
-        // The peer may be killed while it waits, and no other peer would settle the atlas.
+        // Sleep before changing the atlas, not between changing and settling it. The peer may be
+        // killed during the sleep, and no other peer would settle the atlas.
         sleep(Duration::from_millis(300)).await;
         let next = self.fake.atlas.borrow().next(&wanted);
         if let Some(next) = next {

@@ -86,7 +86,7 @@ impl Replica {
         self.step(|change, step| step.dropped = change.cohorts.iter().map(|it| it.group).collect())
     }
 
-    /// Settles the first cohort, and the catalog with it.
+    /// Completes the move of cohort 0, which includes moving the catalog.
     fn settle(&mut self) {
         let CohortFacts { group, since, .. } = self.state().cohorts[0];
         let step = Step { group, since, from: StepFrom::Moving };
@@ -126,7 +126,7 @@ fn one_cohort_becomes_four_part_by_part() {
     replica.open(&[0, 1, 3]).unwrap();
     assert_eq!(replica.state().resharding, None);
     assert_eq!(replica.groups(), [2, 3, 4, 5, 2, 3, 4, 5]);
-    // The first cohort settles together with the catalog.
+    // Cohort 0 remains unsettled until the catalog has moved to its hosts.
     assert!(!replica.state().atlas.is_settled());
     replica.settle();
     assert_eq!(replica.state().atlas.cohorts, targets(&[&[1], &[2], &[3], &[4, 5, 6]]));
@@ -164,7 +164,7 @@ fn while_hosts_move_another_number_waits_until_they_are_where_they_were() {
     assert!(matches!(replica.command(stale), Err(Refusal::Stale { .. })));
     replica.settle();
     assert_eq!(replica.change().cohorts[0].hosts, set(&[2]));
-    // The first cohort settles together with the catalog.
+    // Cohort 0 remains unsettled until the catalog has moved to its hosts.
     replica.set_out();
     replica.open(&[0, 1]).unwrap();
     let first = Cohort::Moving { origin: set(&[1]), target: set(&[2]) };
@@ -188,7 +188,7 @@ fn what_is_cancelled_before_anything_arrived_is_as_if_it_had_never_been() {
     let late = replica.change().since;
     replica.put(&[&[1]]).unwrap();
     assert_eq!(replica.change().phase, ReshardPhase::Cancelled);
-    // Reports about the previous phase do not count.
+    // Reports about the previous phase are ignored.
     let step =
         ReshardStep { since: late, dropped: vec![RaftGroupId(2), RaftGroupId(3)], ..ReshardStep::default() };
     assert_eq!(replica.command(Command::Reshard(step)), Err(Refusal::NothingToAdvance));
@@ -211,7 +211,7 @@ fn what_has_arrived_is_not_cancelled_and_the_next_target_follows_it() {
     replica.open(&[1]).unwrap();
     assert_eq!(replica.change().phase, ReshardPhase::Moving);
     replica.open(&[0]).unwrap();
-    // Goes directly from two cohorts to four.
+    // The cell reshards directly from two cohorts to four.
     let froms: Vec<_> = replica.state().slice_moves().iter().map(|it| (it.from.0, it.to.0)).collect();
     assert_eq!(froms, [(2, 4), (3, 5), (2, 6), (3, 7)]);
     // A target with the same cohort count results in a move between hosts.
@@ -265,7 +265,7 @@ fn a_cohort_to_be_that_lost_its_only_directory_begins_anew_under_another_number(
     replica.step(|_, step| step.begun = vec![old]).unwrap();
     replica.command(Command::Forget { host: HostId(2) }).unwrap();
     assert!(!replica.change().cohorts[1].begun);
-    // A late report about the lost directory.
+    // A delayed report about the group in the lost directory is rejected.
     assert_eq!(replica.step(|_, step| step.begun = vec![old]), Err(Refusal::NothingToAdvance));
     replica.command(Command::Join { host: HostId(2), store: StoreId(9) }).unwrap();
     assert!(!replica.change().cohorts[1].begun);
@@ -283,7 +283,7 @@ fn a_cohort_to_be_that_is_gone_does_not_keep_a_change_from_being_cancelled() {
     replica.put(&[&[1], &[3]]).unwrap();
     replica.command(Command::Forget { host: HostId(2) }).unwrap();
     assert!(replica.change().cohorts[1].is_lost());
-    // The rows are lost with their host.
+    // The imported rows were lost with their host, so the slice can no longer be reported as moved.
     assert_eq!(replica.open(&[1]), Err(Refusal::NothingToAdvance));
     replica.drop_all().unwrap();
     assert_eq!(replica.change().cohorts[1].hosts, set(&[3]), "the wish after it");

@@ -1,9 +1,10 @@
 //! Enforces unique constraints by reserving each new index key for one transaction at a time.
 //!
-//! A transaction that adds an index key first writes its ID into the index key's row in
-//! [`UNIQUE_RESERVATIONS`], and then searches the index. The reservation passes to another
-//! transaction only when this one is decided, so each search sees all earlier additions of the
-//! index key, and no later one can come first.
+//! A transaction that adds an index key first writes its ID into that key's row in
+//! [`UNIQUE_RESERVATIONS`], and then searches the index for duplicates. Another transaction can
+//! acquire the reservation only after the holder has committed or aborted. Each search therefore
+//! sees all earlier insertions of the key, and no competing insertion can commit before the holder
+//! does.
 
 use super::{IndexQuery, index_keys_of};
 use crate::cell::Cell;
@@ -23,8 +24,8 @@ use tokio::time::{Instant, sleep};
 const RESERVATION_KEPT: Ttl = Ttl::fixed(86_400);
 /// After waiting for this long, a transaction aborts the one that holds the reservation.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
-/// When two transactions wait for each other, the one with the higher ID waits this much longer,
-/// and loses.
+/// Breaks deadlocks: when two transactions wait for each other, the one with the higher ID waits
+/// this much longer before aborting the other, so it is aborted first.
 const HEAD_START: Duration = Duration::from_millis(500);
 /// The maximum interval between polls of the transaction that holds a reservation.
 const LOOK_MAX: Duration = Duration::from_millis(50);
@@ -59,7 +60,8 @@ impl Cell {
                         .await?,
                 );
             }
-            // The transaction itself may give an index key to two rows.
+            // Also detect duplicates within the transaction, which may assign the same index key to
+            // two rows.
             let mut given = BTreeMap::new();
             for (position, op) in tx.ops.iter().enumerate() {
                 for expect in &op.expect {
@@ -148,7 +150,8 @@ impl Cell {
             if try_join_all(waits).await?.contains(&false) {
                 break;
             }
-            // The outcome of this write implies nothing about the client's transaction.
+            // Do not pass an unknown outcome on to the client: this write only acquires
+            // reservations, and is separate from the client's transaction.
             match self.write_ops(ops, deadline).await.map(TxOutcome::committed) {
                 Ok(Some(_)) => return Ok(()),
                 Ok(None) | Err(RequestError::Unknown { .. }) => {}

@@ -1,4 +1,4 @@
-//! Reads the rows of one cohort for a scan, chunk by chunk. It follows the rows if they move.
+//! Reads one cohort's rows for a scan, chunk by chunk, and reroutes the reads if the rows move.
 
 use crate::cell::scans::merge::{Chunk, RowSource};
 use crate::peer::follower_reads::FollowerReadDemand;
@@ -33,11 +33,12 @@ pub(crate) struct CohortRows {
     router: Router,
     read_demand: FollowerReadDemand,
     place: Place,
-    /// The scan's specification. Only the rows in this place are read.
+    /// The scan specification, restricted to this cohort's rows.
     spec: ScanSpec,
     /// Whether all versions after the start of the window must exist.
     all: bool,
-    /// The time of the last request to the leader, which caused it to retain the history.
+    /// The time of the last request to the leader. Each request extends how long the leader retains
+    /// the history that the scan needs.
     kept: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -75,7 +76,7 @@ impl CohortRows {
         locked(&self.kept)
     }
 
-    /// Reads the next rows, wherever they are now.
+    /// Reads the next chunk from whichever cohorts currently own the rows.
     async fn read(&self, from: ScanPosition, budget: ChunkBudget) -> Result<Chunk, RequestError> {
         let until = Instant::now() + CHUNK_TIMEOUT;
         let mut pause = MOVED_BACKOFF;
@@ -154,7 +155,8 @@ impl CohortRows {
         budget: ChunkBudget,
     ) -> Result<Option<Chunk>, RequestError> {
         let Some(replica) = self.follower(place) else { return Ok(None) };
-        // Also keeps closed timestamps coming, so that the next chunk can be read here.
+        // Record the demand, so that this peer keeps fetching closed timestamps and can read the
+        // next chunk locally.
         self.read_demand.note(place.group);
         match replica.scan_chunk_closed(spec.clone(), from.clone(), budget).await {
             Ok(Some(chunk)) => {
@@ -166,7 +168,7 @@ impl CohortRows {
             }
             Ok(None) => Ok(None),
             Err(error @ RequestError::Gone { .. }) => Err(error),
-            // Another replica may succeed.
+            // Ignore the local error, because another replica may be able to serve the read.
             Err(_) => Ok(None),
         }
     }
@@ -204,14 +206,16 @@ pub(crate) fn count(
     })
 }
 
-/// Merges chunks of different rows that start at the same position. The result ends where the first
-/// chunk ends, in key order. Later rows are read again.
+/// Merges chunks that start at the same position but come from disjoint sets of rows. The result is
+/// cut off at the earliest end position of any chunk, and rows beyond that position are read again
+/// later.
 fn joined(order: Order, chunks: Vec<Chunk>) -> Chunk {
     let next =
         chunks.iter().filter_map(|(_, next)| next.clone()).min_by(|a, b| order.compare(&a.key, &b.key));
     let mut rows = Vec::new();
     for (chunk, own) in chunks {
-        // Each key is in one chunk, which may end in the middle of its versions.
+        // Keep all of the chunk that determines the end position, which may fall between two
+        // versions of a key. No other chunk contains that key.
         let ends_here = own == next;
         let before = |row: &ScanRow| {
             next.as_ref().is_none_or(|next| ends_here || (row.key < next.key) == (order == Order::Ascending))

@@ -93,7 +93,7 @@ impl Drop for Reading {
 }
 
 impl Merge {
-    /// Starts at the same position in all sources.
+    /// Creates a merge that starts reading every source at the same position.
     pub(crate) fn new(
         sources: Vec<Box<dyn RowSource>>,
         order: Order,

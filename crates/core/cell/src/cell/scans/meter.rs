@@ -40,21 +40,22 @@ impl MemoryMeter {
         state.permit = Some(permit);
     }
 
-    /// Sets the reservation. Returns `false`, and changes nothing, if it does not fit.
+    /// Sets the reservation. Returns `false`, and changes nothing, if it would exceed the memory
+    /// budget.
     pub fn try_reserve(&self, bytes: usize) -> bool {
         let state = &mut *locked(&self.0);
         state.try_cover(state.counted_bytes, bytes)
     }
 
-    /// Returns the same bytes, charged to the meter until they are dropped. `None` if they do not
-    /// fit.
+    /// Wraps `bytes` so that they are charged to the meter until dropped. Returns `None` if they
+    /// would exceed the memory budget.
     pub fn count(&self, bytes: Bytes) -> Option<Bytes> {
         let state = &mut *locked(&self.0);
         let fits = state.try_cover(state.counted_bytes + bytes.len(), state.reserved_bytes);
         fits.then(|| Bytes::from_owner(CountedBytes { bytes, meter: self.clone() }))
     }
 
-    /// Returns the same bytes, which keep the reservation until they are dropped.
+    /// Wraps `bytes` so that the meter's reservation is held until they are dropped.
     pub fn hold(self, bytes: Bytes) -> Bytes {
         holding(bytes, self)
     }

@@ -29,7 +29,8 @@ use tokio::time::Instant;
 
 /// The memory limit for buffering one row's versions.
 const ROW_BYTES: usize = 256 << 10;
-/// The duration of a step, and its minimum when the cohorts buffer fewer changes.
+/// The normal duration of a step. Steps shrink towards `STEP_MIN` if the cohorts' change buffers
+/// cover less time.
 const STEP: Duration = Duration::from_secs(1);
 const STEP_MIN: Duration = Duration::from_millis(100);
 /// The maximum number of key ranges with different progress. Each restart of the pass adds at most
@@ -62,7 +63,7 @@ struct Ahead {
     delivered: Delivered,
 }
 
-/// A running pass.
+/// The state of a catch-up scan.
 pub(super) struct CatchUp {
     source: WatchSource,
     /// The ranges still to be read, in key order.
@@ -81,7 +82,7 @@ enum CatchUpStep {
     Settle,
     /// Reads the next rows of the history.
     Read(Box<HistoryRead>),
-    /// Brings the earlier rows up to the same timestamp.
+    /// Reads buffered changes to bring the rows from earlier steps up to this step's timestamp.
     Follow(Following),
 }
 
@@ -187,15 +188,15 @@ impl CatchUp {
             Some(key) => self.next = key,
             None => {
                 let done = self.ahead.pop_front();
-                // After the last row there is no range left.
+                // If no range remains, the scan is complete and this key is unused.
                 self.next = done.and_then(|it| it.end).unwrap_or_default();
             }
         }
     }
 
-    /// Starts again at the first key. The rows before the current step have the progress
-    /// `delivered`, and those of the step are complete up to `until`. The next step would have
-    /// started at `next`.
+    /// Restarts the scan from the first key. `delivered` records what has been returned for the
+    /// rows before the current step. The current step's rows are complete up to `until`, and `next`
+    /// is the key at which the following step would have started.
     fn begin_again(&mut self, delivered: Delivered, until: TxClock, next: Option<Bytes>) {
         let begun = self.next.clone();
         self.pass_over(next);
@@ -226,10 +227,10 @@ impl Following {
             match pull.once(place.clone(), at.clone(), streams, Duration::ZERO).await {
                 Ok(Changes::Written { mut rows, upto }) => {
                     self.silent = None;
-                    // The next step returns later versions.
+                    // Leave later versions for the next step.
                     rows.retain(|row| row.time <= self.until);
                     if upto == *at {
-                        // No later timestamp is closed yet.
+                        // The closed timestamp has not advanced yet, so wait before polling again.
                         tokio::time::sleep(LOOK_AGAIN).await;
                     }
                     *at = upto.min(goal.clone());
@@ -272,13 +273,14 @@ struct HistoryRead {
     come: VecDeque<ScanRow>,
     ended: bool,
     fold: Fold,
-    /// The later versions of this key must be read again first.
+    /// A key whose versions did not all fit in the buffer, and the timestamp after which they must
+    /// be reread before the scan continues.
     again: Option<(Bytes, TxClock)>,
 }
 
 enum Read {
     Rows(VecDeque<ScanRow>),
-    /// All rows before this key are complete; with `None`, all rows.
+    /// The step has ended. All rows before this key are complete, or all rows if it is `None`.
     Upto(Option<Bytes>),
 }
 
@@ -323,7 +325,8 @@ impl HistoryRead {
             if self.ended {
                 return Ok(Read::Upto(None));
             }
-            // A step may end before any row except the first, so that there is progress.
+            // End the step at its deadline, but only after at least one row is complete, so that
+            // every step makes progress.
             let late = self.deadline <= Instant::now();
             let upto = self.upto().filter(|key| self.from < *key);
             if late && upto.is_some() {
@@ -338,13 +341,13 @@ impl HistoryRead {
         }
     }
 
-    /// The first key that is not complete. `None` if there is none.
+    /// The first key whose versions have not all been read, if any.
     fn upto(&self) -> Option<Bytes> {
         let held = self.fold.versions.front().or(self.come.front()).map(|row| row.key.clone());
         held.or_else(|| self.rows.position()).filter(|key| self.end.as_ref().is_none_or(|end| key < end))
     }
 
-    /// Processes the rows that have arrived, until one is complete.
+    /// Processes the received versions until all versions of one row have been collected.
     fn look(&mut self) -> Option<Fold> {
         while let Some(row) = self.come.front() {
             if self.fold.is_of_another(&row.key) {
@@ -445,7 +448,8 @@ impl Fold {
         }
     }
 
-    /// The kept versions. If newer ones were dropped, also the timestamp after which to read again.
+    /// Returns the buffered versions, oldest first. If newer versions were dropped, also returns
+    /// the timestamp after which the row must be read again.
     fn oldest_first(self) -> (Vec<ScanRow>, Option<TxClock>) {
         let again = self.versions.front().filter(|_| self.cut).map(|newest| newest.time);
         (self.versions.into_iter().rev().collect(), again)

@@ -24,7 +24,7 @@ const CHUNK_ROWS: usize = 512;
 const CHUNK_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=64 << 10;
 /// How long an idle cohort may delay rows from other cohorts.
 const HOLD: Duration = Duration::from_millis(100);
-/// The additional time that a leader may take to respond.
+/// The time allowed for a leader's response, in addition to the long-poll duration.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying an unresponsive cohort.
 const RETRY: Duration = Duration::from_millis(200);
@@ -73,7 +73,7 @@ impl Pull {
                     Err(error @ (RequestError::Gone { .. } | RequestError::TableDropped { .. })) => {
                         return Err(error);
                     }
-                    // Another replica may succeed.
+                    // Ignore the local error, and fall back to the leader.
                     Err(_) => {}
                 }
             }
@@ -132,7 +132,8 @@ impl Live {
         Live { pull, streams: places.iter().map(stream).collect(), pulls: FuturesUnordered::new() }
     }
 
-    /// Takes the rows that no earlier change can precede, in timestamp order, within the budget.
+    /// Removes and returns buffered rows in timestamp order, up to the given limits. A row is
+    /// returned only when no cohort can still deliver an earlier change.
     pub(super) fn take(&mut self, rows_max: usize, bytes_max: usize) -> Vec<ScanRow> {
         take_merged(&mut self.streams, ChunkBudget { rows: rows_max.max(1), bytes: bytes_max.max(1) })
     }

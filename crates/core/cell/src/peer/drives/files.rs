@@ -16,7 +16,8 @@ use std::sync::Arc;
 const TABLE_FILE: &str = "drives";
 const TABLE: Kind = Kind { name: "skein-drives", format: 2, bytes_max: 4 << 20 };
 const LABEL: Kind = Kind { name: "skein-drive", format: 1, bytes_max: 8192 };
-/// Exists while the table lists additional drives, so that the loss of the table is noticed.
+/// A marker file that exists while the drive table lists additional drives, so that a missing table
+/// can be detected.
 const WITNESS_FILE: &str = "has-drives";
 const WITNESS: Kind = Kind { name: "skein-has-drives", format: 1, bytes_max: 0 };
 pub(super) const RECOVERY_FILE: &str = "recovery";
@@ -32,7 +33,8 @@ fn write(disk: &dyn Disk, name: &str, kind: Kind, value: &impl Serialize) -> Res
     let failed = |source| FileError::Io { verb: "write", file: disk.describe(name), source };
     let body = wire::encode(value).map_err(|error| failed(io::Error::other(error.to_string())))?;
     small_file::replace(disk, name, kind, &body)?;
-    // If another directory has replaced this one, the next start would not find the file.
+    // Verify that the directory has not been replaced, in which case the file would be missing at
+    // the next startup.
     match disk.open(name).and_then(|file| file.is_in_place()).map_err(failed)? {
         true => Ok(()),
         false => Err(failed(io::Error::other("the directory was replaced"))),
@@ -98,8 +100,9 @@ impl DriveTable {
         self.drives.get(&PRIMARY).map(|it| it.path.as_path())
     }
 
-    /// Finds a drive by its label. It may be at the path of another drive, because mount points get
-    /// swapped. Changes nothing. The error explains why the drive must not be used.
+    /// Finds a drive by its label, without modifying anything. Other drives' paths are also
+    /// searched, because mount points can be swapped. The error explains why the drive must not be
+    /// used.
     pub fn locate(
         &self,
         store: StoreId,

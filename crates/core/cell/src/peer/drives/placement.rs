@@ -1,7 +1,8 @@
 //! Chooses a drive for each new replica, and locates existing replicas.
 //!
-//! While a replica runs on an additional drive, the data directory records it as removed. So the
-//! data directory never starts a replica under that ID, whatever happens to the drive or the table.
+//! While a replica runs on an additional drive, it is recorded as removed in the data directory.
+//! This ensures that no replica with the same ID is ever started in the data directory, even if the
+//! drive or the drive table is lost.
 
 use super::{DEAD_AFTER, Drive, DriveSet, in_words};
 use crate::peer::state::PeerState;
@@ -23,7 +24,7 @@ impl Drive {
 }
 
 impl DriveSet {
-    /// Records durably that a replica is on this drive. Blocks.
+    /// Durably records that a replica is on the given drive. Performs blocking I/O.
     pub(crate) fn place(&self, group: RaftGroupId, drive: u64, replica_id: ReplicaId) -> Result<(), String> {
         self.change(|table| {
             match drive {
@@ -65,8 +66,8 @@ impl PeerState {
         self.drive_set.working().into_iter().filter(takes).min_by_key(|it| self.share_of(it.id).density(1))
     }
 
-    /// Whether this is the group's only host, and the replica is no longer on any drive. A new
-    /// replica would wait for a leader forever.
+    /// Whether this peer is the group's only host and has lost its replica. A replacement replica
+    /// would wait forever, because there is no leader to copy from.
     pub(crate) async fn has_lost_the_only_copy(&self, group: RaftGroupId) -> bool {
         let (state, me) = (self.catalog_state(), self.me().host);
         if !state.known_groups().any(|it| it.group == group && it.hosts.iter().eq([&me])) {
@@ -121,8 +122,8 @@ impl PeerState {
         Ok(Some(drive))
     }
 
-    /// Assigns the group's replica to a drive, unless the data directory already has one. Returns
-    /// `false` if placement must wait.
+    /// Assigns the group's replica to a drive, unless the replica already exists in the data
+    /// directory. Returns `false` if placement must wait.
     async fn place_new(&self, group: RaftGroupId, founder: bool) -> Result<bool, RequestError> {
         let set = &self.drive_set;
         let found = set.run(move |set| {
@@ -144,8 +145,8 @@ impl PeerState {
                 drive.clear(group).await?;
                 record_replica(drive.stores.clone(), group, replica_id).await
             };
-            // An idle drive may be hung without being detected, which would block all replica
-            // changes here.
+            // Use a timeout, because an idle drive may have hung undetected, and waiting for it
+            // would block all replica changes on this peer.
             let Ok(recorded) = tokio::time::timeout(DEAD_AFTER, record).await else {
                 set.fail_hung(drive);
                 return Ok(false);

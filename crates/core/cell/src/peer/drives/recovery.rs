@@ -1,9 +1,9 @@
 //! Redundant copies of the data directory's metadata files on each additional drive, from which the
 //! data directory is recreated after its disk fails.
 //!
-//! A copy is written before a replica opens, so it names the drive on which each replica has run
-//! last. The rest may be a second old. That is safe for the same reason as any older copy of a
-//! directory: peers that know a later mark make this one rebuild all its replicas.
+//! The copies are updated before a replica opens, so they always record the drive on which each
+//! replica last ran. The other metadata may be up to a second out of date. Rollback detection makes
+//! this safe: if another peer knows a later mark, this peer rebuilds all its replicas.
 
 use super::files::{RECOVERY_CATALOG, RECOVERY_FILE};
 use super::{Drive, in_words};
@@ -33,7 +33,8 @@ pub(super) struct RecoveryCopy {
     table: DriveTable,
     marks: SavedMarks,
     catalog_replica: ReplicaId,
-    /// The version of the catalog beside this file, and the number of log entries that it includes.
+    /// The version of the catalog copy stored next to this file, and the number of log entries that
+    /// the catalog copy includes.
     catalog_at: (u64, u64),
     /// When the copy was written, in microseconds since the Unix epoch.
     time: u64,
@@ -47,8 +48,9 @@ impl PeerState {
         futures_util::future::join_all(updates).await;
     }
 
-    /// Whether a data directory that is recovered now would look for the group's replica on the
-    /// right drive. Otherwise it would delete the replica as a leftover of a move.
+    /// Whether the recovery copies record the correct drive for the group's replica. If they did
+    /// not, a data directory recovered from them would delete the replica as a leftover from a
+    /// move.
     pub(super) async fn recovery_copies_place(&self, group: RaftGroupId) -> bool {
         let read = |drive: Arc<Drive>| {
             let read = blocking(move || RecoveryCopy::read(&*drive.stores.small_files()));
@@ -98,7 +100,8 @@ struct FoundDrive {
     path: PathBuf,
     disk: Arc<dyn Disk>,
     label: DriveLabel,
-    /// `None` if a file is missing or damaged. The rows on the drive may still be intact.
+    /// The recovery copy and its catalog, or `None` if either file is missing or corrupt. The rows
+    /// on the drive may be intact regardless.
     copy: Option<(RecoveryCopy, Saved)>,
 }
 
@@ -109,7 +112,8 @@ impl FoundDrive {
         let label = label.ok_or("the directory is not an additional drive of a server")?;
         let copy =
             RecoveryCopy::read(&*disk).and_then(|copy| Ok(copy.zip(file::read(&*disk, RECOVERY_CATALOG)?)));
-        // A file that cannot be read now may be the newest copy.
+        // Fail on an I/O error instead of skipping the file, because it may be the newest recovery
+        // copy.
         if let Err(error @ FileError::Io { .. }) = &copy {
             return Err(in_words(error));
         }
@@ -202,8 +206,9 @@ impl DirectoryRecovery {
         self.copy.table.last_directory()
     }
 
-    /// When the copy was written, in microseconds since the Unix epoch, and whether it has users.
-    /// `None` if other peers have the catalog, too.
+    /// If the recovery copy holds the only catalog replica, returns when it was written (in
+    /// microseconds since the Unix epoch) and whether it defines any users. Returns `None` if other
+    /// peers also replicate the catalog.
     pub fn only_catalog(&self) -> Option<(u64, bool)> {
         self.catalog.place.as_ref().map(|_| (self.copy.time, self.catalog.content.state.access.has_users()))
     }
@@ -223,10 +228,12 @@ impl DirectoryRecovery {
         lost.map(|it| (state.group_name(it.group), 1 < it.hosts.len())).collect()
     }
 
-    /// Fills an empty data directory that will be at `path`.
+    /// Writes the recovered metadata to an empty data directory, whose final location will be
+    /// `path`.
     pub fn write(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
         let disk = directory.small_files();
-        // No replica that was in the lost directory may start empty under its old ID.
+        // Record the replicas as removed, so that a replica lost with the old directory cannot
+        // restart empty under its old ID.
         for known in self.catalog.content.state.known_groups() {
             if known.hosts.contains(&self.copy.host) || known.founders.contains_key(&self.copy.host) {
                 directory.record_removal(known.group).map_err(|error| in_words(&error))?;
@@ -249,7 +256,8 @@ impl DirectoryRecovery {
     pub fn write_table(mut self, directory: &dyn Drives, path: &Path) -> Result<(), String> {
         let table = &mut self.copy.table;
         for group in table.placed.keys() {
-            // The next startup would delete this replica, even though it may be the newer copy.
+            // Fail if the data directory also has this replica. The next startup would delete that
+            // copy, even though it may be the newer one.
             if let Some(ReplicaRecord::Exists(_)) =
                 directory.replica_record(*group).map_err(|error| in_words(&error))?
             {
@@ -261,7 +269,8 @@ impl DirectoryRecovery {
             }
         }
         for FoundDrive { disk, mut label, .. } in self.drives {
-            // If the old directory reappears, it will be detected as older than its drives.
+            // Advance the mark, so that the old data directory is detected as stale if it
+            // reappears.
             label.mark += 2;
             path.clone_into(&mut label.primary);
             label.write(&*disk).map_err(|error| in_words(&error))?;

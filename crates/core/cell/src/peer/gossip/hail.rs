@@ -1,4 +1,4 @@
-//! The seed hosts that an operator named in `--hail`, and the retries to reach them.
+//! Tracks the seed hosts given to `--hail`, and schedules attempts to reach them.
 
 use skein_model::HostId;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// The maximum number of addresses to try per name.
 pub(crate) const ADDRS_MAX: usize = 8;
 
-/// The hailed hosts that are not known yet.
+/// The seed hosts that have not been discovered yet.
 #[derive(Default)]
 pub(super) struct Missing {
     /// The hosts that have an IP address.
@@ -37,9 +37,9 @@ impl Hails {
         self.due
     }
 
-    /// The hosts that are not known yet. This peer's own ID is included once: either this peer
-    /// responds at that address, or another peer with the same ID does, which the handshake
-    /// detects.
+    /// Returns the seed hosts that have not been discovered yet. A seed with this peer's own ID is
+    /// returned once, so that the handshake can detect another peer using the same ID at that
+    /// address.
     pub(super) fn next(&mut self, now: Instant, known: impl Fn(HostId) -> bool) -> Missing {
         self.due = now + PERIOD;
         let mut missing = Missing::default();

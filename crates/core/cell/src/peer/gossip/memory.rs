@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 const NAME: &str = "flock";
 const KIND: Kind = Kind { name: NAME, format: 2, bytes_max: 1 << 20 };
 const PEER_NAMES: Kind = Kind { name: "peer-names", format: 1, bytes_max: 2 << 20 };
-/// The maximum number of addresses that are kept with the host's ID. Others are found through these
-/// hosts.
+/// The maximum number of hosts in the saved address book. Any other hosts are rediscovered through
+/// the saved ones.
 pub(super) const BOOK_MAX: usize = 4096;
 
 /// The content of the file.
@@ -63,7 +63,7 @@ impl Memory {
         Ok(Memory { names: load_names(disk), ..memory })
     }
 
-    /// Saves the state durably. Blocks.
+    /// Saves the state durably. Performs blocking I/O.
     pub(super) fn store(&self, disk: &dyn Disk) -> Result<(), FileError> {
         let body = wire::encode(self)
             .map_err(|error| FileError::Damaged { file: disk.describe(NAME), detail: error.to_string() })?;

@@ -12,7 +12,8 @@ impl Gossip {
     /// Like [`Gossip::publish`], for a value that need not be text.
     pub(crate) fn publish_bytes(&self, key: &str, value: Option<Bytes>) {
         let mut requests = self.requests();
-        // Without a task, retractions would pile up.
+        // If no gossip task is running, remove the pending attribute directly, because queued
+        // retractions would accumulate forever.
         if value.is_none() && !requests.is_taken {
             requests.facts.remove(key);
         } else {

@@ -48,13 +48,15 @@ impl Driver {
         let Some(OpenQuery { mut members, done }) = self.queries.open.remove(&response.ticket) else {
             return;
         };
-        // Gossip drops a peer that has left or stays silent, but it remains a member of the cell.
+        // Report members that gossip no longer tracks as missing. Gossip drops a peer that has left
+        // or is unresponsive, even though it is still a member of the cell.
         let coverage = &mut response.coverage;
         let known = self.node.facts().hosts().chain([self.node.me().id]);
         for host in known.chain(coverage.missing_named.iter().copied()) {
             members.remove(&host);
         }
-        // A peer that has just joined may be counted before its node attributes arrive.
+        // A peer that has just joined may respond before its node attributes arrive, and must not
+        // also be counted as missing.
         let absent = members.len().saturating_sub(coverage.unheard_of);
         coverage.known += absent;
         coverage.missing += absent;

@@ -94,7 +94,8 @@ async fn addresses_of_hosts_that_share_a_group_are_durable_at_once_and_others_so
     assert_eq!(kept(), [0u64; 0]);
     second.gossip.keep_addrs([HostId(1), HostId(3)].into()).await;
     assert_eq!(kept(), [1]);
-    // One of them appears later, and so does another peer.
+    // Host 3, whose address must be saved immediately, starts later. So does host 4, whose address
+    // need not be.
     let _third = start(&wires, &MemDisk::new(), 3, 6278, &[(1, 6278)]).await;
     second.sees(|view| view.peers.contains_key(&HostId(3))).await;
     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -173,7 +174,7 @@ async fn a_peer_whose_address_changes_while_it_runs_is_found_at_the_new_one() {
     for node in [&first, &third] {
         node.sees(|view| knows_at(view, 6300)).await;
     }
-    // It continues to send and receive.
+    // The peer keeps exchanging messages after its address change.
     first.gossip.announce_catalog(6, Bytes::from_static(b"later"));
     second.sees(|view| view.catalog == Some((6, Bytes::from_static(b"later")))).await;
 }

@@ -78,7 +78,7 @@ pub(crate) struct View {
     pub(crate) unwell: BTreeMap<HostId, Health>,
     /// The newest summary of the catalog, with its version.
     pub(crate) catalog: Option<(u64, Bytes)>,
-    /// The hailed hosts whose names cannot be looked up, and why.
+    /// The seed hosts whose names could not be resolved, with the errors.
     pub(crate) unresolved: BTreeMap<HostId, String>,
     /// Another process with this host's ID, if there is one.
     pub(crate) duplicate: Option<DuplicateHost>,
@@ -88,7 +88,7 @@ pub(crate) struct View {
 /// contradict each other's node attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DuplicateHost {
-    /// When the current run of sightings began.
+    /// The start of the period during which the duplicate has been continuously observed.
     since: Instant,
     last: Instant,
     times: u32,
@@ -97,7 +97,8 @@ pub(crate) struct DuplicateHost {
 }
 
 impl DuplicateHost {
-    /// The maximum gap between sightings. Peers compare their attributes more often than this.
+    /// The maximum gap between observations of the duplicate for them to count as continuous. Peers
+    /// compare their attributes more often than this.
     const SILENCE_MAX: Duration = Duration::from_secs(120);
     /// How long node attributes from this host's previous run may remain in circulation.
     const CERTAIN_AFTER: Duration = Duration::from_secs(30);

@@ -32,8 +32,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The maximum number of leader hints followed per round, in addition to trying each host once.
 const HINTS_MAX: usize = 4;
-/// How long a stopping peer still waits for elections. It has just caused some by transferring its
-/// leaderships.
+/// How long requests keep waiting for elections once the peer begins to shut down. The peer's own
+/// leadership transfers will just have triggered some elections.
 const SUCCESSION_WITHIN: Duration = Duration::from_secs(1);
 
 /// The result of asking one host.
@@ -47,8 +47,8 @@ pub(crate) enum Attempt<T> {
     Elsewhere(Option<HostId>),
     /// Nothing was done. A later attempt, or another host, may succeed.
     NotDone(String),
-    /// Nothing was done, because other requests came first. The client receives this error if there
-    /// is no time for another attempt.
+    /// The request was not executed, because it was queued behind other requests. The client
+    /// receives this error if there is no time to retry.
     Busy(RequestError),
     /// The request may have been carried out.
     Ambiguous(String),
@@ -96,8 +96,8 @@ impl Leaders {
         locked(&self.state)
     }
 
-    /// For a peer that is about to stop: after [`SUCCESSION_WITHIN`], a request fails if no host of
-    /// its cohort leads, instead of waiting for an election.
+    /// Prepares for shutdown. After [`SUCCESSION_WITHIN`], a request to a leaderless cohort fails
+    /// instead of waiting for an election.
     pub(crate) fn stop_waiting(&self) {
         self.waits_until.get_or_init(|| Instant::now() + SUCCESSION_WITHIN);
     }
@@ -115,7 +115,7 @@ impl Leaders {
         }
     }
 
-    /// Forgets that this host leads the group.
+    /// Removes the group's cached leader if it is `host`.
     fn unlearn(&self, group: RaftGroupId, host: HostId) {
         let mut state = self.state();
         if state.known.get(&group) == Some(&host) {
@@ -123,7 +123,7 @@ impl Leaders {
         }
     }
 
-    /// Forgets all groups but these.
+    /// Removes the cached leaders of all groups that are not in `groups`.
     pub(crate) fn keep(&self, groups: &BTreeSet<RaftGroupId>) {
         self.state().known.retain(|group, _| groups.contains(group));
     }
@@ -175,7 +175,8 @@ impl Leaders {
             if deadline <= now {
                 break;
             }
-            // No other host could serve the request, so retrying it gains nothing.
+            // If this is the only candidate host, allow it all the remaining time, because timing
+            // out early and retrying would not help.
             let until = if hosts == [host] { deadline } else { deadline.min(now + timeout) };
             match tokio::time::timeout_at(until, ask(host, until)).await {
                 Ok(Attempt::Done(response)) => {
@@ -192,7 +193,7 @@ impl Leaders {
                     self.unlearn(group, host);
                     heard.last = Some(why);
                 }
-                // The host still leads, as far as is known.
+                // The host is busy but presumably still the leader, so keep it cached.
                 Ok(Attempt::Busy(error)) => heard.busy = Some(error),
                 Ok(Attempt::Moved) => return Err(RequestError::Moved { ambiguous: heard.ambiguous }),
                 Ok(Attempt::Ambiguous(why)) => {
@@ -249,7 +250,8 @@ impl Attempts {
     /// The error for the client after the leader's final response.
     fn at_the_end(self, error: RequestError, id: Option<&TxId>) -> RequestError {
         match (self.ambiguous, id, &error) {
-            // The leader returns these only after it has looked for an outcome.
+            // These errors are valid even after an ambiguous attempt, because the leader returns
+            // them only after checking for a recorded outcome.
             (_, _, RequestError::Unknown { .. } | RequestError::IdReused { .. })
             | (None, ..)
             | (_, None, _) => error,

@@ -109,7 +109,7 @@ impl Router {
         let now = Instant::now();
         RequestPhase::Moving.enter(now);
         let until = deadline.min(now + pause.pause());
-        // The caller looks at the routes again in any case.
+        // A timeout is harmless, because the caller rechecks the routes either way.
         let _ = tokio::time::timeout_at(until, changes.changed()).await;
     }
 
@@ -217,7 +217,8 @@ impl Router {
         let news = || self.replica(place.group).map(|replica| replica.leader());
         let routed =
             RoutedRequest { group: place.group, hosts: &place.hosts, id, deadline, ambiguous, news: &news };
-        // A dropped future may have done its work, so every later attempt is treated as a retry.
+        // An attempt may have executed even if its future was dropped, so treat every later attempt
+        // as a retry.
         let again = || !first.swap(false, Ordering::Relaxed);
         self.leaders
             .ask(routed, |host, until| {
@@ -266,7 +267,7 @@ impl Router {
             Err(RequestError::Moved { .. }) => Attempt::Moved,
             // The replica is closing because its rows now belong to another cohort.
             Err(RequestError::Closing) if !self.routes.borrow().is_at(place) => Attempt::Moved,
-            // This peer is the only voter, so no other peer has a better response.
+            // This peer is the only voter, so there is no other peer to retry on.
             Err(error) if place.hosts == [self.me] && !cohort.is_relocating() => match error {
                 RequestError::NotLeader { .. } => {
                     cohort.failure().map_or(Attempt::Elsewhere(None), Attempt::Final)
@@ -286,7 +287,8 @@ impl Router {
     ) -> Attempt<RowResponse> {
         let now = Instant::now();
         RequestPhase::Forward.enter(now);
-        // Leaves time for the response to arrive, even if it is an error.
+        // Give the remote peer a slightly shorter timeout, so that its response, even an error,
+        // arrives before the deadline.
         let timeout = deadline.saturating_duration_since(now) / 16 * 15;
         let body = match wire::encode(&RowCall {
             group: place.group,
@@ -358,7 +360,8 @@ impl Router {
         let deadline = Instant::now().checked_add(ask.timeout).map_or(deadline, |it| it.min(deadline));
         let cohort = self.replica(ask.group).ok_or(RequestError::NotLeader { leader: None })?;
         ask.check_access(self.access())?;
-        // A replica without a limit would serve all rows, though it has imported none yet.
+        // The new cohort's ownership has not been restricted yet, so its replica would serve any
+        // row even though it has not imported any.
         if ask.ahead && !cohort.owned().limited {
             return Err(RequestError::Moved { ambiguous: None });
         }
@@ -441,7 +444,8 @@ async fn execute(
         RowRequest::Changes { watched, at, rows, bytes, hold } => {
             let role = *cohort.leader().borrow();
             if !role.leading {
-                // Another peer sends this request to the leader only.
+                // Followers do not serve this request, because the sender intended it for the
+                // leader.
                 return Err(RequestError::NotLeader { leader: role.leader });
             }
             let until = deadline.min(Instant::now() + hold.min(HOLD_MAX));
@@ -450,7 +454,7 @@ async fn execute(
     })
 }
 
-/// Serves the leader of another cohort that imports rows from this one.
+/// Handles a request from the leader of another cohort that is importing rows from this cohort.
 async fn hand_over(
     cohort: &Cohort,
     me: HostId,
@@ -510,7 +514,8 @@ pub(crate) fn attempt(error: RequestError, host: HostId) -> Attempt<RowResponse>
         RequestError::Waited { .. } => Attempt::Busy(error),
         RequestError::Moved { .. } => Attempt::Moved,
         RequestError::Unknown { why, .. } => Attempt::Ambiguous(why),
-        // The replica stopped at an unknown point. The others continue without it.
+        // The replica failed at an unknown point, so the remaining replicas may still complete the
+        // request.
         RequestError::Damaged { detail } | RequestError::DiskFailed { detail } => {
             Attempt::Ambiguous(format!("{host}: {detail}"))
         }

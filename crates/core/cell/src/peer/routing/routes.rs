@@ -20,7 +20,7 @@ pub(crate) struct Routes {
     pub(crate) state: Arc<CatalogState>,
     /// The replicas on this peer.
     pub(crate) replicas: BTreeMap<RaftGroupId, Cohort>,
-    /// For each slice, its group and the hosts that may lead that group.
+    /// For each slice, the owning Raft group and the hosts that may lead it.
     slices: Vec<(RaftGroupId, Vec<HostId>)>,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Place {
 }
 
 impl Routes {
-    /// Creates the table from a catalog.
+    /// Builds the routing table from a catalog state.
     pub(crate) fn new(state: Arc<CatalogState>, replicas: BTreeMap<RaftGroupId, Cohort>) -> Routes {
         let old = |position: usize| {
             let (cohort, facts) = (&state.atlas.cohorts[position], &state.cohorts[position]);
@@ -116,8 +116,8 @@ impl Routes {
         self.place(self.slice_for(hash))
     }
 
-    /// The slice of a transaction's ID, if the same group has all of the transaction's rows;
-    /// otherwise `None`.
+    /// Returns the slice to which the transaction's ID hashes, if the Raft group that owns that
+    /// slice also owns all of the transaction's rows. Otherwise returns `None`.
     pub(crate) fn slice_of(&self, tx: &Transaction) -> Option<usize> {
         if self.slices.len() == 1 {
             return Some(0);

@@ -21,10 +21,11 @@ use tokio::time::Instant;
 
 /// The maximum size of an entry, in bytes. A single larger transaction may exceed it.
 const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// More reads than this between two writes suggest that there is more than one client.
+/// If more than this many reads occur between two writes, the cohort is assumed to have multiple
+/// clients.
 const READS_OF_ONE: u32 = 2;
-/// The maximum time that multi-cohort transactions are paused after the last attempt to freeze or
-/// open a slice.
+/// The maximum time that multi-cohort transactions stay paused after the last attempt to give up
+/// (freeze) or take over (open) a slice.
 const PAUSED_FOR: Duration = Duration::from_millis(500);
 
 /// The state of the entry being built.
@@ -69,7 +70,7 @@ impl Proposer {
         let bytes_max = self.entry_bytes_max();
         loop {
             let Some(request) = batch.front() else {
-                // Requests that this entry unlocks may join it, as may requests that were queued
+                // Add queued requests whose rows this entry unlocks, and requests that were waiting
                 // behind one of its transactions.
                 if leadership.may_admit() {
                     self.admit_into(&mut leadership, batch);
@@ -107,7 +108,7 @@ impl Proposer {
         self.may_block
             && self.state.commit_delay.is_one()
             && self.group.size() == 1
-            // A single writer may also read its own data.
+            // Allow a few reads, because a single client may read between its writes.
             && std::mem::take(&mut self.shared.leader_state().reads) <= READS_OF_ONE
     }
 
@@ -165,8 +166,8 @@ impl Proposer {
         let before = sequencer.bytes();
         let wall = self.shared.wall();
         let issue = |sequence, after| self.shared.leader_state().clock.issue(sequence, wall, after);
-        // Readers wait for an entry for every issued timestamp, even if nothing is written at that
-        // timestamp.
+        // Once a timestamp has been issued, readers wait for its entry. Propose the entry even if
+        // it contains no writes.
         let touch_if_issued = |sequencer: &mut Sequencer| {
             if sequencer.bytes() == 0 && self.shared.leader_state().clock.has_issued_for(sequencer.sequence())
             {
@@ -233,7 +234,8 @@ impl Proposer {
                 if sequencer.proposed_ownership().keeps_horizons(*over) {
                     horizons.clear();
                 }
-                // An undecided transaction may still commit at or after its prepare timestamp.
+                // Keep horizons below the earliest prepare timestamp, because an undecided
+                // transaction may still commit at or after that timestamp.
                 if let Some(earliest) = sequencer.earliest_undecided() {
                     horizons.retain(|(_, horizon)| *horizon < earliest);
                 }
@@ -252,8 +254,8 @@ impl Proposer {
         }
     }
 
-    /// Reserves space on the drive, in the store and in the log. Requests that may use the reserve
-    /// need only space in the log.
+    /// Reserves space on the drive, in the store and in the log. If `may_use_reserve` is set, only
+    /// log space is required.
     fn hold(&self, bytes: usize, may_use_reserve: bool) -> Result<Reservation, RequestError> {
         if may_use_reserve {
             return self.log.hold(bytes as u64).map_err(RequestError::from);
@@ -391,8 +393,8 @@ impl Proposer {
     }
 }
 
-/// Whether a client is waiting for the transaction. Bulk copies are throttled in favour of such
-/// transactions, but not in favour of their own writes.
+/// Whether a client is waiting for the transaction. Bulk copies are throttled to protect the
+/// latency of client transactions, but not that of the copies' own writes.
 fn is_of_client(tx: &Transaction) -> bool {
     tx.ops.first().is_some_and(|op| !op.table.is_reserved() && Origin::is_local(op.origin))
 }

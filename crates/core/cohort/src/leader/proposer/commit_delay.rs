@@ -32,10 +32,10 @@ pub(super) struct CommitDelay {
     next_pause: u32,
 }
 
-/// How the next entry relates to earlier ones.
+/// Whether the next entry may overlap with earlier entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pipelining {
-    /// All earlier entries are completed.
+    /// The entry is proposed only after all earlier entries have completed.
     Alone,
     /// The entry may be proposed while another is in flight.
     Overlapping,
@@ -59,8 +59,8 @@ impl CommitDelay {
         self.took
     }
 
-    /// How to propose entries with `here` waiting requests. Entries overlap if there are at least
-    /// `overlap_from` clients.
+    /// Chooses whether to pipeline entries, which happens if there are at least `overlap_from`
+    /// clients. `here` is the number of waiting requests.
     pub(super) fn flight(&self, here: usize, overlap_from: usize) -> Pipelining {
         if overlap_from <= self.size.max(here) { Pipelining::Overlapping } else { Pipelining::Alone }
     }
@@ -80,11 +80,13 @@ impl CommitDelay {
         self.size = known.max(self.size - self.size.div_ceil(16));
         let requests = match flight {
             Pipelining::Overlapping => self.size.div_ceil(2),
-            // The requests that arrived while the last entry was in flight were not part of it.
+            // Expect the last entry's clients to return, in addition to the requests that arrived
+            // while it was in flight.
             Pipelining::Alone if took.is_some() => self.last + here,
             Pipelining::Alone => self.last,
         };
-        // A few more requests would not make the entry much cheaper.
+        // Skip the delay if only a few more requests are expected, because batching them would save
+        // little.
         if requests < here + here.div_ceil(4) {
             return None;
         }
@@ -141,15 +143,15 @@ mod tests {
         assert_eq!(commit_delay.flight(40, 48), Pipelining::Alone);
         commit_delay.proposed(64);
         assert_eq!(commit_delay.flight(1, 48), Pipelining::Overlapping, "there are more than are here");
-        // All clients have received responses. Half of them are sufficient, and then there is no
-        // need to wait for the others…
+        // All clients have received responses. The next entry waits for only half of them, and the
+        // entry for the other half does not wait at all.
         let wait = commit_delay.wait(4, false, Pipelining::Overlapping, None).unwrap();
         assert_eq!(wait.requests, 30);
         commit_delay.waited(wait, 4, 32);
         commit_delay.proposed(32);
         assert_eq!(commit_delay.wait(32, true, Pipelining::Overlapping, None), None);
         commit_delay.proposed(32);
-        // …and the estimated number of clients stays twice as high.
+        // The estimated number of clients stays at twice the number of requests per entry.
         for _ in 0..100 {
             assert_eq!(
                 commit_delay.wait(10, true, Pipelining::Overlapping, Some(FLIGHT)).unwrap().requests,
@@ -192,7 +194,8 @@ mod tests {
             commit_delay.proposed(10);
         }
         assert!((5..15).contains(&waits), "{waits}");
-        // After one productive wait, every entry waits again.
+        // Once a delay has collected more requests, the backoff is reset and every entry is delayed
+        // again.
         while commit_delay.wait(10, false, Pipelining::Alone, Some(FLIGHT)).is_none() {}
         commit_delay.waited(Gathering { requests: 20, patience: FLIGHT }, 10, 20);
         assert!(

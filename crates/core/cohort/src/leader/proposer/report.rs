@@ -17,11 +17,12 @@ pub(super) struct Report {
     pub(super) why: Option<String>,
     pub(super) broken: Arc<AtomicBool>,
     pub(super) news: Arc<Notify>,
-    /// Held until the result is known.
+    /// The in-flight permit, held until the entry's result is known.
     pub(super) permit: Option<OwnedSemaphorePermit>,
     pub(super) throttle: Option<Arc<dyn Throttle>>,
     pub(super) proposed: Instant,
-    /// Also held until the result is known, which is slightly longer than the log requires.
+    /// The reserved log space. Held until the entry's result is known, which is slightly longer
+    /// than necessary.
     pub(super) _room: Vec<Reservation>,
 }
 
@@ -35,7 +36,8 @@ impl Report {
                 }
             }
             ProposalResult::NotWritten { .. } => {
-                // Later decisions may depend on this entry.
+                // End the leadership period, because later decisions may depend on the entry that
+                // was not written.
                 self.broken.store(true, Ordering::Release);
                 self.shared.not_written(self.sequence);
             }

@@ -98,16 +98,17 @@ pub(crate) enum Command {
     },
     /// Changes the cohort's ownership.
     Ownership(OwnershipCommand),
-    /// Raises the ceiling, horizons, or both.
+    /// Advances the clock ceiling, the horizons (oldest readable timestamps), or both.
     Raise(Rise),
 }
 
-/// The values to raise.
+/// The targets for advancing the clock ceiling and the horizons.
 #[derive(Debug, Default)]
 pub(crate) struct Rise {
     /// The ceiling must be raised above this timestamp.
     pub(crate) floor: TxClock,
-    /// The oldest readable timestamps, per table and (`None`) for all other tables.
+    /// The oldest readable timestamp for each table; the `None` entry applies to all unlisted
+    /// tables.
     pub(crate) horizons: Vec<(Option<TableId>, TxClock)>,
     /// The latest target atlas that is known to be complete. Horizons do not advance while a later
     /// target exists.
@@ -123,10 +124,10 @@ impl Request {
         Request { first, command, admitted: false, until: now, arrived: now, cancel_state, reply }
     }
 
-    /// Whether the request's remaining time is less than both its time in the queue and the last
-    /// entry's latency, so that it would be applied after the client has timed out. The first
-    /// comparison gives every request a chance, so that a single slow entry does not cause
-    /// rejections.
+    /// Whether the request would probably be applied after its client has timed out. This is the
+    /// case if its remaining time is less than both the last entry's latency and the time that it
+    /// has spent in the queue. The second condition prevents a single slow entry from causing new
+    /// requests to be rejected.
     pub(super) fn is_late(&self, now: Instant, entry_took: Duration) -> bool {
         let left = self.until.saturating_duration_since(now);
         left < entry_took && left < now.saturating_duration_since(self.arrived)
@@ -204,7 +205,8 @@ impl Request {
     /// Whether the request ends or decides a transaction that may have locked rows.
     pub(super) fn unlocks(&self) -> bool {
         match &self.command {
-            // For this request, it is unknown whether the transaction has locked anything.
+            // Exclude a `Decide` request without an owner, because its transaction is not known to
+            // have locked any rows.
             Command::Ask { asked, .. } => asked.question != TxRequest::Decide { owner: None },
             Command::Settled { .. } => true,
             Command::Ownership(OwnershipCommand::Open { .. }) => true,
@@ -219,8 +221,9 @@ impl Request {
 
 /// The rows of a transaction, each with a flag that is set if the row is written.
 ///
-/// An additional pseudo-row represents each table as a whole. A marker writes it, and all other
-/// operations hold it, so later transactions cannot keep a marker waiting forever.
+/// An additional pseudo-row represents each table as a whole. A table-level operation (marker)
+/// needs it exclusively, and all other operations share it, so later transactions cannot starve a
+/// marker.
 pub(super) fn rows_of(tx: &Transaction) -> lock_queue::Rows {
     let whole = |op: &RowOp| Marker::of(op.table, &op.key).map_or((op.table, false), |it| (it.table, true));
     let tables: BTreeSet<(TableId, bool)> = tx.ops.iter().map(whole).collect();

@@ -53,7 +53,8 @@ impl Indexed {
         let old =
             indexes.iter().map(|index| Ok(index.index_keys_within(old_value, budget)?.unwrap_or_default()));
         let old: IndexKeys = old.collect::<Result<_, OverBudget>>()?;
-        // Deleting a row must always be possible. Leftover index rows are harmless.
+        // If removing the old index keys would make the entry too large, leave them in place. Stale
+        // index rows are harmless, and deleting a row must always be possible.
         let old = if size(&old) <= bytes_max / 2 { old } else { none() };
         let too_many = |index: &Index| RequestError::TooLarge {
             detail: format!(
@@ -67,8 +68,8 @@ impl Indexed {
         let mut computed = Vec::new();
         let (new, new_bytes) = match &op.op {
             WriteOp::Create(value) | WriteOp::Update(value) => {
-                // A replicated write was already accepted by another cell, and an unchanged value
-                // predates the index.
+                // Apply the stricter checks only to new local values. A replicated write was
+                // already accepted by another cell, and an unchanged value may predate the index.
                 let is_new = Origin::is_local(op.origin) && old_value != Some(value);
                 match index_keys(indexes, Some(value), is_new, budget)? {
                     Ok(new) => {
@@ -88,7 +89,7 @@ impl Indexed {
             }
             WriteOp::Delete | WriteOp::Hold => (Some(Ok(none())), 0),
         };
-        // The margin allows for a version that is proposed in the meantime.
+        // Reserve extra space in case another version of the row is proposed after this lookup.
         let bytes = size(&old) + new_bytes + 2 * write_bytes(op.key.len() + 32);
         budget.allocate(bytes)?;
         Ok(Ok(Indexed { position, state, old, old_ends, new, computed, bytes }))
@@ -127,8 +128,9 @@ struct IndexChange {
 }
 
 impl IndexChange {
-    /// With `renews`, all new index keys count as added. This applies to a value that has expired:
-    /// an index build may have skipped it, or another row may have taken its unique index key.
+    /// Computes the index changes. If `renews` is set, all of the new version's index keys count as
+    /// added. This is needed when the old value has expired, because an index build may have
+    /// skipped it, or another row may have taken its unique index key.
     fn of(
         op: &RowOp,
         state: &TableState,
@@ -153,7 +155,8 @@ impl IndexChange {
                 if !index.is_unique || !Origin::is_local(op.origin) || planted::is(Bug::UnreservedKey) {
                     continue;
                 }
-                // An earlier search may have used an incomplete index.
+                // Ignore a reservation whose duplicate search predates the table's current
+                // configuration, because the index may have been incomplete then.
                 match reservation(op, index, index_key)
                     .filter(|reservation| state.configured() <= reservation.searched)
                 {

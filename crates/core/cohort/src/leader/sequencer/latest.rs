@@ -32,7 +32,8 @@ impl Latest {
     pub(crate) fn next_ttl(self, op: &RowOp, at: TxClock) -> Option<Ttl> {
         match self.ttl {
             _ if !op.keeps_ttl || !self.at(at).live => op.ttl,
-            // A write counts as an access. TTLs do not slide in a replication group.
+            // A write restarts a sliding TTL, as a read does. Sliding TTLs are not extended in a
+            // replication group.
             Some(ttl) if ttl.sliding && op.origin.is_none() => Some(ttl.restarted()),
             ttl => ttl.map(|ttl| Ttl::until(ttl.deadline)),
         }
@@ -47,8 +48,8 @@ impl Latest {
         }
     }
 
-    /// Checks the conditions of an operation on this row at the given timestamp. Returns whether it
-    /// collides with the row's value, and whether it is stale.
+    /// Checks an operation's conditions against this row at the given timestamp. Returns two flags:
+    /// whether the operation collides with an existing value, and whether its condition is stale.
     pub(crate) fn refuses(self, op: &RowOp, condition: Option<TxClock>, at: TxClock) -> (bool, bool) {
         let latest = self.at(at);
         let holds = |expect: &Expect| match expect {
@@ -73,9 +74,9 @@ impl Latest {
 
     /// The conflict record for a replicated write that lost to this version, if the two conflict.
     ///
-    /// A client of this cell cannot have seen a replicated write that has only just arrived. The
-    /// replicated write is the earlier of the two, so its client cannot have seen this version
-    /// either.
+    /// A local write and the losing replicated write are concurrent. The local client cannot have
+    /// seen a write that has only just arrived, and the remote client, whose write is earlier,
+    /// cannot have seen this version.
     pub(super) fn conflict(self, op: &RowOp) -> Option<Write> {
         let [Expect::Precedes(rules @ Precedes { lists_conflict: true, .. })] = &op.expect[..] else {
             return None;

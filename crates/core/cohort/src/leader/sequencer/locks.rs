@@ -1,9 +1,9 @@
 //! The sequencer's role in two-phase commit, for multi-cohort transactions. It carries out the
 //! decisions of [`rule`] in the entry being built.
 //!
-//! A lock is held from the time that it is proposed until its release is proposed. Every request
-//! validated after a release is in the same or a later entry, which takes effect only if the
-//! release does.
+//! A lock is held from the time that it is proposed until its release is proposed. Releasing it
+//! this early is safe, because any request validated afterwards is in the same or a later entry,
+//! which takes effect only if the release does.
 
 use super::{Latest, Observed, Plan, ProposedState, ProposedTx, Sequencer, Stop, Verdict, has_changes};
 use crate::rules::entry::{Intent, Outcome, Step, Write};
@@ -43,7 +43,8 @@ impl Sequencer {
         tx.ops.iter().any(blocked)
     }
 
-    /// The earliest prepare timestamp of an undecided attempt. No horizon may pass it.
+    /// The earliest prepare timestamp of any undecided attempt. History from this timestamp onwards
+    /// must be retained.
     pub fn earliest_undecided(&self) -> Option<TxClock> {
         self.locks.earliest()
     }
@@ -134,7 +135,8 @@ impl Sequencer {
             if observed.sequence < self.table_event {
                 return Verdict::RereadAfter { sequence: self.table_event };
             }
-            // The commit timestamp may be slightly later than this cohort's prepare timestamp.
+            // Plan the writes as prepared, not committed, because the commit timestamp may be
+            // slightly later than this cohort's prepare timestamp.
             plan = match self.plan(&mut issue, tx, observed, false) {
                 Ok(plan) => plan,
                 Err(Stop::Look(verdict)) => return verdict,
@@ -166,8 +168,8 @@ impl Sequencer {
         let (mut holds, mut writes) = (Vec::new(), added);
         for (position, op) in tx.ops.iter().enumerate().filter(|_| prepare) {
             if skipped.contains(&position) {
-                // Later events in the same lane wait for this event, which may be acknowledged
-                // first.
+                // Lock the event's placeholder key, so that later events in the same lane wait for
+                // this event, which may be acknowledged before them.
                 holds.extend(EventKey::placeholder_of(op).map(|_| (op.table, op.key.clone())));
                 continue;
             }
@@ -205,9 +207,9 @@ impl Sequencer {
 
     /// Handles all requests other than [`TxRequest::Begin`].
     ///
-    /// `pass` is called with the timestamp of a transaction that commits; every later timestamp
-    /// must be greater. `given_up` comes from the store's record of earlier attempts, looked up at
-    /// the moment in `observed`. The rows in `observed` are not used.
+    /// If the transaction commits, `pass` is called with its timestamp and must advance the clock
+    /// past it. `given_up` comes from the store's record of earlier attempts, as of the lookup
+    /// described by `observed`. The rows in `observed` are not used.
     pub fn ask(
         &mut self,
         pass: impl FnOnce(TxClock),
@@ -250,8 +252,8 @@ impl Sequencer {
                 pass(time);
                 self.commit(id, time)
             }
-            // The outcome needs a new record: while this intent existed, the record that came with
-            // the moved rows was ignored.
+            // Record the outcome again. The record that was imported with the moved rows was
+            // ignored, because this intent still existed.
             TxDecision::Forget(time) => self.end_with(id, fingerprint, Outcome::Committed(time)),
             TxDecision::GiveUp(attempt) => {
                 self.unlock(id);
@@ -285,7 +287,7 @@ impl Sequencer {
         }
     }
 
-    /// Adds the removable records to the entry being built, if there is one.
+    /// Adds the pending removals of transaction records to the entry being built, if there is one.
     pub(super) fn say_settled(&mut self) {
         if self.building.is_none() {
             return;

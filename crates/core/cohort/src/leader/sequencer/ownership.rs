@@ -1,11 +1,11 @@
 //! The sequencer's role in resharding (moving rows between cohorts); see
 //! [`crate::rules::ownership`].
 //!
-//! An import or export is in force from its proposal. Every request validated after a freeze is in
-//! the same entry or a later one, and that entry takes effect only if the freeze does. Imported
-//! slices work the other way round: no request uses their rows or transactions before the entry
-//! that opens them is applied. So the sequencer need not remember imported versions. It does
-//! remember imported transaction records, because these may concern rows that were already here.
+//! An import or export takes effect in the sequencer as soon as it is proposed. Every request
+//! validated after a freeze is in the same entry or a later one, which takes effect only if the
+//! freeze does. In contrast, requests cannot use an imported slice until the entry that opens it is
+//! applied, so the sequencer need not cache imported versions. It does cache imported transaction
+//! records, because they may concern rows that the cohort already owned.
 
 use super::{ProposedState, ProposedTx, Sequencer, Verdict};
 use crate::rules::entry::Outcome;
@@ -17,21 +17,21 @@ use skein_storage::rows::{TxOutcome, TxRecord};
 /// A requested ownership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnershipCommand {
-    /// Any step that need not wait, with the transaction records that it contains.
+    /// An ownership step that need not wait, together with the transaction records that it imports.
     Step {
         /// The step.
         step: OwnershipStep,
         /// The transactions and their records.
         records: Vec<(TxId, TxRecord)>,
     },
-    /// Freeze a slice once no local intent touches it. Until then, no new multi-cohort transactions
-    /// start on its rows.
+    /// Give up ownership of (freeze) a slice once no transaction has an intent on it. Until then,
+    /// no new multi-cohort transactions start on its rows.
     Freeze(OwnershipStep),
-    /// Open an imported slice once there are no intents here at all.
+    /// Take ownership of (open) an imported slice once no transaction has an intent in this cohort.
     Open {
         /// The step.
         step: OwnershipStep,
-        /// The exporter's ceiling.
+        /// The exporter's clock ceiling, an upper bound on the timestamps that it has promised.
         ceiling: TxClock,
         /// The exporter's oldest readable timestamps.
         horizons: Vec<(Option<TableId>, TxClock)>,
@@ -40,7 +40,7 @@ pub enum OwnershipCommand {
     PauseTransactions(Slice),
 }
 
-/// Whether writing this row changes rows of a slice.
+/// Whether a write to this key affects any row in `slice`.
 fn concerns(slice: Slice, table: TableId, key: &[u8]) -> bool {
     Marker::of(table, key)
         .map_or_else(|| slice.contains(table, key), |marker| slice.both(marker.slice).is_some())
@@ -54,8 +54,8 @@ impl Sequencer {
         self
     }
 
-    /// Whether another cohort owns rows of the transaction, or its outcome if this cohort is to be
-    /// the anchor (`is_anchor`).
+    /// Whether another cohort owns any of the transaction's rows or, if `is_anchor` is set, the
+    /// record of its outcome.
     pub(super) fn is_elsewhere(&self, tx: &Transaction, is_anchor: bool) -> bool {
         let owned = &self.ownership.owned;
         if owned.is_whole() {
@@ -75,7 +75,7 @@ impl Sequencer {
         (is_anchor && slice.has(tx.id.anchor())) || tx.ops.iter().any(|op| concerns(slice, op.table, &op.key))
     }
 
-    /// Resumes the transactions that were paused for a slice freeze or opening.
+    /// Resumes the transactions that were paused so that a slice could change owner.
     pub fn reopen(&mut self) {
         self.paused = None;
     }
@@ -85,13 +85,13 @@ impl Sequencer {
         &self.ownership
     }
 
-    /// Changes the ownership, if possible. `pass` is called with a timestamp that every later
-    /// timestamp must exceed.
+    /// Changes the ownership, if possible. `pass` must advance the clock past the timestamp that it
+    /// is called with.
     pub fn change_ownership(&mut self, pass: impl FnOnce(TxClock), command: &OwnershipCommand) -> Verdict {
         let waits = !matches!(command, OwnershipCommand::Step { .. });
         if waits && !self.settled.is_empty() {
-            // Force an entry to remove these records, because there may be no other reason to
-            // propose one.
+            // Remove the records of settled transactions now. This forces an entry, because there
+            // may be no other reason to propose one.
             self.open();
             self.say_settled();
         }
@@ -104,7 +104,8 @@ impl Sequencer {
                 }
             }
             OwnershipCommand::Step { step, records } => {
-                // `apply_step` handles the case of a second step in one entry.
+                // Skip this check if the entry already has an ownership step, because `apply_step`
+                // then defers the request.
                 if self.changed_at != self.sequence
                     && let held @ 1.. = self.held_against(records)
                 {
@@ -120,7 +121,7 @@ impl Sequencer {
                 let OwnershipStep::Freeze { slice, to, epoch } = step else { return Verdict::StaleHandoff };
                 let exports = self.ownership.exports(*slice, *to).filter(|it| it.epoch == *epoch);
                 match exports.map(|it| it.state) {
-                    // The response to an earlier request was lost.
+                    // The slice is already frozen, so this is a retry after a lost response.
                     Some(ExportState::Frozen(_)) => Verdict::OwnershipChanged { sequence: self.changed_at },
                     Some(ExportState::Copying) => match self.held_about(*slice) {
                         0 => {
@@ -167,7 +168,8 @@ impl Sequencer {
         Verdict::OwnershipChanged { sequence: self.sequence }
     }
 
-    /// Transactions with an intent here ignore the record; see `rows_machine`.
+    /// Caches imported transaction records. A record is ignored if its transaction has an intent in
+    /// this cohort; see `rows_machine`.
     fn remember_records(&mut self, records: &[(TxId, TxRecord)], sequence: u64) {
         for (id, record) in records {
             if self.locks.get(id).is_some() {
@@ -202,10 +204,10 @@ impl Sequencer {
         }
     }
 
-    /// Counts the transactions that have definitively failed elsewhere while they still have an
-    /// intent here. Their record would be ignored because of the intent, and the intent may end
-    /// without leaving one. Then the outcome would be lost. A committed transaction leaves its own
-    /// record.
+    /// Counts the imported records of failed transactions that still have an intent in this cohort.
+    /// Importing them now could lose the outcome: the record would be ignored because of the
+    /// intent, and the intent may be removed without writing a record. Committed transactions are
+    /// not counted, because a commit writes its own record.
     fn held_against(&self, records: &[(TxId, TxRecord)]) -> usize {
         let wrote = |record: &TxRecord| matches!(record.outcome, TxOutcome::Committed(_));
         // An intent that ends in this same entry exists until the entry is applied.

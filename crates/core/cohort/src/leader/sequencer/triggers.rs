@@ -38,8 +38,8 @@ fn expires(op: &RowOp) -> bool {
     matches!(op.expect[..], [Expect::Expired(_)])
 }
 
-/// The events of a transaction. `written` returns what an operation writes: `None` if it is
-/// skipped.
+/// Returns the trigger events that a transaction produces. `written` returns the value that an
+/// operation writes, or `None` if the operation is skipped.
 pub(super) fn events<'a>(
     fired: &'a [Fired],
     ops: &'a [RowOp],
@@ -60,8 +60,8 @@ pub(super) fn events<'a>(
     })
 }
 
-/// Returns the row that replaces an operation which adds an event under a
-/// [placeholder](EventKey::placeholder).
+/// If the operation adds an event under a [placeholder](EventKey::placeholder) key, returns the
+/// actual event row to write instead.
 pub(super) fn stamped(position: usize, op: &RowOp, time: TxClock) -> Option<Write> {
     let (placeholder, value) = EventKey::placeholder_of(op)?;
     let key = EventKey { due: time, id: position as u64, ..placeholder }.in_table(APP_EVENTS);

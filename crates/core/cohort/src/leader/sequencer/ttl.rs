@@ -1,6 +1,7 @@
-//! Extends sliding TTLs. An extension gets a timestamp like a write, so it is ordered with the
-//! reads and writes that find the value expired. But it adds no version, and ignores locks: a
-//! prepared transaction that has found the value live remains correct afterwards.
+//! Extends sliding TTLs. Like a write, an extension is assigned a timestamp, which orders it
+//! relative to reads and writes that see the value as expired. Unlike a write, it adds no version
+//! and ignores locks, because extending a TTL cannot invalidate a prepared transaction that saw the
+//! value as live.
 
 use super::{Latest, Observed, Sequencer, Verdict};
 use crate::rules::entry::Outcome;
@@ -29,7 +30,7 @@ impl Sequencer {
         }
         let done = |sequence| Verdict::Decided { outcome: Outcome::Aborted, sequence };
         let (latest, entry) = self.latest(0, op, observed);
-        // Concurrent readers share the first reader's extension.
+        // Do nothing if a concurrent reader has already extended the TTL since the lookup.
         let is_as_found = observed.rows.first().is_some_and(|found| found.ttl == latest.ttl);
         let Some(ttl) = latest.ttl.filter(|ttl| ttl.sliding && latest.time == version && is_as_found) else {
             return done(entry);

@@ -129,7 +129,8 @@ impl OwnershipChange {
         }
     }
 
-    /// Makes everything visible except an opened slice, which [`Opened::publish`] adds later.
+    /// Publishes the ownership change to readers, except for a newly opened slice, which
+    /// [`Opened::publish`] adds later.
     pub(super) fn publish(&self, shared: &Shared) -> Opened {
         let owned = self.after.owned.clone();
         let imported = self.before.owned.imported.clone();

@@ -117,9 +117,9 @@ impl Writer {
     }
 }
 
-/// Applies entries one by one, with a checkpoint before one of them. Then applies as many as
-/// possible in one batch, after a crash in a checkpoint that had flushed this many keyspaces. Both
-/// must give the same result.
+/// Checks that batched replay gives the same result as applying entries one by one. The first run
+/// takes a checkpoint before one of the entries. The replay follows a crash during a checkpoint
+/// that had flushed the given number of keyspaces.
 fn assert_replayed(entries: &[skein_raft::CommittedEntry], checkpoint: usize, flushed: usize) {
     let engine = Arc::new(MemEngine::new());
     let machine = machine_on(engine.clone());

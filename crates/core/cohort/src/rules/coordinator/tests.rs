@@ -290,7 +290,8 @@ impl World {
                 }
             }
         }
-        // A record is kept longer than any coordinator runs, and moves together with the rows.
+        // A participant may forget a transaction only after all coordinators have stopped, because
+        // real records outlive every coordinator and move with their rows.
         let may_forget = self.faults.forgotten != 0 && self.running.iter().all(Option::is_none);
         for (at, site) in self.sites.iter().enumerate() {
             if may_forget && !site.anchor && self.known[at].decided.is_some() {
@@ -433,7 +434,8 @@ impl World {
         for _ in 0..100 {
             let mut all = Vec::new();
             world.look_on(&mut all);
-            // The last step is the one that prevents unprepared attempts.
+            // Take the last possible step, which is the one that permanently rejects unprepared
+            // attempts.
             let Some(next) = all.pop() else { break };
             next.check();
             world = next;
@@ -461,7 +463,8 @@ fn explore(world: World, questions_max: usize) -> (usize, HashSet<Option<Option<
     while let Some(world) = stack.pop() {
         world.check();
         ends.insert(world.outcome);
-        // A sample is enough, because most states lead to the same outcomes.
+        // Check recovery from only a sample of the states, because most states lead to the same
+        // outcomes.
         if hash(&world) % 16 == 0 {
             world.bring_to_an_end();
         }

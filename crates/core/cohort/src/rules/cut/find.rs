@@ -140,7 +140,8 @@ mod tests {
     /// Leaders with scripted responses, and the requests that they received.
     struct Script {
         presents: Vec<u64>,
-        /// For each attempt, whether each cohort has exposed nothing.
+        /// For each attempt, whether each cohort reports that it has exposed no timestamp later
+        /// than the cut.
         unshown: Vec<Vec<bool>>,
         asked: RefCell<Vec<(usize, CutRequest)>>,
     }

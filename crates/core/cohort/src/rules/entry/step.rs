@@ -78,7 +78,7 @@ pub enum Step {
         /// The commit timestamp.
         time: TxClock,
     },
-    /// Only the outcome of the transaction needs to be kept.
+    /// Removes the transaction's intent, because only its outcome needs to be kept.
     Forgotten {
         /// The transaction ID.
         id: TxId,
@@ -183,7 +183,8 @@ fn decode_held(r: &mut Reader, id: TxId, fingerprint: u64, attempt: u32) -> Resu
     let (staged, prepared, committed) = match flags {
         0 | STAGED | PREPARED => (flags == STAGED, flags == PREPARED, false),
         3 => (true, true, false),
-        // A committed record was staged here, and its rows are written already.
+        // A committed record is staged in this cohort but no longer prepared, because its rows have
+        // already been written.
         5 => (true, false, true),
         _ => return Err(EntryError::Malformed { what: "flags" }),
     };

@@ -25,7 +25,7 @@ fn after_a_failed_sync_waiting_writers_hear_that_nothing_is_known_and_later_ones
                 let error = result.unwrap_err();
                 assert!(says_so(&error), "{error}");
             }
-            // It makes no difference if later syncs succeed.
+            // The failure is permanent, even if later syncs succeed.
             machine.disk.fail_sync_after(u64::MAX);
             for n in 10..13 {
                 let error = journal.write(&cohort, put(n, "a", "after"), soon()).await.unwrap_err();

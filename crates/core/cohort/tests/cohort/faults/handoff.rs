@@ -48,7 +48,8 @@ struct Carrier {
 
 enum Phase {
     Begin,
-    /// `whole` indicates whether the pass began with this change log.
+    /// The row copy phase. `whole` indicates whether the pass over the rows began after this change
+    /// log was created.
     Copy {
         epoch: u64,
         given: ExportStart,
@@ -294,7 +295,7 @@ fn rows_that_are_written_while_they_go_over_lose_nothing_though_machines_lose_po
                 assert!(writes.work(&[&from, &to], &mut random).await);
             }
             writes.check(&[&from, &to]).await;
-            // This must also be true after all machines have lost power.
+            // Repeat the check after a power failure on all machines.
             (here, there) = (here.crashed(random.next()), there.crashed(random.next()));
             writes.check(&[&here.start().await, &there.start().await]).await;
         });
@@ -412,7 +413,7 @@ fn a_seal_waits_until_a_transaction_over_several_cohorts_has_ended() {
         };
         assert_eq!(from.ask(asked, soon()).await, Ok(TxState::Decided(Outcome::Committed(time))));
         assert_eq!(from.freeze(of, soon()).await, Err(RequestError::TransactionsPending { held: 1 }));
-        // The anchor keeps the participants until all of them know the outcome.
+        // The anchor keeps its participant list until all participants know the outcome.
         from.settled(tx.id.clone(), true, soon()).await.unwrap();
         while from.freeze(of, soon()).await == Err(RequestError::TransactionsPending { held: 1 }) {}
         let exports = from.ownership().exports(of.slice, of.to).unwrap().state;

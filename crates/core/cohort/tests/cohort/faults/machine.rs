@@ -121,8 +121,8 @@ impl Machine {
     /// and unflushed rows survive.
     pub fn crashed(&self, seed: u64) -> Machine {
         let mut random = Random(seed);
-        // If a checkpoint ended between the two images, the disk's image could lack entries that
-        // the engine's image does not have yet.
+        // Retry if a checkpoint completes between capturing the engine and the log disk. The log
+        // could otherwise have purged entries that the engine image does not yet contain.
         let (engine, disk) = loop {
             let before = self.engine.durable_position();
             let flushed = if random.one_in(2) { 0 } else { random.below(5) as usize };

@@ -49,7 +49,7 @@ fn a_checkpoint_gives_the_logs_segments_back_and_the_rows_stay() {
         assert_eq!(machine.engine.durable_position(), 0);
         cohort.checkpoint().await.unwrap();
         assert!(machine.engine.durable_position() > 0);
-        // The current segment, the next one, and the spare ones.
+        // Only the current segment, the next segment and the spare segments may remain.
         purged_to(&machine, &cohort, 4).await;
         assert_eq!(cohort.log_bytes_since_checkpoint(), 0);
         // Another checkpoint, without new data.

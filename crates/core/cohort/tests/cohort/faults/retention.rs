@@ -114,7 +114,8 @@ fn no_scan_begins_below_a_horizon_that_is_on_its_way() {
             async move { raise(&machine, &cohort, &BTreeMap::new()).await }
         });
         held.reached().await;
-        // The horizon is not in force yet, but already blocks a new scan.
+        // The proposed horizon has not been applied yet, but a new scan below it is already
+        // rejected.
         assert!(cohort.rows().default_horizon() < old);
         let refused = oldest(scan(&cohort, Some(old)).await.err().unwrap());
         held.release();

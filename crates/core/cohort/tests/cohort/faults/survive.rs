@@ -47,8 +47,8 @@ fn writes_of(tx: &Transaction) -> Writes {
     writes.collect()
 }
 
-/// Starts a cohort on `machine` and compares it with what clients observed (`seen`) and may have
-/// sent (`all`).
+/// Starts a cohort on `machine` and checks its data against the results that clients observed
+/// (`seen`) and the requests that they may have sent (`all`).
 pub fn assert_survived(machine: &Machine, seen: &[Event], all: &[Event], what: &str) {
     on_runtime(async {
         let cohort = machine.start().await;

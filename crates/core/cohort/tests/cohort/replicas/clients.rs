@@ -92,8 +92,9 @@ fn action(tx: &Transaction, outcome: Outcome) -> Action {
         (WriteOp::Delete, None, Outcome::Committed(time)) => {
             Action::Write(Version { time: time.0, live: false })
         }
-        // The test only tries this on a version that was seen as a value, and nothing writes an
-        // older timestamp later.
+        // Model a conditional update as a compare-and-swap. This is valid because the test only
+        // uses the timestamp of a value that it has read, and later writes never get older
+        // timestamps.
         (WriteOp::Update(_), Some(seen), Outcome::Committed(time)) => {
             Action::WriteIf { expected: seen.0, result: Ok(time.0) }
         }

@@ -146,7 +146,8 @@ fn a_quiet_cohort_closes_the_present_while_somebody_asks_and_a_deposed_leader_cl
             let closed = leader.close_time(soon()).await.unwrap();
             assert!(closed.fresh);
             follower.learn_closed(closed, asked);
-            // A second has passed on the clock, too.
+            // The closed timestamp must have advanced by about a second, in step with the elapsed
+            // time.
             assert!(
                 last.0 + 900_000 <= closed.time.0 || last == TxClock::ZERO,
                 "{last} then {}",

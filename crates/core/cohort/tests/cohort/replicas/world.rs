@@ -61,7 +61,7 @@ pub struct World {
     founders: u64,
     start: Instant,
     runs: Arc<AtomicU64>,
-    /// Counts calls and responses.
+    /// A logical clock that advances with each call and each response.
     moments: Arc<AtomicU64>,
 }
 

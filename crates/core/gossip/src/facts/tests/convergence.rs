@@ -18,7 +18,8 @@ fn a_stormy_hour(seed: u64) {
             11..14 if net.nodes[at].up => {
                 let deleted = net.rng.random_range(0..4) == 0;
                 let value = (!deleted).then(|| value.into_bytes());
-                // An older run may have set a later version; the catalog's versions only grow.
+                // Use the turn number as the version, so that versions keep increasing across peer
+                // restarts, as the catalog's versions do.
                 net.step(at, |facts, cx| facts.set(&key, turn + 1, value.as_deref(), cx)).unwrap();
                 settings.insert(key, (turn + 1, value));
             }
@@ -54,7 +55,7 @@ fn a_stormy_hour(seed: u64) {
     for (at, &node) in up.iter().enumerate() {
         net.link(node, up[(at + 1) % up.len()]);
     }
-    // Some settings may have reached only peers that were killed.
+    // Publish all settings again, because some may have reached only peers that were later killed.
     for (key, (version, value)) in &settings {
         let _ = net.step(up[0], |facts, cx| facts.set(key, *version, value.as_deref(), cx));
     }

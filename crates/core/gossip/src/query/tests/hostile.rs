@@ -8,8 +8,8 @@ use crate::query::*;
 use crate::wire::{DecodeError, Writer};
 use std::time::Duration;
 
-/// Peer 1 has asked peer 0, which forwarded the query to its other neighbour and waits for the
-/// result.
+/// Sets up a query from peer 1 that peer 0 has forwarded to its other neighbour. Peer 0 is waiting
+/// for that neighbour's result.
 fn waiting() -> (World, u64, u64) {
     let mut world = World::new(5, 2, 1);
     let (child, other) = (world.neighbours(0)[0], world.neighbours(0)[1]);

@@ -132,7 +132,7 @@ fn a_liar_about_views_fills_no_more_than_an_exchange() {
     assert_eq!(taken.count(), 1, "one response per shuffle");
     let believed = one.contacts().intersection(&lies).count();
     assert!(believed <= asked && one.contacts().len() == 600, "{believed} lies");
-    // Addresses in a different network take a few more bits.
+    // Allow some growth, because addresses in a different network need a few more bits each.
     assert!(one.node.membership().state_bytes() <= bytes + 600);
 }
 

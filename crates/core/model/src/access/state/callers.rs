@@ -25,7 +25,7 @@ pub(super) struct Revocations {
 pub struct Caller {
     /// The user's name.
     pub user: String,
-    /// The [`AccessState::version`] that allowed the call.
+    /// The [`AccessState::version`] at which the call was authorised.
     pub version: u64,
     app: String,
     token: Option<TokenId>,
@@ -34,7 +34,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// `None` for a principal that the access list does not govern, such as the local key.
+    /// Records `user` as the caller of `app`. Returns `None` for a principal that is not subject to
+    /// the access list, such as the local key.
     pub fn of(user: &Principal, app: &str) -> Option<Caller> {
         let login = user.login().map(|it| (it.issuer.clone(), it.roles.clone()));
         (user.number().is_some() || login.is_some()).then(|| Caller {
@@ -53,7 +54,7 @@ impl AccessState {
     pub fn still_allows(&self, caller: &Caller) -> bool {
         let Revocations { users, tokens } = &*self.revocations;
         let user = match &caller.login {
-            // The cell was restored without its users.
+            // The cell was restored without its users, so there is no access list to enforce.
             _ if !self.has_users() => return true,
             _ if caller.token.is_some_and(|token| tokens.contains(&token)) => None,
             Some((issuer, roles)) => self.list.issuers.contains_key(issuer).then(|| {

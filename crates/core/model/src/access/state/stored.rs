@@ -20,7 +20,8 @@ impl From<AccessError> for AccessStateFault {
     }
 }
 
-/// The permissions are parsed again from the text, and bound to the same tables.
+/// The serialised access state. On load, the permissions are parsed from the list's text and bound
+/// to the stored table IDs.
 #[derive(Serialize, Deserialize)]
 pub(super) struct StoredAccess {
     version: u64,

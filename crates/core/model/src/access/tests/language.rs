@@ -107,7 +107,7 @@ fn each_fault_is_found_where_it_is() {
         ("issuer a { url: b; audience: c; roles: d; };", Issuer),
         ("issuer a { url: b; url: b; audience: c; roles: d; keys: e; };", Issuer),
         ("issuer a { url: b; audience: \"\"; roles: d; keys: e; };", Issuer),
-        // Not implemented yet.
+        // The `apps` permission is not implemented yet, so it is rejected.
         ("user a { apps; };", Field),
         ("user a { sell shop; };", Field),
         ("issuer \"https://login.example\" { roles: groups; };", Name),

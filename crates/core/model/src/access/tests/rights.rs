@@ -232,7 +232,7 @@ proptest! {
             text.push_str(&format!("role r{n} {{ {} }};\n", granted.iter().map(written).collect::<String>()));
             rules.push_str(&format!("r{n}; "));
         }
-        // The other user's permissions must not matter.
+        // Add a second user with all permissions, which must not affect the results for user `u`.
         text.push_str(&format!("user u {{ {rules} }};\nuser v {{ all; }};\n"));
         let user = principal(&state(&text), "u");
         let granted = [own, roles.concat()].concat();
@@ -249,7 +249,8 @@ proptest! {
                 prop_assert_eq!(user.allows(&action), oracle(&granted, &action, &keys), "{:?}\n{}", action, text);
             }
         }
-        // Random bounds rarely coincide with those of granted ranges, but short keys often do.
+        // Also use short keys as bounds. Unlike random keys, they often coincide with the bounds of
+        // granted ranges.
         let short = || keys.iter().take_while(|key| key.len() < 2);
         let ranges = short().flat_map(|start| short().map(move |end| read(A, start, Some(end))));
         for action in ranges.chain(CELL_ACTIONS) {

@@ -17,7 +17,7 @@ fn a_token_identifies_its_user_until_it_ends() {
     assert_eq!(login(&state, &web, 1_000).as_deref(), Ok("web"));
     assert_eq!(login(&state, &me, 1_999).as_deref(), Ok("me"));
     assert_eq!(login(&state, &me, 2_000), Err(LoginError::Expired));
-    // The ID of one token with the secret of another, including an expired token.
+    // A wrong secret gives the same error whether the token is valid, expired or nonexistent.
     for id in [web.id, me.id, new_token(3, "").id] {
         assert_eq!(state.authenticate(id, &SecretHash([9; 32]), TxClock(5_000)), Err(LoginError::Unknown));
     }
@@ -40,7 +40,8 @@ fn revoked_tokens_are_unknown() {
     assert_eq!(one.revoke_token(tokens[0].id), Err(unknown));
     let user = state.revoke_user("web").unwrap();
     assert_eq!(tokens.each_ref().map(|it| login(&user, it, 1_000).is_ok()), [false, false, true]);
-    // A user without tokens may still have queued calls.
+    // Revoking a user who has no tokens still advances the version, because the user may have
+    // queued calls.
     assert!(user.version() < user.revoke_user("web").unwrap().version());
     assert_eq!(user.revoke_user("web1"), Err(AccessRefusal::UnknownUser { user: "web1".into() }));
     assert!(state.version() < one.version() && state.version() < user.version());
@@ -60,7 +61,7 @@ fn a_principal_is_renewed_until_its_token_ends() {
     assert_eq!(renewed.version(), second.version());
     let third = second.revoke_token(token.id).unwrap();
     assert_eq!(third.renew(&renewed, NOW), Err(LoginError::Unknown));
-    // Another user's token with the same ID.
+    // Reusing the token ID for another user must not make the old principal valid again.
     let other = third.add_token(&NewToken { user: "me".into(), ..token }, NOW).unwrap();
     assert_eq!(other.renew(&renewed, NOW), Err(LoginError::Unknown));
     let server = Principal::internal("recovery");

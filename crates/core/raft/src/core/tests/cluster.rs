@@ -47,7 +47,7 @@ pub struct Mail {
     pub content: Content,
 }
 
-/// See the module documentation.
+/// A simulated Raft group; see the module documentation.
 pub struct Cluster {
     pub now: Instant,
     pub rng: Rng,

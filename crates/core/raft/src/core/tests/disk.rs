@@ -10,12 +10,12 @@ use tokio::time::Instant;
 #[derive(Clone, Hash)]
 pub enum Write {
     Vote(Vote),
-    /// Truncate the log to this end, with the core's epoch.
+    /// Truncates the log. Holds the new end position and the core's write epoch.
     Truncate(u64, u64),
     Append(Vec<LogEntry>, u64),
 }
 
-/// See the module documentation.
+/// A replica's simulated disk.
 #[derive(Default, Clone, Hash)]
 pub struct Disk {
     pub vote: Vote,

@@ -10,13 +10,13 @@ use crate::types::LogEntry;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Allows two lease periods for the old leader to step down, one for its last follower's promise to
-/// expire, and a few failed elections.
+/// The time limit for writes to resume. It allows two lease periods for the old leader to step
+/// down, one until its last follower may vote again, and a few failed elections.
 const MOST: Duration = Duration::from_secs(8);
 
 impl Cluster {
-    /// Replicas that form a majority of every set of voters that any replica knows. In half of the
-    /// cases, the leader is left out if the others suffice.
+    /// Randomly chooses replicas that form a majority in every voter set known to any replica. Half
+    /// of the time, excludes the leader if the other replicas are sufficient.
     fn draw_majority(&mut self) -> BTreeSet<u64> {
         let members = self.cores.values().flat_map(|core| &core.members);
         let configs: BTreeSet<BTreeSet<u64>> =

@@ -33,7 +33,7 @@ fn assert_caught_up(cluster: &Cluster, node: u64, with: u64) {
 
 #[test]
 fn a_candidate_is_elected_and_its_first_entry_commits() {
-    // campaign.txt, single_node.txt
+    // Based on etcd's `campaign.txt` and `single_node.txt`.
     let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
     cluster.campaign(1);
     cluster.settle();
@@ -49,7 +49,7 @@ fn a_candidate_is_elected_and_its_first_entry_commits() {
 
 #[test]
 fn a_replica_that_does_not_know_of_its_vote_yet_gives_it() {
-    // campaign_learner_must_vote.txt
+    // Based on etcd's `campaign_learner_must_vote.txt`.
     let mut cluster = Cluster::new(3, &[&[1, 2]]);
     cluster.campaign(1);
     cluster.settle();
@@ -66,7 +66,7 @@ fn a_replica_that_does_not_know_of_its_vote_yet_gives_it() {
 
 #[test]
 fn a_leader_without_a_majority_steps_down() {
-    // checkquorum.txt
+    // Based on etcd's `checkquorum.txt`.
     let mut cluster = led(3);
     cluster.cut(1, 2);
     cluster.cut(1, 3);
@@ -81,7 +81,7 @@ fn a_leader_without_a_majority_steps_down() {
 
 #[test]
 fn a_pre_vote_disturbs_no_leader() {
-    // prevote.txt
+    // Based on etcd's `prevote.txt`.
     let mut cluster = led(3);
     cluster.propose(1).unwrap();
     cluster.settle_among(&[1, 2]);
@@ -98,7 +98,7 @@ fn a_pre_vote_disturbs_no_leader() {
 
 #[test]
 fn followers_that_hear_their_leader_give_no_votes() {
-    // prevote_checkquorum.txt
+    // Based on etcd's `prevote_checkquorum.txt`.
     let mut cluster = led(3);
     for pre in [true, false] {
         cluster.update(2, |core, now| core.campaign(pre, false, now));
@@ -110,7 +110,7 @@ fn followers_that_hear_their_leader_give_no_votes() {
 
 #[test]
 fn a_leader_without_a_vote_leads_until_it_hands_over() {
-    // confchange_v1_remove_leader.txt
+    // Based on etcd's `confchange_v1_remove_leader.txt`.
     let mut cluster = led(3);
     cluster.change(1, Change::Vote([2, 3].into())).unwrap();
     cluster.settle();
@@ -130,7 +130,7 @@ fn a_leader_without_a_vote_leads_until_it_hands_over() {
 
 #[test]
 fn a_joint_configuration_is_left_once_whatever_is_proposed_meanwhile() {
-    // confchange_v2_add_double_auto.txt
+    // Based on etcd's `confchange_v2_add_double_auto.txt`.
     let mut cluster = Cluster::new(1, &[&[1]]);
     cluster.run(20);
     cluster.add_empty(2);
@@ -156,7 +156,7 @@ fn a_joint_configuration_is_left_once_whatever_is_proposed_meanwhile() {
 
 #[test]
 fn a_leader_is_replaced_by_a_newcomer_within_a_joint_configuration() {
-    // confchange_v2_replace_leader.txt
+    // Based on etcd's `confchange_v2_replace_leader.txt`.
     let mut cluster = led(3);
     cluster.add_empty(4);
     cluster.change(1, Change::Learn(replicas([4]))).unwrap();
@@ -178,7 +178,7 @@ fn a_leader_is_replaced_by_a_newcomer_within_a_joint_configuration() {
 
 #[test]
 fn a_heartbeat_ends_the_probing_of_a_follower() {
-    // heartbeat_resp_recovers_from_probing.txt
+    // Based on etcd's `heartbeat_resp_recovers_from_probing.txt`.
     let mut cluster = led(3);
     cluster.update(1, |core, now| core.reconnected(member(2).replica.host, now));
     cluster.run(500);
@@ -189,7 +189,7 @@ fn a_heartbeat_ends_the_probing_of_a_follower() {
 
 #[test]
 fn a_follower_that_missed_a_commit_hears_of_it_with_a_heartbeat() {
-    // lagging_commit.txt
+    // Based on etcd's `lagging_commit.txt`.
     let mut cluster = led(3);
     cluster.propose(1).unwrap();
     cluster.propose(1).unwrap();
@@ -206,7 +206,8 @@ fn a_follower_that_missed_a_commit_hears_of_it_with_a_heartbeat() {
 
 #[test]
 fn the_logs_of_figure_7_become_equal() {
-    // probe_and_replicate.txt: figure 7 of the Raft paper, with one extra entry at the start.
+    // Based on etcd's `probe_and_replicate.txt`: figure 7 of the Raft paper, with one extra entry
+    // at the start.
     let logs: [&[u64]; 7] = [
         &[1, 1, 1, 4, 4, 5, 5, 6, 6, 6],
         &[1, 1, 1, 4, 4, 5, 5, 6, 6],
@@ -236,7 +237,7 @@ fn the_logs_of_figure_7_become_equal() {
 
 #[test]
 fn a_silent_follower_is_sent_no_more_than_a_window() {
-    // replicate_pause.txt
+    // Based on etcd's `replicate_pause.txt`.
     let mut cluster = led(3);
     cluster.batch = 1;
     (0..200).for_each(|_| assert!(cluster.propose(1).is_ok()));
@@ -251,7 +252,7 @@ fn a_silent_follower_is_sent_no_more_than_a_window() {
 
 #[test]
 fn a_follower_gets_a_snapshot_when_the_log_no_longer_has_what_it_lacks() {
-    // slow_follower_after_compaction.txt
+    // Based on etcd's `slow_follower_after_compaction.txt`.
     let mut cluster = led(3);
     (0..4).for_each(|_| assert!(cluster.propose(1).is_ok()));
     cluster.settle_among(&[1, 2]);
@@ -264,7 +265,7 @@ fn a_follower_gets_a_snapshot_when_the_log_no_longer_has_what_it_lacks() {
 
 #[test]
 fn entries_are_streamed_after_a_snapshot_that_ends_where_the_log_does() {
-    // snapshot_succeed_via_app_resp.txt
+    // Based on etcd's `snapshot_succeed_via_app_resp.txt`.
     let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
     cluster.kill(3);
     cluster.campaign(1);
@@ -280,7 +281,7 @@ fn entries_are_streamed_after_a_snapshot_that_ends_where_the_log_does() {
 
 #[test]
 fn a_snapshot_may_be_older_than_the_log_by_the_time_it_arrives() {
-    // snapshot_succeed_via_app_resp_behind.txt
+    // Based on etcd's `snapshot_succeed_via_app_resp_behind.txt`.
     let mut cluster = Cluster::new(3, &[&[1, 2, 3]]);
     cluster.kill(3);
     cluster.campaign(1);
@@ -307,7 +308,7 @@ fn a_snapshot_may_be_older_than_the_log_by_the_time_it_arrives() {
 
 #[test]
 fn a_slow_disk_acknowledges_no_entry_that_was_replaced_meanwhile() {
-    // async_storage_writes_append_aba_race.txt
+    // Based on etcd's `async_storage_writes_append_aba_race.txt`.
     let mut cluster = led(7);
     cluster.elect(2, &[1, 2, 3, 4, 5, 6, 7]);
     cluster.run(500);

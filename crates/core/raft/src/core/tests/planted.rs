@@ -4,7 +4,7 @@ use super::{random, reported, search};
 use skein_model::planted::{self, Bug};
 use std::panic::catch_unwind;
 
-/// A state limit that is high enough for each of these bugs.
+/// The model checker's state limit, which is high enough to find these bugs.
 const STATES: usize = 20_000;
 
 /// How a bug is found.
@@ -34,7 +34,7 @@ const FOUND: [Found; 6] = [
     Found {
         bug: Bug::AckUnreceived,
         by: reported::a_follower_acknowledges_only_what_its_leader_has_sent,
-        // Run 93 fails.
+        // Random run 93 exposes this bug, but reaching that run takes too long for this test.
         runs: None,
         search: false,
     },
@@ -44,7 +44,8 @@ const FOUND: [Found; 6] = [
         runs: Some(10),
         search: true,
     },
-    // In random runs, a candidate's disk is rarely slower than two other disks and the network.
+    // Random runs rarely expose this bug, because it requires a candidate's disk to be slower than
+    // two other disks and the network.
     Found { bug: Bug::UnsavedVote, by: reported::a_replica_leads_a_term_once, runs: None, search: false },
     // This bug manifests only if a disk loses synced data, which neither the random runs nor the
     // search simulate.

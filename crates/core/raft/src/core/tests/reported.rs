@@ -59,10 +59,10 @@ pub fn an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas() {
 
 #[test]
 pub fn a_follower_acknowledges_only_what_its_leader_has_sent() {
-    // "Inaccurate-ACK" of CCF (Howard et al., "Smart Casual Verification", 2025).
+    // The "Inaccurate-ACK" bug in CCF (Howard et al., "Smart Casual Verification", 2025).
     let mut cluster = led(3);
-    // Replicas 2 and 3 have two entries that replica 1 does not receive. It writes others, which
-    // they never receive.
+    // Replicas 2 and 3 store two entries, but replica 1 never receives their acknowledgements.
+    // Replica 1 then writes more entries, which they never receive.
     (0..2).for_each(|_| assert!(cluster.propose(1).is_ok()));
     cluster.settle_among(&[2, 3]);
     cluster.deliver_to(&[2, 3]);
@@ -84,7 +84,7 @@ pub fn a_follower_acknowledges_only_what_its_leader_has_sent() {
 
 #[test]
 pub fn a_candidate_with_a_shorter_log_gets_no_vote() {
-    // The Raft paper, 5.4.1
+    // See section 5.4.1 of the Raft paper.
     let mut cluster = led(3);
     cluster.propose(1).unwrap();
     cluster.settle_among(&[1, 2]);
@@ -112,7 +112,7 @@ pub fn an_entry_is_acknowledged_when_it_is_on_disk() {
 
 #[test]
 fn a_snapshot_removes_memberships_that_were_never_committed() {
-    // openraft 1808
+    // Reported in openraft #1808.
     let mut cluster = Cluster::new(5, &[&[1, 2, 3]]);
     cluster.campaign(1);
     cluster.settle();
@@ -133,7 +133,7 @@ fn a_snapshot_removes_memberships_that_were_never_committed() {
 
 #[test]
 fn a_snapshot_replaces_a_log_that_took_another_course() {
-    // hashicorp/raft 697
+    // Reported in hashicorp/raft #697.
     let mut cluster = led(3);
     (0..20).for_each(|_| assert!(cluster.propose(1).is_ok()));
     cluster.sync(1);
@@ -152,7 +152,7 @@ fn a_snapshot_replaces_a_log_that_took_another_course() {
 
 #[test]
 fn the_longest_log_wins_though_others_have_heard_of_later_terms() {
-    // openraft 1796
+    // Reported in openraft #1796.
     let mut cluster = led(6);
     cluster.propose(1).unwrap();
     cluster.settle_among(&[1, 2, 3]);
@@ -173,7 +173,7 @@ fn the_longest_log_wins_though_others_have_heard_of_later_terms() {
 
 #[test]
 fn an_old_leader_that_reaches_one_voter_of_a_majority_does_not_stop_it() {
-    // openraft 2080; "quorum loss" of OmniPaxos (Ng et al., 2023)
+    // Reported in openraft #2080; also the "quorum loss" scenario in OmniPaxos (Ng et al., 2023).
     for voters in [4, 5] {
         let mut cluster = led(voters);
         // Replica 1 reaches only replica 2, while 2, 3 and 4 reach each other. The fifth is down.
@@ -188,7 +188,7 @@ fn an_old_leader_that_reaches_one_voter_of_a_majority_does_not_stop_it() {
 
 #[test]
 fn a_leader_whose_disk_hangs_can_hand_over() {
-    // hashicorp/raft 503, tarantool 9399
+    // Reported in hashicorp/raft #503 and tarantool #9399.
     let mut cluster = led(3);
     assert!(!cluster.commits_with(3_000, &[1]), "its own copy counts though it is not durable");
     cluster.update(1, |core, _| core.hand_over(core.term(), 2)).unwrap().unwrap();
@@ -226,8 +226,8 @@ fn the_log_is_kept_for_a_follower_that_was_just_reconnected() {
     let before = cluster.core(1).followers();
     assert!(before.iter().all(|(_, end)| 0 < *end));
     cluster.update(1, |core, now| core.reconnected(member(3).replica.host, now));
-    // The owner removes entries that no follower needs. A follower without any entries gets a
-    // snapshot.
+    // Reconnecting must not reset the reported progress. Log purging assumes that a follower
+    // without entries will get a snapshot, and would remove entries that it needs.
     assert_eq!(cluster.core(1).followers(), before);
 }
 

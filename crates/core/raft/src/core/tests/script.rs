@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Cluster {
-    /// Delivers the messages for these replicas, but not the responses to the messages that they
-    /// send.
+    /// Delivers the pending messages addressed to these replicas, without delivering any resulting
+    /// responses.
     pub fn deliver_to(&mut self, nodes: &[u64]) {
         let now = self.now;
         let due = self.mail.extract_if(.., |mail| nodes.contains(&mail.to) && mail.arrives <= now);

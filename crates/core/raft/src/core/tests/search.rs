@@ -121,7 +121,8 @@ impl Node {
         (core.stamp, core.rng, core.election_timeout, core.news) = (0, Rng::new(1), Duration::ZERO, false);
         (core.campaigned, core.heard_leader, core.heard_candidate, core.bound_until) =
             (None, None, None, None);
-        // All that matters about truncations is which writes followed the most recent one.
+        // Normalise the write epochs. It only matters whether a write was issued after the most
+        // recent truncation.
         for write in &mut self.disk.queue {
             if let Write::Truncate(_, epoch) | Write::Append(_, epoch) = write {
                 *epoch = u64::from(*epoch == core.epoch);

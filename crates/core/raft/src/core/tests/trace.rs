@@ -123,13 +123,15 @@ fn pairs(steps: &[Step]) -> impl Iterator<Item = (usize, &Step, &Step)> {
 fn is_eventful(steps: &[Step]) -> bool {
     let terms: BTreeSet<_> = steps.iter().filter(|step| step.leads).map(|step| step.now.vote.term).collect();
     let mut pairs = pairs(steps);
-    // All three replicas start first.
+    // Skip the first three steps when looking for a crash, because they are the replicas' initial
+    // starts.
     1 < terms.len()
         && steps[3..].iter().any(|step| step.restarted)
         && pairs.any(|(_, before, step)| !step.restarted && !step.now.log.starts_with(&before.now.log))
 }
 
-/// Receives the replica's previous step, and returns whether the change applies to this step.
+/// A mutation of a trace step. It takes the replica's previous step and the step to modify, and
+/// returns whether the mutation was applicable.
 type Change = fn(&Step, &mut Step) -> bool;
 
 /// Returns a prefix of the run whose last step is mutated to violate Raft.

@@ -142,7 +142,8 @@ proptest! {
         prop_assert!(Piece::decode(sent.clone(), 7, b"there").is_err());
         prop_assert!(Piece::decode(sent.clone(), 8, b"here").is_err());
         let mut damaged = sent.to_vec();
-        // The bytes before the checksum determine how the rest is read.
+        // Leave the two bytes before the checksum intact, because they determine how the rest is
+        // decoded.
         let at = 2 + flip.index(damaged.len() - 2);
         damaged[at] ^= 1 << bit;
         prop_assert!(Piece::decode(damaged.into(), 7, b"here").is_err());

@@ -15,7 +15,8 @@ use std::time::Duration;
 /// Largest target size of table files.
 const TABLE_BYTES_MAX: u64 = 64 << 20;
 
-/// Smallest target size of table files; below it, a sizeable store would consist of too many files.
+/// The minimum target size for table files. With smaller tables, a large store would have too many
+/// files.
 const TABLE_BYTES_MIN: u64 = 4 << 20;
 
 /// The number of runs in level 0 that triggers a merge into the next level. History has its own
@@ -44,7 +45,7 @@ fn pause_after(failures: u32) -> Duration {
 pub(super) fn checkpoints(core: &Core) {
     while let Some(shared) = core.next_checkpoint() {
         let mut retry = None;
-        // Another caller may have done the checkpoint meanwhile.
+        // Skip the checkpoint if another caller has flushed everything in the meantime.
         if 0 < shared.unflushed.load(Ordering::Acquire) {
             match shared.run_checkpoint() {
                 Ok(_) => shared.failures[0].store(0, Ordering::Relaxed),
@@ -59,13 +60,13 @@ pub(super) fn checkpoints(core: &Core) {
     }
 }
 
-/// Main function of the compaction threads for all keyspaces but history.
+/// The main loop of the threads that compact all keyspaces except history (`Past`).
 pub(super) fn compactions(core: &Core) {
     compact(core, |keyspace| keyspace != Keyspace::Past);
 }
 
-/// Main function of the compaction threads for history. Most data is history. It has its own
-/// threads, so that the compactions that writers depend on do not queue behind it.
+/// The main loop of the threads that compact history (`Past`). History makes up most of the data,
+/// so it has dedicated threads to avoid delaying the compactions that writers depend on.
 pub(super) fn compactions_of_history(core: &Core) {
     compact(core, |keyspace| keyspace == Keyspace::Past);
 }
@@ -110,15 +111,15 @@ impl Drop for Rewriting<'_> {
 }
 
 fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::Result<()> {
-    // Far more rounds than necessary; a strategy that never settles must not occupy the thread
-    // forever.
+    // A generous iteration limit, which stops a compaction strategy that never converges from
+    // occupying the thread forever.
     const ROUNDS_MAX: usize = 1000;
     let table_bytes = table_bytes(shared.core.write_buffer_full());
     let (l0_runs, table_bytes) = match keyspace {
         // New history overlaps the whole key range of existing history, so each merge into the next
-        // level rewrites that whole level. Merges are therefore rare; few reads search the runs
-        // that accumulate meanwhile. Smaller tables keep that level about as large as in other
-        // keyspaces.
+        // level rewrites that whole level. History is therefore merged less often, which is
+        // acceptable because it is seldom read. A smaller table size keeps the next level about as
+        // large as in other keyspaces.
         Keyspace::Past => (PAST_RUNS, (table_bytes / 6).max(TABLE_BYTES_MIN)),
         Keyspace::Head | Keyspace::Tx | Keyspace::Meta => (L0_RUNS, table_bytes),
     };
@@ -136,7 +137,8 @@ fn compact_until_in_shape(shared: &LsmShared, keyspace: Keyspace) -> lsm_tree::R
             let _under_way = shared.begin_compaction();
             tree.compact(Arc::new(strategy), shared.watermark())
         };
-        // With large blocks, writers are throttled after a few flushes, so compactions are urgent.
+        // Compact at normal priority if blocks are large, because writers are then throttled after
+        // only a few flushes.
         let is_large = |table: &Table| shared.merge_bytes_max() / 16 <= block_bytes(table);
         let is_urgent = is_wide || tree.current_version().iter_tables().any(is_large);
         let done = if is_urgent { compact() } else { at_low_priority(Urgency::Whenever, compact)? };
@@ -174,7 +176,7 @@ impl LsmShared {
         if version.l0().run_count() < 2 { 0 } else { blocks.sum() }
     }
 
-    /// Writers are throttled at this many [`LsmShared::merge_bytes`].
+    /// The value of [`LsmShared::merge_bytes`] at which writers are throttled.
     fn merge_bytes_max(&self) -> u64 {
         self.core.write_buffer_full().max(2 * TABLE_BYTES_MIN)
     }

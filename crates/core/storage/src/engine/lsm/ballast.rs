@@ -10,8 +10,8 @@ use lsm_tree::table::{Block, BlockOffset, GlobalTableId};
 use lsm_tree::{Cache, Checksum, Slice};
 use std::sync::Mutex;
 
-/// The number of dummy blocks that fill a whole cache. A cache has up to 256 shards, and each must
-/// get some.
+/// The number of dummy blocks needed to fill the cache. It must be large enough to spread them
+/// across all cache shards, of which there are up to 256.
 const PIECES: u64 = 4096;
 
 /// The size that one dummy block reports, in bytes.
@@ -26,8 +26,9 @@ pub(super) struct Ballast {
 }
 
 impl Ballast {
-    /// Leaves `bytes` of the cache for real blocks. The caller repeats this ten times a second,
-    /// because the cache evicts blocks that are not read.
+    /// Adds or removes ballast so that `bytes` of the cache remain for real blocks. The caller
+    /// repeats this ten times a second, because the cache would evict dummy blocks that are not
+    /// read.
     pub(super) fn leave(&self, cache: &Cache, bytes: u64) {
         let mut pieces = lock(&self.pieces);
         let piece_bytes = piece_bytes(cache);
@@ -36,12 +37,13 @@ impl Ballast {
             if *pieces <= piece || cache.get_block(table(), BlockOffset(piece)).is_none() {
                 cache.insert_block(table(), BlockOffset(piece), block(piece_bytes as u32));
             }
-            // Blocks that are read repeatedly are evicted later.
+            // Read the dummy block twice, because the cache retains frequently read blocks for
+            // longer.
             for _ in 0..2 {
                 let _ = cache.get_block(table(), BlockOffset(piece));
             }
         }
-        // A block cannot be removed, only replaced by a smaller one.
+        // The cache has no removal method, so replace surplus dummy blocks with smaller blocks.
         for piece in wanted..*pieces {
             cache.insert_block(table(), BlockOffset(piece), block(0));
         }

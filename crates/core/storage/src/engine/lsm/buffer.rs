@@ -15,8 +15,8 @@
 //! A range read sorts any chunks that are not yet in a run, then merges runs until each is at least
 //! twice as long as the next. This keeps both the number of runs and the number of sorts per entry
 //! small. The tail is short enough for a linear search. In an indexed buffer, runs hold only the
-//! newest entry for each key, which links to the older entries, so a range read passes a row in one
-//! step even if it was written a million times.
+//! newest entry for each key, which links to the older entries. A range read therefore advances
+//! past a row in one step, however often the row was written.
 
 use super::lock;
 use bytes::Bytes;
@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The number of entries in a chunk.
 const CHUNK: usize = 512;
 
-/// Sorting this many entries takes a fraction of a millisecond.
+/// The number of entries that can be sorted in a fraction of a millisecond.
 const QUICKLY_SORTED: usize = 4096;
 
 /// The per-entry overhead in bytes: the entry struct, its slots in the hash table and runs, and
@@ -42,8 +42,8 @@ const ENTRY_BYTES: u64 = 128;
 /// The number of key bytes compared at a time.
 const MARKED_BYTES: usize = 7;
 
-/// A sentinel for no entry. A real entry at this position would need 2^39 bytes of entries before
-/// it.
+/// A sentinel position meaning "no entry". A buffer would need to grow to 2^39 bytes for a real
+/// entry to have this position.
 const NONE: u32 = u32::MAX;
 
 /// A single write to a key.
@@ -59,7 +59,7 @@ pub(super) struct BufferEntry {
 }
 
 impl BufferEntry {
-    /// An entry read from a table, which is older than any in memory.
+    /// Wraps an entry read from an SSTable. It is older than all entries in memory.
     pub(super) fn of_table(key: Bytes, value: Option<Bytes>) -> BufferEntry {
         BufferEntry { key, value, seqno: 0, previous: NONE }
     }
@@ -88,7 +88,7 @@ struct BufferState {
 
 #[derive(Clone, Copy)]
 struct NewestOf {
-    /// Half of the key's hash; keys are compared only if it matches.
+    /// 32 bits of the key's hash. The full keys are compared only if these bits match.
     hash: u32,
     at: u32,
 }
@@ -236,8 +236,8 @@ impl Buffer {
         entries
     }
 
-    /// Whether a range read has little to sort, and does not have to wait for another one that is
-    /// sorting.
+    /// Whether a range read would have few entries to sort, and would not need to wait for another
+    /// reader to finish sorting.
     pub(super) fn is_nearly_sorted(&self) -> bool {
         let chunks = read_locked(&self.state).chunks.len();
         let Ok(runs) = self.runs.try_lock() else { return false };
@@ -251,8 +251,8 @@ impl Buffer {
         sorted <= QUICKLY_SORTED
     }
 
-    /// Sorts all chunks before a flush reads everything. Sorts without holding the lock, because it
-    /// may take a long time and range reads would wait for it.
+    /// Sorts all chunks in preparation for a flush. The lock is released during the sort, which may
+    /// be slow and would otherwise block range reads.
     pub(super) fn sort(&self) {
         let chunks = read_locked(&self.state).chunks.clone();
         let (covered, runs) = {
@@ -372,7 +372,7 @@ fn mark(bytes: &[u8]) -> u64 {
     marked.fold(count, |sum, (byte, place)| sum | u64::from(*byte) << (8 * place))
 }
 
-/// Half of a key's hash.
+/// Returns a 32-bit hash of the key.
 fn short_hash(key: &[u8]) -> u32 {
     (xxh3_64(key) >> 32) as u32
 }
@@ -461,7 +461,8 @@ impl Entries {
         loop {
             let Some(cursor) = self.cursors.last() else { return self.tail.next() };
             let at = cursor.run[cursor.next.start];
-            // Tail entries are newer than all entries in chunks.
+            // For equal keys, prefer the tail entry, because it is newer than all entries in
+            // chunks.
             if let Some(newer) =
                 self.tail.next_if(|tail| self.order.compare(&tail.key, &entry(&self.chunks, at).key).is_le())
             {

@@ -12,8 +12,8 @@ use std::path::Path;
 use xxhash_rust::xxh3::Xxh3Default;
 
 const MARKER: &str = "STORE";
-/// The marker's format version describes the store's directory: which trees there are, and their
-/// format.
+/// The marker's file type. Its format version covers the store's directory layout and the format of
+/// the trees.
 const MARKER_KIND: Kind = Kind { name: "skein-store", format: 1, bytes_max: 0 };
 
 /// Verifies the table manifests before the trees rely on them. Returns whether there is a complete
@@ -23,7 +23,7 @@ pub(super) fn before_open(dir: &Path) -> Result<bool, EngineError> {
     for keyspace in Keyspace::ALL {
         let path = dir.join(keyspace.name());
         let current = path.join("current");
-        // Tables are written only after the marker.
+        // The marker is written before any table, so tables without a marker indicate corruption.
         let has_tables = !version_file::table_files(&path)?.is_empty();
         if has_tables && !complete {
             return Err(damaged(&dir.join(MARKER), "the file is missing, although table files exist"));
@@ -58,7 +58,8 @@ fn read_marker(dir: &Path) -> Result<bool, EngineError> {
     Ok(found.is_some())
 }
 
-/// Reports the file's current location, because `path` may go through an open directory handle.
+/// Converts a file error. The message uses the file's current location, because `path` may go
+/// through an open directory handle.
 fn file_error(path: &Path, error: FileError) -> EngineError {
     match error {
         FileError::Io { verb, source, .. } => io_error(verb, path, source),

@@ -1,4 +1,5 @@
-//! Checkpoints: all four memtables (buffers) are frozen at one point, and flushed with `Meta` last.
+//! Checkpoints. All four memtables (buffers) are frozen together and then flushed, with `Meta`
+//! last.
 
 use super::buffer::Buffer;
 use super::merge::{Merge, of_buffers};
@@ -52,7 +53,8 @@ impl LsmShared {
         let mut sealed = SealedBytes { shared: self, bytes: sealed_bytes, flushed: false };
         for keyspace in Keyspace::ALL {
             let tree = self.tree(keyspace);
-            // The manifest stores each level's run count in a single byte.
+            // Limit the number of runs, because the manifest stores each level's run count in a
+            // single byte.
             if RUNS_MAX <= tree.l0_run_count() {
                 return Err(EngineError::Io {
                     what: format!("flush {}", shown(&self.path(keyspace))),
@@ -125,8 +127,8 @@ impl LsmShared {
 
     /// Makes the trees delete the tables that were replaced.
     ///
-    /// The trees number their own changes with the batch sequence counter, so they would keep these
-    /// tables until the next write.
+    /// The trees version their table lists with the same sequence counter as write batches. Without
+    /// this call, they would keep the replaced tables until the next write.
     pub(super) fn release_tables(&self) {
         {
             // No batch is partially written while this lock is held, so all sequence numbers
@@ -138,7 +140,8 @@ impl LsmShared {
         for keyspace in Keyspace::ALL {
             let mut history = self.tree(keyspace).get_version_history_lock();
             if let Err(e) = history.maintenance(&self.path(keyspace), watermark) {
-                // This only costs memory and small files; the next checkpoint tries again.
+                // Only warn: the failure merely wastes memory and leaves small files behind, and
+                // the next checkpoint retries.
                 tracing::warn!(keyspace = keyspace.name(), error = ?e, "cannot remove obsolete LSM \
                      version files");
             }

@@ -1,9 +1,9 @@
 //! Compaction throttling: compactions pause periodically under write load.
 //!
-//! Writers wait for one another and leave the CPUs partly idle. Even so, a compaction that uses the
-//! idle time reduces write throughput by up to 40%, regardless of its priority. In total,
-//! compactions need to run less than 10% of the time. They are therefore paced at about that duty
-//! cycle, instead of running at 50% in bursts, and speed up as they fall behind.
+//! Under write load, the CPUs are partly idle because writers wait for one another. Even so, a
+//! compaction that uses the idle time reduces write throughput by up to 40%, regardless of its
+//! priority. In total, compactions need to run less than 10% of the time. They are therefore paced
+//! at about that duty cycle, instead of running at 50% in bursts, and speed up as they fall behind.
 
 use super::LsmShared;
 use crate::engine::Keyspace;
@@ -17,8 +17,8 @@ const REST: f64 = 16.0;
 /// The longest pause.
 const REST_MAX: Duration = Duration::from_millis(50);
 
-/// Throttling is disabled if any store has this many runs, as counted by [`LsmShared::note_runs`],
-/// because all stores share one thread.
+/// The run count, as measured by [`LsmShared::note_runs`], at which throttling is disabled. A
+/// backlog in any store disables throttling for all stores, because they share a compaction thread.
 const RUNS_BEHIND: u64 = 19;
 
 /// The throttling state for one compaction.
@@ -48,7 +48,7 @@ impl CompactionPause {
     }
 }
 
-/// With more runs than this, a merge is overdue; see `L0_RUNS` and `PAST_RUNS`.
+/// The number of runs above which a merge is overdue; see `L0_RUNS` and `PAST_RUNS`.
 fn runs_max(keyspace: Keyspace) -> usize {
     match keyspace {
         Keyspace::Past => 110,

@@ -18,7 +18,8 @@ impl LsmShared {
     ) -> lsm_tree::Result<()> {
         let (mut examined, mut dead_files) = (HashSet::new(), HashSet::new());
         while !self.is_closing() {
-            // The list is reread for each file, because holding it keeps deleted files on disk.
+            // Fetch the table list again for each file, because holding a reference to it would
+            // keep deleted files on disk.
             let is_next = |file: &&Table| {
                 let keys = &file.metadata.key_range;
                 keys.min().starts_with(prefix)
@@ -39,7 +40,8 @@ impl LsmShared {
     /// Deletes as many of these files as possible. The tree deletes by key range, so a file is kept
     /// if its range contains a file that must be kept.
     fn delete_files(&self, keyspace: Keyspace, ids: &HashSet<u64>) -> lsm_tree::Result<()> {
-        // No new file may appear in a range between checking the range and deleting it.
+        // Block compactions, so that no new file can appear in a range between checking the range
+        // and deleting it.
         let _no_compaction = write_locked(&self.compacting);
         let _no_checkpoint = lock(&self.checkpoint);
         let tree = self.tree(keyspace);
@@ -57,7 +59,8 @@ impl LsmShared {
 }
 
 fn is_dead(file: &Table, dead: &DropFilter) -> lsm_tree::Result<bool> {
-    // A tombstone may shadow a value that is not dead.
+    // Keep any file that contains tombstones, because deleting a tombstone could resurrect an older
+    // value that is not dead.
     if file.tombstone_count() != 0 {
         return Ok(false);
     }

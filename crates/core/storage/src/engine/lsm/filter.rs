@@ -43,7 +43,7 @@ impl RuleSlot {
 /// Returns the filter factory for one tree.
 pub(super) fn factory(keyspace: Keyspace, slot: Arc<RuleSlot>) -> Option<Arc<dyn Factory>> {
     match keyspace {
-        // `Meta` has few entries, and they are overwritten in place.
+        // `Meta` needs no filter, because it has few keys and updates overwrite them.
         Keyspace::Meta => None,
         Keyspace::Head | Keyspace::Past | Keyspace::Tx => {
             Some(Arc::new(FilterFactory { keyspace, slot: AssertUnwindSafe(slot) }))

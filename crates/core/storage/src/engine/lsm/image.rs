@@ -36,7 +36,7 @@ struct Parts {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizes {
     pub(super) disk_bytes: u64,
-    /// Includes overwritten values and tombstones.
+    /// The number of entries, including overwritten values and tombstones.
     pub(super) entries: u64,
     pub(super) tables: usize,
     /// Sorted runs in level 0.
@@ -94,7 +94,8 @@ impl Tables {
     }
 }
 
-/// Skipping this many tombstones takes a few milliseconds, even if they are all adjacent.
+/// The maximum number of tombstones for which range reads are considered fast. Even if all are
+/// adjacent, skipping them takes only a few milliseconds.
 const MARKERS_QUICK_MAX: u64 = 64 << 10;
 
 /// The current buffers and tables of one keyspace.
@@ -190,8 +191,8 @@ impl Image {
         let is_left = |buffer: &&Arc<Buffer>| !flushed.iter().any(|flushed| Arc::ptr_eq(flushed, buffer));
         let frozen = old.frozen.iter().filter(is_left).cloned().collect();
         self.replace(Parts { active: old.active.clone(), frozen, tables });
-        // Dropping the last reference to the old tables may delete files. Writers must not wait for
-        // that.
+        // Release the lock first. Dropping the last reference to the old tables may delete files,
+        // which must not block writers.
         drop(one_at_a_time);
     }
 
@@ -210,8 +211,8 @@ fn of_table(entry: InternalValue) -> lsm_tree::Result<BufferEntry> {
 }
 
 fn tables(tree: &Tree) -> Tables {
-    // The two results are inconsistent if the tree changes between the calls, but that change will
-    // update the image again.
+    // These two reads may be inconsistent if the tree changes between them. This is harmless,
+    // because every change updates the image again.
     let (version, whole) = (tree.current_version(), tree.get_version_history_lock().latest_version());
     let number = version.id();
     let markers = version.iter_tables().map(Table::tombstone_count).sum();

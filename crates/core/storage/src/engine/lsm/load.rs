@@ -85,7 +85,8 @@ impl Load for LsmLoad {
 impl Drop for LsmLoad {
     fn drop(&mut self) {
         if self.thread.is_some() {
-            // The load was abandoned, or `add` has already returned the error.
+            // Ignore the result: either the load was abandoned, or `add` has already returned the
+            // error.
             let _ = self.outcome();
         }
     }

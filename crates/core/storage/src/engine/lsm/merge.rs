@@ -65,7 +65,7 @@ impl Iterator for Merge<'_> {
             let (Some(a), Some(b)) = (&*first, &*next) else { continue };
             match self.order.compare(&b.key, &a.key) {
                 Ordering::Less => first = next,
-                // `next` holds an older entry for the same key.
+                // Discard `next`, which is an older entry for the same key.
                 Ordering::Equal => *next = None,
                 Ordering::Greater => {}
             }

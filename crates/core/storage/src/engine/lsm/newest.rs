@@ -1,13 +1,13 @@
 //! A row cache: the newest values of recently written rows that are already flushed, in a sharded
 //! hash table.
 //!
-//! Applying a new version of a row needs the version that it supersedes, and recently written rows
-//! are read often. A lookup in the tables searches filters, indexes and blocks; here it is one
-//! probe.
+//! Writing a new version of a row requires reading the version that it supersedes, and recently
+//! written rows are read often. An SSTable lookup searches filters, indexes and blocks, whereas
+//! this cache needs a single hash probe.
 //!
-//! Only a flush adds entries, before the flushed entries leave the buffers. It replaces or removes
-//! the key's old entry. Every lookup searches the buffers first, so an entry found here is the
-//! newest.
+//! Entries are added only during a flush, before they leave the buffers. The flush replaces or
+//! removes any existing cache entry for the key. Every lookup searches the buffers first, so a
+//! cache hit always returns the newest value.
 //!
 //! Lookups never wait. A flush may run at a low priority and be preempted while it holds a lock; if
 //! a shard is locked, the lookup goes to the tables.
@@ -20,11 +20,11 @@ use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use xxhash_rust::xxh3::{Xxh3DefaultBuilder, xxh3_64};
 
-/// Larger values are not cached. Each would displace many others, and finding it in the tables
-/// costs little compared with sending it.
+/// The maximum size of a cached value. A larger value would evict many others, and looking it up in
+/// the tables is cheap compared with sending it to the client.
 const VALUE_BYTES_MAX: usize = 16 << 10;
 
-/// Shards, each with its own lock.
+/// The number of shards. Each shard has its own lock.
 const SHARDS: u64 = 16;
 
 /// Per-entry overhead in bytes: two reference-counted allocations and a hash table slot.
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn it_shrinks_at_once_and_gets_all_of_its_size_back_in_large_steps() {
-        // Not a multiple of the number of shards.
+        // This size is deliberately not a multiple of the shard count, to exercise rounding.
         const FULL: u64 = 27_962_026;
         let newest = Newest::with_bytes(FULL);
         let set = |bytes: u64| {

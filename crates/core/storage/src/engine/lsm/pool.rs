@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-/// With a smaller write buffer, the engines would be checkpointed all the time.
+/// The minimum write buffer size in bytes. A smaller buffer would cause constant checkpointing.
 const WRITE_BUFFER_MIN: u64 = 1 << 16;
 
 /// The number of checkpoint threads. Checkpointing small buffers is dominated by syncs, and syncing
@@ -128,16 +128,17 @@ impl Wanted {
             }
         }
         let active_of = |shared: &LsmShared| shared.active.load(Ordering::Acquire);
-        // Summed over the engines, not subtracted from `active`. An engine whose checkpoint is just
-        // beginning may count in only one of the two, and then a nearly empty engine would be
-        // checkpointed in its place.
+        // Sum the active bytes of the engines that are not being checkpointed, instead of
+        // subtracting the other engines' bytes from `active`. When a checkpoint is just starting,
+        // the engine's counter and `active` may disagree, which could cause a nearly empty engine
+        // to be checkpointed unnecessarily.
         let left_alone = || -> u64 {
             let others = self.engines.iter().filter(|(engine, _)| !self.flushing.contains(engine));
             others.map(|(_, shared)| active_of(shared)).sum()
         };
         let over = budget / 2 <= active && budget / 2 <= left_alone();
-        // The space that a writer requested may already be available, or a checkpoint may be about
-        // to free it.
+        // Honour a writer's flush request only if the buffer is still full and no running
+        // checkpoint is about to free space.
         if std::mem::take(&mut self.flush) && full && self.flushing.is_empty() || over {
             let waiting = self
                 .engines
@@ -199,7 +200,8 @@ impl EnginePool {
             progress_of_tasks: Notify::new(),
             stopped: AtomicBool::new(false),
         });
-        // If a thread fails to start, dropping this stops the others.
+        // Create the guard first, so that it stops the running threads if a later thread fails to
+        // start.
         let threads = Threads { core: core.clone(), handles: Mutex::default() };
         let mut bodies: Vec<(String, TaskBody)> = Vec::new();
         bodies.extend(
@@ -289,7 +291,8 @@ impl StoreRef {
         let was_closed = pool.core().enlist(&shared);
         let engine = LsmEngine { shared, pool: pool.clone() };
         if was_closed {
-            // Callers rely on an opened store being durable, so this one is checkpointed.
+            // Checkpoint the engine, because callers assume that all data in a newly opened store
+            // is durable.
             engine.shared.run_checkpoint()?;
         }
         Ok(Some(engine))
@@ -328,7 +331,7 @@ impl Core {
         };
         if first {
             shared.note_runs();
-            // The store may have been closed before its compactions were done.
+            // Schedule compactions, in case the store was closed before they had finished.
             self.request_compaction(shared);
         }
         first
@@ -364,35 +367,36 @@ impl Core {
         self.unflushed.load(Ordering::Acquire)
     }
 
-    /// Call after writing `bytes` to an active buffer.
+    /// Accounts for `bytes` written to an active buffer.
     pub(super) fn written(&self, bytes: u64) {
         self.unflushed.fetch_add(bytes, Ordering::AcqRel);
         let active = self.active.fetch_add(bytes, Ordering::AcqRel) + bytes;
-        // One half fills up while the other is flushed. Only the write that crosses the threshold
-        // has to wake the threads, because they check again after each checkpoint.
+        // A checkpoint starts when the buffer is half full, so that writes can fill one half while
+        // the other is flushed. Only the write that crosses the threshold needs to wake the
+        // threads, because they recheck after each checkpoint.
         let half = self.write_buffer() / 2;
         if half <= active && active - bytes < half {
             self.wake();
         }
     }
 
-    /// Call after freezing active buffers.
+    /// Accounts for active buffers that have been frozen.
     pub(super) fn sealed(&self, bytes: u64) {
         self.active.fetch_sub(bytes, Ordering::AcqRel);
     }
 
-    /// Call when frozen buffers could not be flushed: they count as active again.
+    /// Accounts for frozen buffers that could not be flushed, by counting them as active again.
     pub(super) fn unsealed(&self, bytes: u64) {
         self.active.fetch_add(bytes, Ordering::AcqRel);
         self.wake();
     }
 
-    /// Call after flushing frozen buffers.
+    /// Accounts for frozen buffers that have been flushed.
     pub(super) fn flushed(&self, bytes: u64) {
         self.unflushed.fetch_sub(bytes, Ordering::AcqRel);
     }
 
-    /// Call when an engine is dropped with all its buffers.
+    /// Returns a dropped engine's buffer memory to the budget.
     pub(super) fn forget(&self, active: u64, unflushed: u64) {
         self.active.fetch_sub(active, Ordering::AcqRel);
         self.unflushed.fetch_sub(unflushed, Ordering::AcqRel);
@@ -496,8 +500,8 @@ impl Core {
     /// Call when a thread is done with an engine. `change` updates the queue.
     fn finish(&self, shared: Arc<LsmShared>, change: impl FnOnce(&mut Wanted)) {
         let number = shared.number;
-        // Dropped first, because this may be the last reference, and a closing engine waits until
-        // no thread has one.
+        // Drop the reference before reporting completion. It may be the last reference, and a
+        // closing engine waits until no pool thread holds a reference.
         drop(shared);
         let mut wanted = lock(&self.wanted);
         if let Some(busy) = wanted.busy.get_mut(&number) {
@@ -521,8 +525,8 @@ impl Core {
                 wanted.failed.insert(number, Instant::now() + retry);
             }
         });
-        // The buffers may have filled up meanwhile, or a retry may be due; the threads notice only
-        // when woken.
+        // Wake the threads, because the buffers may have filled up in the meantime or a retry may
+        // be due.
         self.wake();
     }
 

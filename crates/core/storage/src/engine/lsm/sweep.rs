@@ -1,8 +1,8 @@
 //! Removes the orphaned SSTable files that failed flushes and compactions leave behind.
 //!
-//! A table that could not be finished on a full drive stays in its directory, unlisted, until the
-//! next open. Flushes and compactions are retried, so such files would use up all space that is
-//! freed, and the retries would never succeed.
+//! When a drive fills up, a partly written table is not added to the manifest, and the tree leaves
+//! it on disk until the store is reopened. Each retry of the flush or compaction would leave
+//! another such file and consume any space that was freed, so the retries would never succeed.
 
 use super::{LsmShared, lock, version_file};
 use crate::disk::shown;
@@ -45,8 +45,8 @@ impl LsmShared {
     fn sweep_one(&self, keyspace: Keyspace) -> Result<(), EngineError> {
         self.see_tables(keyspace);
         let mut seen = lock(&self.seen.0[keyspace.slot()]).clone();
-        // If a manifest update failed in its final step, the manifest on disk may be newer than the
-        // one in memory.
+        // Also keep the tables in the on-disk manifest. It may be newer than the in-memory manifest
+        // if an update failed in its final step.
         seen.extend(version_file::read_current(&self.path(keyspace))?.ids);
         for file in version_file::table_files(&self.path(keyspace))? {
             let id =

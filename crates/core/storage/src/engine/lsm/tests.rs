@@ -260,7 +260,7 @@ fn background_threads_keep_the_trees_in_shape() {
         round += 1;
         engine.write(batch(round), round).unwrap();
     }
-    // History may have a few more runs.
+    // The history keyspace is allowed a few more runs than the other keyspaces.
     let is_in_shape = |stats: &EngineStats| {
         let runs = Keyspace::ALL.map(|keyspace| (keyspace, stats.l0_runs[keyspace.slot()]));
         runs.iter().all(|(keyspace, runs)| *runs <= if *keyspace == Keyspace::Past { 12 } else { 4 })
@@ -383,7 +383,7 @@ fn a_task_that_waits_for_room_keeps_no_thread() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     runtime.block_on(async {
         let mut room = engine.room().unwrap();
-        // Other tasks keep running on the single-threaded runtime.
+        // Waiting for space must not block other tasks on the single-threaded runtime.
         let waits = tokio::time::timeout(Duration::from_millis(50), &mut room).await.is_err();
         assert!(waits && engine.stats().stalled);
         drop(flushes_hang);

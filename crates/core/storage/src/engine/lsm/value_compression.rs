@@ -8,10 +8,11 @@
 use bytes::Bytes;
 use lsm_tree::Slice;
 
-/// For smaller values, index partitioning bounds memory usage.
+/// The minimum value size for compression, in bytes. For smaller values, index partitioning already
+/// bounds memory usage.
 const COMPRESSED_FROM: usize = 16 << 10;
-/// The suffix of a compressed value. A value that happens to end with these bytes is always
-/// compressed.
+/// The suffix that marks a compressed value. To avoid ambiguity, a value that happens to end with
+/// these bytes is always compressed.
 const SUFFIX: &[u8; 16] = b"\xF5\x9E\xC1\x07skein-zst\xB3\xFA\xC0";
 
 /// Encodes a value for storage in a table.

@@ -1,5 +1,5 @@
-//! A consistent read snapshot of all keyspaces: the buffers below a sequence number, and the tables
-//! as they were at that moment.
+//! A consistent read snapshot of all keyspaces. It consists of the buffered entries below a
+//! sequence number, and the tables that existed when the snapshot was taken.
 //!
 //! A view holds its own references to the tables, so compactions need not preserve the entries that
 //! it reads. Replaced tables are deleted immediately unless a view still holds them.
@@ -28,15 +28,16 @@ pub(super) struct LsmView {
 impl LsmView {
     /// A view of the current state.
     pub(super) fn of(shared: &Arc<LsmShared>, first: SeqNo) -> LsmView {
-        // No buffer is frozen while this lock is held. So everything in tables was written before
-        // the sequence number is read.
+        // Buffers cannot be frozen while this lock is held, so the captured tables contain only
+        // writes that precede the sequence number read below.
         let mut views = lock(&shared.views);
         let mut parts = Keyspace::ALL.map(|keyspace| shared.images[keyspace.slot()].all());
         let seqno = shared.visible.load(Ordering::Acquire);
         *views += 1;
         drop(views);
-        // Checked after reading the sequence number, because a batch below it may just have been
-        // written.
+        // Drop the buffers that have no relevant entries. This must follow reading the sequence
+        // number, because a batch that the view must include may only just have been added to a
+        // buffer.
         parts.iter_mut().for_each(|(buffers, _)| buffers.retain(|buffer| buffer.reaches(first)));
         LsmView { shared: shared.clone(), seqno, first, parts }
     }

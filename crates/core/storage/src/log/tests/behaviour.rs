@@ -55,7 +55,7 @@ fn what_arrives_during_a_sync_shares_the_next_one_and_completes_in_order() {
     let before = log.stats();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
-    // Blocks only until the test drops the sender.
+    // Block syncs until the test drops the sender.
     disk.on_sync(move |_| {
         let _ = lock(&released).recv();
     });
@@ -71,7 +71,8 @@ fn what_arrives_during_a_sync_shares_the_next_one_and_completes_in_order() {
         assert_eq!(number, index);
         result.unwrap();
     }
-    // A round is counted after its callbacks, and before the next append.
+    // The sync counter is updated after a round's callbacks run. Append once more to ensure that
+    // all earlier rounds have been counted.
     append(&group, 102, b"last").unwrap();
     let rounds = log.stats().syncs - before.syncs;
     assert!(

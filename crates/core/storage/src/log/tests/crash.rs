@@ -122,7 +122,8 @@ fn crashing_again_and_again_right_after_opening_changes_nothing() {
     }
 }
 
-/// One acknowledged entry, then two that are written but not synced. The first of them is corrupt.
+/// Writes one acknowledged entry followed by two unsynced entries, and corrupts the first unsynced
+/// entry.
 #[test]
 fn a_torn_tail_with_a_valid_record_behind_the_hole_is_cut_and_never_comes_back() {
     let disk = MemDisk::new();
@@ -150,7 +151,8 @@ fn a_torn_tail_with_a_valid_record_behind_the_hole_is_cut_and_never_comes_back()
     let log = open(&image);
     let group = log.group(1);
     assert_eq!(group.state().last, Some(1));
-    // Exactly as long as the lost entry, so the old third record follows it on disk.
+    // Append an entry of the same length as the lost entry, so that the old third record directly
+    // follows it on disk.
     append(&group, 2, &[9; 700]).unwrap();
     let image = image.killed();
     drop((log, group));

@@ -196,7 +196,8 @@ fn a_segment_of_another_log_is_refused() {
     );
 }
 
-/// Either half of the control file may be the newer one.
+/// The offsets of the control file's two slots. The tests try both, because either may be the newer
+/// slot.
 const SLOTS: [u64; 2] = [0, 4096];
 
 #[test]
@@ -247,8 +248,8 @@ fn half_a_control_file_is_enough_whatever_became_of_the_segments_it_still_names(
         if index % 50 != 0 {
             continue;
         }
-        // More segments are freed at once than are kept for reuse: the first ones stay, the others
-        // are deleted.
+        // Free more segments at once than the recycler keeps as spares, so that it keeps the oldest
+        // files and deletes the rest.
         settle(&log);
         wait(|done| group.purge(index - 2, Bytes::from_static(b"purged"), done)).unwrap();
         eventually("freeing", || log.stats().segments <= 3);
@@ -272,7 +273,7 @@ fn a_segment_that_goes_on_without_the_state_of_a_group_is_refused() {
     }
     let disk = disk.killed();
     let name = "log-0000000000000002.segment";
-    // Another valid record of the same length replaces the state.
+    // Overwrite the state record with a different valid record of the same length.
     let segment = disk.contents(name).unwrap();
     let state = &segment[SEGMENT_HEADER as usize..];
     let state = &state[..peek_length(state) as usize];

@@ -37,7 +37,7 @@ fn a_log_with_nothing_to_write_finds_out_when_it_looks() {
         let log = open(&disk);
         append(&log.group(1), 1, b"x").unwrap();
         settle(&log);
-        // The writer updates `last_record` after running the callback.
+        // Wait for `last_record`, which the writer updates only after running the callback.
         eventually("noting the record", || lock(&log.handle.shared.queue).last_record.is_some());
         log.check_place().unwrap();
         act(&disk);

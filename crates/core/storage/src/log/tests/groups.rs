@@ -71,7 +71,7 @@ fn an_idle_group_keeps_its_segments_until_it_is_forgotten() {
     for id in 1..GROUPS {
         wait(|done| log.group(id).purge(19, Bytes::new(), done)).unwrap();
     }
-    // All free segments are released together.
+    // All reclaimable segments are released together, so waiting for the first segment is enough.
     let is_kept = |generation: u64| lock(&shared.queue).kept.contains_key(&generation);
     eventually("freeing the first", || !is_kept(1));
     assert!(is_kept(held), "{:?}", log.stats());
@@ -100,7 +100,7 @@ fn a_forgotten_group_begins_anew_whatever_segment_that_falls_into() {
         forget(&log, 7);
         assert!(contents(&open(&disk.crash_losing_all())).is_empty(), "round {round}");
     }
-    // A group that never wrote anything needs no record.
+    // Forgetting a group that never wrote anything does not add a log record.
     forget(&log, 99);
     log.close();
     assert!(matches!(log.group(99).forget(ignore()), Err(LogError::Closed)));

@@ -48,7 +48,8 @@ fn damage_to_the_last_entry_of_a_turn_is_noticed_once_the_log_has_been_idle() {
     let disk = MemDisk::new();
     let options = LogOptions { idle_mark: Duration::from_millis(1), ..small() };
     let log = Log::open(Arc::new(disk.clone()), options).unwrap();
-    // Done twice, because after a mark the writer sleeps until it is woken.
+    // Run twice, to check that the writer is woken from the sleep that follows the first durability
+    // mark.
     for (index, last_sequence) in [(1, 2), (2, 4)] {
         append_here(&log.group(1), index).0.unwrap();
         eventually("writing a mark", || Log::verify(&disk.killed()).unwrap().last_sequence == last_sequence);

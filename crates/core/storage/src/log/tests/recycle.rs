@@ -20,7 +20,7 @@ fn segments_are_reused_once_every_group_has_purged_them() {
     assert!(log.stats().segments >= full.segments, "the quiet group still needs the first segment");
 
     wait(|done| quiet.purge(1, Bytes::from_static(b"quiet"), done)).unwrap();
-    // The segment with entry 101, and one or two prepared ones.
+    // Only the segment that holds entry 101 and one or two prepared segments should remain.
     eventually("freeing", || log.stats().segments <= 3);
     eventually("deleting", || disk.list().unwrap().len() <= 3 + segment_recycler::SPARES_MAX + 1);
     log.close();
@@ -44,11 +44,12 @@ fn segments_stay_until_the_purge_that_frees_them_is_durable() {
     let released = Mutex::new(released);
     let inside = group.clone();
     let block = disk.clone();
-    // Frees nothing, but makes the segment recycler search while the other purge is in memory only.
+    // This purge frees nothing, but makes the recycler search for free segments while the other
+    // purge is not yet durable.
     let done: Done = Box::new(move |_| {
         block.on_sync(move |_| {
             if std::thread::current().name() == Some("log-writer") {
-                // Blocks only until the test drops the sender.
+                // Block until the test drops the sender.
                 let _ = lock(&released).recv();
             }
         });

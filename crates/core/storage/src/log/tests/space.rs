@@ -16,7 +16,8 @@ fn until_there_is_room(group: &GroupLog, bytes: u64) {
 fn fill(group: &GroupLog) -> u64 {
     let GroupState { last, purged, .. } = group.state();
     let mut index = last.or(purged.map(|(index, _)| index)).map_or(1, |last| last + 1);
-    // The remaining space is known exactly only between rounds.
+    // Wait until the writer is between rounds, because only then is the remaining space known
+    // exactly.
     let between_rounds = || {
         let queue = lock(&group.handle.shared.queue);
         queue.durable_op == queue.next_op

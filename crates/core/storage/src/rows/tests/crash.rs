@@ -94,7 +94,8 @@ proptest! {
     fn a_replay_after_a_crash_on_disk_brings_everything_back(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
         run(&on_disk(dir.path()), &steps);
-        // Dropped without a checkpoint, so everything in memory is lost.
+        // Simulate a crash by dropping the store without a checkpoint, which loses all buffered
+        // writes.
         let rows = on_disk(dir.path());
         let mut model = Model::default();
         replay(&rows, &mut model, &steps, applied(&rows));
@@ -116,7 +117,7 @@ fn a_replay_in_larger_batches_leaves_no_end_of_a_superseded_value() {
     };
     let engine = Arc::new(MemEngine::new());
     write(&Rows::open(engine.clone()).unwrap(), 1, &[10]);
-    // `Tx` is durable, and `Head` is not.
+    // Crash during a checkpoint, after `Tx` is flushed but before `Head` is flushed.
     let rows = Rows::open(Arc::new(engine.crash_in_checkpoint(2))).unwrap();
     write(&rows, 2, &[10, 20]);
     assert_eq!(rows.expired(None, TxClock::MAX, 10).unwrap().len(), 1);

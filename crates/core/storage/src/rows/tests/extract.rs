@@ -101,7 +101,8 @@ proptest! {
             position = carry(&from, &to, &extract(TxClock(since)), bytes_max, position, || ());
         }
         check(&to, &model, slice, plan.len());
-        // No version is later than the last transaction.
+        // An incremental extract that starts after the last transaction contains only transaction
+        // records.
         let mut next = Some(ExtractPosition::default());
         while let Some(at) = next {
             let chunk = from.extract(&extract(TxClock(10 * plan.len() as u64)), &at, 1 << 20).unwrap();
@@ -122,8 +123,9 @@ proptest! {
         let extract = |since| Extract { slice: Slice::ALL, of: Slice::ALL, since };
         (0..had).for_each(write);
         let mut position = carry(&from, &to, &extract(TxClock::ZERO), bytes_max, 1, || ());
-        // The second pass covers what was missed and what is written from here on. Some of these
-        // changes arrive before their rows are read.
+        // The second pass copies the writes made since the first pass, while more writes occur.
+        // Some of the concurrent changes reach the destination before the extract has read their
+        // rows.
         (had..begun).for_each(write);
         let (mut written, mut told) = (begun, begun);
         let tell = |indexes: Range<usize>, position: &mut u64| {

@@ -19,7 +19,8 @@ proptest! {
         let engine = Arc::new(MemEngine::new());
         let (rows, mut model) = (Rows::open(engine.clone()).unwrap(), Model::default());
         for (index, writes) in plan.iter().enumerate() {
-            // The versions at these times have no author.
+            // Truncate only at timestamps for which the model records no author, because tombstones
+            // from a truncation have no author.
             if index % 4 == 2 && emptied >> index & 1 == 1 {
                 let is_live = |key: &usize| model.read(TABLES[1], KEYS[*key], TxClock::MAX).is_some_and(|it| it.value.is_some());
                 let deletions: Vec<_> = (0..KEYS.len()).filter(is_live).map(|key| ((1, key), None)).collect();

@@ -77,7 +77,7 @@ proptest! {
                 prop_assert_eq!(copy.read(table, key, at).unwrap(), rows.read(table, key, at).unwrap());
             }
         }
-        // Later changes have the same effect on both.
+        // Later changes have the same effect on the copy and the original.
         for rows in [&copy, &rows] {
             apply(rows, position + 1, &[(500, vec![((1, 2), Some(9)), ((0, 0), None)])]).unwrap();
         }

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::Xxh3;
 /// A point-in-time snapshot of a store, read in chunks by one or more readers. It pins the engine
 /// files and memory that it needs.
 pub struct Export {
-    // A view is `Send` but not `Sync`.
+    // The view is wrapped in a mutex because it is `Send` but not `Sync`.
     view: Mutex<Box<dyn View>>,
     id: u64,
     meta: MetaState,
@@ -107,7 +107,7 @@ impl Export {
             if !is_left_behind(&self.meta.horizons, keyspace, &key, &value) {
                 chunk.push(&key, &value);
             }
-            // Copied below, because the key may keep a whole block in memory.
+            // The key is copied below, so that it does not pin a whole block in memory.
             after = Some(key);
         }
         debug_assert!(chunk.len() <= seen);
@@ -141,7 +141,7 @@ fn bytes_of(view: &dyn View, keyspace: Keyspace, entries: u64) -> Result<u64, Ro
     Ok(bytes.saturating_mul(entries.max(seen)).checked_div(seen).unwrap_or(0))
 }
 
-/// Whether an entry is left out because the horizons have passed it.
+/// Whether an entry is omitted from exports because it is eligible for garbage collection.
 pub(in crate::rows) fn is_left_behind(
     horizons: &Horizons,
     keyspace: Keyspace,

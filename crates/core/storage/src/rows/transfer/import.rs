@@ -113,7 +113,8 @@ impl Import {
         self.is_complete
     }
 
-    /// Imports the next chunk. A rejected chunk changes nothing. Blocks while the engine is behind.
+    /// Imports the next chunk. A rejected chunk changes nothing. May block while the engine writes
+    /// earlier chunks.
     pub fn chunk(&mut self, bytes: &Bytes) -> Result<(), ImportError> {
         let number = self.next.number;
         let refused = |source| ImportError::Chunk { number, source };
@@ -126,7 +127,8 @@ impl Import {
         }
         let keyspace = header.keyspace;
         let is_same = keyspace == self.next.keyspace();
-        // The end of a keyspace is not marked. Each has at least one chunk, so none can be skipped.
+        // No marker indicates the end of a keyspace. Every keyspace has at least one chunk, so this
+        // chunk must belong to either the current keyspace or the next.
         let step = self.next.step + u8::from(!is_same && 0 < number);
         if KEYSPACES.get(usize::from(step)) != Some(&keyspace) {
             let detail = format!("keyspace {keyspace} does not follow {}", self.next.keyspace());
@@ -143,7 +145,7 @@ impl Import {
             let detail = format!("the first entry of {keyspace} does not follow the previous chunk");
             return Err(refused(ChunkError::damaged(chunk::HEADER, detail)));
         }
-        // Copied, because the key keeps the whole chunk in memory.
+        // Copy the key, so that it does not pin the whole chunk in memory.
         let after = match entries.last() {
             Some((last, _)) => Bytes::copy_from_slice(last),
             None if is_same => self.next.after.clone(),
@@ -169,15 +171,16 @@ impl Import {
         Ok(())
     }
 
-    /// The `applied` bytes of the exported store. `None` before its last chunk, and if nothing was
-    /// ever applied to it.
+    /// The exported store's encoded log position (`applied`). Returns `None` until the last chunk
+    /// is imported, or if that store never applied a log entry.
     pub fn applied(&self) -> Option<&Bytes> {
         self.meta.iter().find(|(key, _)| meta::is_applied(key)).map(|(_, applied)| applied)
     }
 
-    /// Makes everything durable at `position`, the position in the log that the export represents.
-    /// If `applied` is given, it replaces the exported bytes. Then the engine holds what was
-    /// exported, and can be opened with [`crate::rows::Rows::open`]. Blocks.
+    /// Completes the import, and blocks until it is durable. `position` is the log position that
+    /// the export represents. If `applied` is given, it overrides the exported `applied` value.
+    /// Afterwards, the engine holds the exported data, and can be opened with
+    /// [`crate::rows::Rows::open`].
     pub fn finish(self, position: u64, applied: Option<Bytes>) -> Result<Imported, ImportError> {
         if !self.is_complete || self.has_failed {
             return Err(ImportError::Incomplete { next: self.next.number });

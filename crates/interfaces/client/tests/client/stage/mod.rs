@@ -153,7 +153,7 @@ async fn serve(
         }
         out.push_str("\r\n");
         let end = reply.cut.flatten().unwrap_or(reply.body.len()).min(reply.body.len());
-        // The client may have gone away.
+        // Ignore write errors, because the client may have disconnected.
         let _ = stream.get_mut().write_all(&[out.as_bytes(), &reply.body[..end]].concat()).await;
         if reply.cut.is_some() {
             return;

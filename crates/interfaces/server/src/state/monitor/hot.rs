@@ -15,7 +15,8 @@ use std::sync::{Arc, Mutex};
 
 /// After this many samples in a window, the sampling rate is halved.
 const SAMPLES_PER_STAGE: u32 = 2048;
-/// At a reduced sampling rate, a row with fewer samples is indistinguishable from uniform load.
+/// The minimum number of samples for a hot row when the sampling rate is reduced. With fewer
+/// samples, the row is indistinguishable from uniform load.
 const SAMPLES_MIN: u32 = 3;
 
 /// The samples in the current window. The rate fields hold totals until the window ends.
@@ -23,13 +24,13 @@ const SAMPLES_MIN: u32 = 3;
 struct OpenWindow {
     samples: u32,
     cohorts: BTreeMap<usize, RowRates>,
-    /// The cohort, the number of samples, and the totals.
+    /// For each sampled row: its cohort, its sample count, and its access totals.
     rows: HashMap<SeenRow, (usize, u32, RowRates)>,
 }
 
 /// Samples accesses to rows.
 pub struct HotRows {
-    /// `n - 1`, where `n` is a power of two.
+    /// The sampling mask, `n - 1`. One in `n` accesses is sampled, and `n` is a power of two.
     mask: AtomicU32,
     open: Mutex<OpenWindow>,
     finished: Mutex<Arc<Load>>,

@@ -84,7 +84,7 @@ impl View<'_> {
         self.prepare(is_copied.then_some((table, keys)).as_slice(), headers).await
     }
 
-    /// Every entry in `keys` overlaps a replication group.
+    /// Prepares a read of replicated rows. Every entry in `keys` must overlap a replication group.
     async fn prepare(
         &self,
         keys: &[(TableId, KeyRange)],
@@ -113,7 +113,8 @@ impl View<'_> {
                 (!geo.groups.is_empty() && ops.iter().any(is_copied)).then(|| Box::new(GeoWrite(None)))
             );
         };
-        // A rejection would reveal information about the replication groups.
+        // Check permissions before validating `Copies`, because a validation error would reveal
+        // information about the replication groups.
         for op in ops.iter().filter(|op| op.op.writes()) {
             self.check(&Action::Write(TableRef::Table(op.table), &op.key))?;
         }
@@ -154,8 +155,9 @@ impl View<'_> {
         problem
     }
 
-    /// Checks that this cell accepts writes to a range, for requests that write what a scan finds.
-    /// Otherwise, an empty scan of a read-only copy would look like a success.
+    /// Checks that this cell accepts writes to a range. Used by requests that scan a range and then
+    /// write the rows found, which would otherwise appear to succeed on a read-only copy if the
+    /// scan is empty.
     pub async fn check_written_here(&self, table: TableId, keys: KeyRange) -> HttpResult<()> {
         let catalog = self.catalog();
         for group in catalog.geo.groups.values() {

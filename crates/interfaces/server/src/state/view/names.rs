@@ -31,9 +31,9 @@ impl View<'_> {
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", since.0))
     }
 
-    /// A condition whose timestamp predates the table's name holds only if it exactly matches the
-    /// row's version, which shows that the client read this table. An HTTP date covers a whole
-    /// second.
+    /// Tightens conditions whose timestamp is from before the table acquired its name. Such a
+    /// condition holds only if it exactly matches the row's version, which shows that the client
+    /// read this table. An HTTP date matches any version within its second.
     pub(super) fn restrict_conditions(&self, transaction: &mut Transaction) {
         for op in &mut transaction.ops {
             let own = op

@@ -1,4 +1,5 @@
-//! Rejects reads and fails conditions at timestamps that a restore has undone.
+//! Handles timestamps that a restore has rolled back: reads at these timestamps are rejected, and
+//! preconditions that use them fail.
 
 use super::View;
 use crate::http::problem::{HttpResult, Kind, Problem};
@@ -24,7 +25,7 @@ impl View<'_> {
         Err(Problem::new(Kind::HistoryGone, detail).member("oldest", start.0))
     }
 
-    /// Makes conditions on undone timestamps fail.
+    /// Forces a precondition to fail if a restore has rolled back its timestamp.
     pub(super) fn distrust_undone_times(&self, transaction: &mut Transaction) {
         let of_rows =
             transaction.ops.iter_mut().flat_map(|op| &mut op.expect).filter_map(|expect| match expect {
@@ -32,8 +33,8 @@ impl View<'_> {
                 _ => None,
             });
         for time in of_rows.chain(&mut transaction.condition).filter(|time| self.is_undone(**time)) {
-            // This timestamp precedes every row version, and also the horizon, which is used for
-            // missing rows.
+            // A condition at this timestamp always fails: it precedes every row version, and also
+            // the retention horizon, against which missing rows are checked.
             *time = TxClock(1);
         }
     }

@@ -81,7 +81,8 @@ fn a_deployment_retries_failed_events_at_once() {
     let peer = solo(&ground, &["t"]);
     upload(&peer, "shop", "export function ship() { throw 'bug' }");
     peer.ask("POST", "/shop@ship", ASYNC, "");
-    // After the sixth failure, the retry delay exceeds the test's timeout.
+    // Make the event fail six times. Its retry delay then exceeds the test's timeout, so only a
+    // deployment can trigger a retry in time.
     for number in 0..6 {
         if logs(&peer, "bug") < 6 {
             upload(&peer, "shop", &format!("export function ship() {{ throw 'bug {number}' }}"));

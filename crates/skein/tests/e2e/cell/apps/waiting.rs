@@ -64,7 +64,7 @@ fn events_for_tomorrow_delay_neither_a_new_leader_nor_a_start() {
             (peers[0].ask("POST", "/q@postpone", &[("Transaction-ID", &id)], "0").status == 204).then_some(())
         });
     }
-    // Election times are randomised.
+    // Measure up to three times, because election timeouts are randomised.
     let mut delay = Duration::MAX;
     for _ in 0..3 {
         let with = measure(&mut peers);
@@ -149,7 +149,8 @@ fn a_sleep_ends_by_the_wall_clock_after_a_restart_and_one_tick_makes_up_for_a_ga
     assert_eq!(ok(peer.get("/t/nap")), "asleep");
     clock.set("+60m");
     becomes(&peer, "/t/nap", json!("awake"));
-    // Each of the three gaps adds one tick, and possibly a fraction of a second.
+    // Each of the three gaps in the schedule may add only one extra tick, plus an allowance for
+    // fractional seconds.
     assert!(count(&peer, "ticks") <= began.elapsed().as_secs() + 7);
 }
 
@@ -195,7 +196,8 @@ fn a_tick_that_runs_while_the_clock_is_set_back_has_successors() {
     let ground = Ground::new();
     let peer = Peer { host: "0x1", server: clock.start(&["--solo", "--init"], &ground.path("solo")) };
     create(&peer, &["t", "ticks"]);
-    // Each tick fails until the row exists, so one of them spans the change.
+    // The handler fails until the row `open` exists, so one tick is still being retried when the
+    // clock is set back.
     let code = "export const on = { tick: 'every 1s' }
         export function tick({ time }, db) { db.put('ticks', time, db.get('t', 'open').length) }";
     upload(&peer, "a", code);

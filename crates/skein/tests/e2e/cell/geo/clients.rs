@@ -1,4 +1,4 @@
-//! The Rust client with several cells.
+//! Tests of the Rust client against multiple cells.
 
 use super::world::{World, ended, eventually, stub};
 use crate::support::{get, http};
@@ -33,8 +33,8 @@ async fn count(client: &GroupClient, table: &Table, key: &str) -> Result<u64, Er
     client.transaction(body).await
 }
 
-/// A proxy that pointed to ams now points to osl, which would report every write from ams as
-/// aborted.
+/// Tests a transaction status query through a proxy that has been redirected from cell `ams` to
+/// cell `osl`, which would report every write from `ams` as aborted.
 fn ask_for_an_outcome_behind_a_proxy(runtime: &Runtime, world: &World) {
     let [ams, osl] = ["ams", "osl"].map(|name| world.server(name).http.clone());
     let refusals = Arc::new(AtomicU64::new(0));
@@ -48,7 +48,8 @@ fn ask_for_an_outcome_behind_a_proxy(runtime: &Runtime, world: &World) {
         (response.status, response.body.replace(&ams, of("host")[0].1))
     });
     let client = runtime.block_on(Client::connect(Config::new([proxy]))).unwrap();
-    // The client tries until its deadline, because the next request may reach ams.
+    // Use a short deadline: the client keeps retrying until then, because the next request may
+    // reach cell `ams`.
     let brief = client.within(Duration::from_millis(300));
     eventually("osl refuses the question", || {
         let outcome = runtime.block_on(brief.tx_status(&TxId::from_be_bytes(&[7])));
@@ -111,7 +112,8 @@ fn a_client_leaves_a_cell_that_is_killed_reads_its_own_writes_and_returns() {
         true
     });
     assert_eq!(runtime.block_on(client.put(&carts, "k", one())).unwrap().cell, "osl");
-    // In osl, this ID belongs to a different table.
+    // Requests for an unreplicated table must not fail over, because its ID denotes a different
+    // table in cell `osl`.
     let brief = client.within(Duration::from_millis(500));
     assert!(runtime.block_on(brief.put(&local, "k", one())).is_err());
     assert!(runtime.block_on(brief.get(&local, "k")).is_err());

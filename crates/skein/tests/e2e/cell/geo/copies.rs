@@ -1,4 +1,5 @@
-//! Tests of the headers of replicated rows, and of the requests that a copy rejects.
+//! Tests of the HTTP headers for replicated rows, and of the requests that a read-only copy
+//! rejects.
 
 use super::world::{World, ended, eventually};
 use crate::support::{HttpResponse, get, http, put, run};
@@ -55,7 +56,8 @@ fn a_write_waits_for_its_copies_and_a_read_for_its_write() {
         again.header("copies").unwrap() == "ams=written, nyc=written, osl=unreachable"
     });
 
-    // A row outside any replication group sees local writes, but never writes from another cell.
+    // For a row outside any replication group, `After` can wait for a local write, but not for a
+    // write from another cell.
     for path in ["/notes/b", "/notes"] {
         let after = |cell: &str| http(cell, "GET", path, &[("After", &origin)], "");
         assert_eq!(problem(&after(&nyc)), is(409, "in-group"));
@@ -132,7 +134,7 @@ fn a_copy_serves_nothing_before_it_is_complete_and_takes_no_writes() {
     let import = run(&["import", file.to_str().unwrap(), "--table", "orders", "--key", "id", "--url", &url]);
     assert!(ended(1, &import).contains("written-elsewhere"));
 
-    // Conditions refer to the cell that receives the request.
+    // Preconditions are evaluated against the versions in the cell that receives the request.
     put(&ams, "/carts/k", "1");
     eventually("it arrives", || get(&osl, "/carts/k").status == 200);
     let etag = get(&osl, "/carts/k").header("etag").unwrap();

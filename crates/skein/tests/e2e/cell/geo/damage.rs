@@ -20,7 +20,8 @@ pub fn lose_rows(dir: &Path, keys: &[&str]) {
             fence: u64::MAX,
             ..RowOp::new(TableId(1), key.to_owned().into(), WriteOp::Delete)
         };
-        // If one of its operations has an origin, a transaction is treated as coming from a link.
+        // Add a dummy operation with an origin, so that the transaction is treated as coming from a
+        // replication link.
         let pass = RowOp {
             origin: Some(Origin { time: TxClock(1), site: cell.state().home().site }),
             ..delete("~")

@@ -1,4 +1,4 @@
-//! Large values and indexes in groups.
+//! Tests of large values and indexes in replication groups.
 
 use super::world::{World, ended, eventually};
 use crate::cell::large::deleted_chunks;
@@ -60,8 +60,8 @@ fn a_divergent_write_append_keeps_the_parts_that_it_shares_with_a_value_that_is_
     put(&osl.http, "/orders/k", "1");
     arrives(&ams.http, b"1");
     eventually("the writer deletes the parts", || deleted_chunks(osl) == 17);
-    // A sweep visits the orders before the notes. Once a note's 18 chunks are gone, the divergent
-    // write's chunks have therefore survived a sweep.
+    // The chunk sweep visits the `orders` table before `notes`. Once this note's 18 chunks have
+    // been removed, the divergent write's chunks are therefore known to have survived a sweep.
     write("PUT", "/notes/witness", &noise(4, 18 << 20));
     put(&ams.http, "/notes/witness", "1");
     eventually("a sweep has ended", || 18 <= deleted_chunks(ams));

@@ -92,7 +92,7 @@ fn a_restored_cell_gets_the_missing_writes_back_with_its_own() {
     refuses(&world, "/orders/changed", "skein group remove shop");
     waits(&world, "osl", "its address leads to the cell");
     has(&ended(1, &world.apply(&old)), &["the group document does not list the cell"]);
-    // No link runs until both cells have the new document.
+    // Replication does not resume until both cells have the new group document.
     let document = world.document().to_string();
     assert!(http(&world.server("ams").admin, "PUT", "/admin/groups/shop", &[], &document).status < 300);
     for path in ["/orders/changed", "/carts/changed"] {
@@ -156,7 +156,8 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(disk.path("osl")).unwrap();
     std::os::unix::fs::symlink(disk.path("osl"), root.path().join("osl")).unwrap();
-    // The reserve is so large that no compaction frees enough space to end the shortage.
+    // Make the disk reserve so large that compaction cannot free enough space to clear the
+    // low-space condition.
     let flags = ["--log-segment", "256KiB", "--checkpoint-every", "1MiB", "--disk-reserve", "15MiB"];
     let world = World::start_in(root, &["ams", "osl"], &flags);
     let (ams, osl) = (world.server("ams"), world.server("osl"));
@@ -167,7 +168,8 @@ fn a_cell_short_of_space_drops_the_history_for_others_and_a_link_into_a_full_one
     world.become_equal();
 
     world.cut("ams");
-    // Only the history that ams has not received is kept for it.
+    // History is retained for cell `ams` only until that cell has received it, so delete the row
+    // after cutting the link.
     let unseen = (delete(osl, "/carts/deleted") - 1).to_string();
     // Disk space is low when the free space above the reserve is less than a quarter of the stores'
     // size.
@@ -259,7 +261,7 @@ fn read_latest_finds_writes_that_the_link_has_not_brought_and_is_audited() {
     put(&ams, "/orders/a", "1");
     put(&ams, "/orders/gone", "1");
     world.become_equal();
-    // After the next row, the link pauses for hours.
+    // Throttle the link to one byte per second, so that it pauses for hours after the next row.
     let mut document = world.document();
     document["bytesPerSecond"] = 1.into();
     ended(0, &world.apply(&document));

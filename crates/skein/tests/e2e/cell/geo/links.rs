@@ -80,7 +80,8 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
     let schema = "table orders { id: 7; }; table carts { id: 2; };";
     assert_eq!(http(&osl.admin, "PUT", "/admin/schema", &[], schema).status, 200);
     put(&ams.http, "/carts/a", "1");
-    // The first byte of a message is its version.
+    // Simulate a cell that runs an incompatible release. The first byte of a message is its
+    // protocol version.
     let (old, why) = (stub(|_, _| (200, "\0\0".to_owned())), "run the same release of Skein in all cells");
     let mut document = world.document();
     document["cells"]["ams"]["at"] = json!([format!("http://{old}")]);
@@ -93,7 +94,8 @@ fn no_row_travels_between_different_releases_or_tables_with_different_ids() {
     let ids = "table orders has the ID 0x0000000000000001 in ams and 0x0000000000000007 in osl";
     has(&ended(1, &run(&["group", "apply", &file, "--url", &both])), &["nothing changed", ids]);
     assert_eq!(get(&ams.admin, "/admin/groups").body, "[]\n");
-    // When applied to one cell at a time, the command can only warn.
+    // If the document is applied to one cell at a time, the command can only warn about the
+    // mismatched table IDs.
     ended(0, &world.group("ams", &["apply", &file]));
     has(&ended(0, &world.group("osl", &["apply", &file])), &["warning", "with the same ID"]);
     is_refused(&world, "with the same ID");

@@ -43,7 +43,7 @@ impl Drop for Stop<'_> {
 #[derive(Default)]
 struct Network {
     cut: BTreeSet<String>,
-    /// The requesting cell, the responding cell, and a socket of their connection.
+    /// The open relay connections, each with its requesting cell, its responding cell and a socket.
     open: Vec<(String, String, TcpStream)>,
     is_over: bool,
 }
@@ -51,7 +51,7 @@ struct Network {
 struct Member {
     name: String,
     id: String,
-    /// The addresses of its data port and its admin port.
+    /// The addresses of the cell's data port and admin port.
     addrs: [String; 2],
     server: Option<Server>,
 }
@@ -71,7 +71,7 @@ impl World {
         World::start_in(tempfile::tempdir().unwrap(), names, &[])
     }
 
-    /// Each data directory is named after its cell.
+    /// Starts the cells under `root`, each in a data directory named after the cell.
     pub fn start_in(root: tempfile::TempDir, names: &[&str], flags: &[&str]) -> World {
         let mut world = World {
             members: Vec::new(),

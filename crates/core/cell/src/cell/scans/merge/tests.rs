@@ -102,7 +102,8 @@ async fn nothing_is_read_ahead_of_a_reader_that_does_not_read_but_one_chunk() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
-    // The second chunk had the row or, like every third one, was empty. One more is read ahead.
+    // At most three chunks are requested. The second chunk either contained the row or was empty
+    // (as every third chunk is), and one more chunk is read ahead.
     assert!(asked.load(Ordering::Relaxed) <= 3);
 }
 

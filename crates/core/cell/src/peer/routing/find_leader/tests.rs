@@ -62,7 +62,8 @@ async fn during_an_election_all_peers_are_asked_again_and_again_until_one_leads(
     };
     let (response, asked) = run(&leaders, request(None, 5), reply).await;
     assert_eq!(response, Ok("row"));
-    // One second with pauses between 5 and 200 ms: the search neither gave up nor spun.
+    // The number of attempts is consistent with one second of pauses between 5 and 200 ms, so the
+    // search neither gave up early nor busy-looped.
     assert!((15..200).contains(&asked.len()), "{}", asked.len());
     assert!(started.elapsed() <= Duration::from_millis(1200));
 }
@@ -118,7 +119,7 @@ async fn a_write_that_may_have_been_done_and_is_never_answered_is_unknown() {
     let id = id();
     let (response, _) = run(&leaders, request(Some(&id), 1), reply).await;
     assert_eq!(response, Err(RequestError::Unknown { id, why: "the connection broke".into() }));
-    // A read just fails.
+    // A read has no side effects, so it fails with an ordinary error instead of an unknown outcome.
     let (response, _) = run(&leaders, request(None, 1), reply).await;
     assert!(matches!(response, Err(RequestError::Unreachable { .. })), "{response:?}");
 }

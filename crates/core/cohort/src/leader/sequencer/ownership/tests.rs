@@ -92,7 +92,7 @@ fn nothing_that_comes_after_a_seal_has_to_do_with_the_slice() {
     bench.step(OwnershipStep::StartExport { slice: half(1), to: TO, epoch: 1 });
     assert!(matches!(bench.write(&tx(1, &[1])), Verdict::Decided { .. }));
     assert_eq!(bench.change(sealing()), Verdict::OwnershipChanged { sequence: 2 });
-    // This applies even in the same entry.
+    // Writes to the frozen slice are rejected even in the entry that contains the freeze.
     assert_eq!(bench.write(&tx(1, &[1])), Verdict::Moved);
     assert_eq!(bench.write(&tx(1, &[])), Verdict::Moved);
     assert_eq!(bench.begin(tx(0, &[0, 1]), false), Verdict::Moved);

@@ -1,4 +1,4 @@
-//! Flips bits and truncates files everywhere in a store.
+//! Corruption tests, which flip bits in and truncate every file in a store.
 
 use super::*;
 use std::path::PathBuf;
@@ -119,7 +119,8 @@ fn in_every_file(times: usize, mut harm: impl FnMut(&mut Vec<u8>, usize) -> Stri
 fn a_flipped_bit_anywhere_is_noticed() {
     let mut dice = dice(1);
     in_every_file(24, |bytes, n| {
-        // The ends of files are dense with lengths and pointers, so half of the flips go there.
+        // Aim half of the bit flips at the end of the file, which contains many lengths and
+        // offsets.
         let at = if n % 2 == 0 { dice(bytes.len()) } else { bytes.len() - 1 - dice(bytes.len().min(200)) };
         let bit = dice(8);
         bytes[at] ^= 1 << bit;
@@ -202,7 +203,7 @@ fn asking_whether_a_store_is_there_changes_nothing() {
 fn a_creation_cut_short_is_begun_again() {
     let whole = tempfile::tempdir().unwrap();
     drop(open(whole.path()));
-    // In the order in which they were written.
+    // List the store's files in the order in which they were created.
     let mut written: Vec<PathBuf> = Vec::new();
     for keyspace in Keyspace::ALL {
         written.extend(["v0", "current"].map(|name| whole.path().join(keyspace.name()).join(name)));

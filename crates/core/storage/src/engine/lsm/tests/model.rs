@@ -18,7 +18,7 @@ enum Step {
     Compact(Keyspace),
     /// Takes a view of both engines. The views are compared after every later step.
     View,
-    /// Loses everything since the last checkpoint.
+    /// Simulates a crash, which loses all writes since the last checkpoint.
     Crash,
     /// Closes the engine after a checkpoint, and opens it again.
     Restart,
@@ -110,7 +110,8 @@ proptest! {
                     let failed = disk.checkpoint().is_err();
                     std::fs::remove_dir(&blocker).unwrap();
                     if !failed {
-                        // There was nothing to flush.
+                        // The checkpoint succeeded because the blocked keyspace had nothing to
+                        // flush. Checkpoint the model too.
                         memory.checkpoint().unwrap();
                     }
                     half_flushed = failed;
@@ -122,7 +123,8 @@ proptest! {
                         half_flushed = false;
                         prop_assert_eq!(disk.checkpoint().unwrap(), memory.checkpoint().unwrap());
                     } else if half_flushed {
-                        // The earlier keyspaces are ahead, so the log would need to be replayed.
+                        // Skip the crash. A failed checkpoint flushed only some keyspaces, so
+                        // recovery would require a log replay.
                         continue;
                     }
                     views.clear();

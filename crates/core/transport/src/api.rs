@@ -165,7 +165,7 @@ pub trait Handler: Send + Sync + 'static {
 
     /// The peers to ask for their [revocation lists](Handler::revocations), each as `host:port` or
     /// as an SRV name. With TLS, the transport asks them before it admits its first peer, and again
-    /// after it has lost all connections.
+    /// after it has lost all connections or was suspended.
     fn revocation_sources(&self) -> BoxFuture<'static, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }

@@ -243,6 +243,10 @@ impl Conn {
                 Err(error) => return End::Io(error),
             }
             self.heard.fetch_add(1, Ordering::Relaxed);
+            if let Some(source) = board.revoked_according_to(&self.peer).await {
+                tracing::warn!(host = %self.peer.identity.host, %source, "closing the connection to a peer that was reported as revoked");
+                return End::Revoked;
+            }
             let mut taken = 0;
             loop {
                 match Frame::decode(&buffer[taken..], self.checksummed) {

@@ -33,8 +33,7 @@ pub(crate) struct Connections {
     advertised: Mutex<SocketAddr>,
     pub(crate) metrics: Metrics,
     pub(crate) refusals: Refusals,
-    /// Locked while the lists are being fetched.
-    pub(crate) revocations: tokio::sync::Mutex<RevocationLists>,
+    pub(crate) revocations: RevocationLists,
     /// Incremented whenever tasks that wait for a connection should check again.
     pub(crate) changed: watch::Sender<u64>,
     /// True once the transport is closing and accepts no new calls.
@@ -159,7 +158,7 @@ impl Connections {
                 connections: metrics::gauge!("skein_peer_connections"),
             },
             refusals: Refusals::default(),
-            revocations: tokio::sync::Mutex::default(),
+            revocations: RevocationLists::default(),
             changed: watch::Sender::new(0),
             closing: watch::Sender::new(false),
             stopped: watch::Sender::new(false),
@@ -258,7 +257,7 @@ impl Connections {
         };
         let text = format!(
             "another running process, at {}, uses the host ID {host}: if this server is running on a \
-             copied directory, create a new directory with skein init; if it has just restarted, this \
+             copied directory, create a new directory with `skein init`; if it has just restarted, this \
              error will clear automatically",
             other.peer.addr
         );

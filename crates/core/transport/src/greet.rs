@@ -193,7 +193,7 @@ async fn connect_tls(
 pub(crate) async fn list_revocations(
     board: &Connections,
     io: Box<dyn Io>,
-) -> Result<(HostId, Vec<Revocation>), Refused> {
+) -> Result<(PeerInfo, Vec<Revocation>), Refused> {
     let (mut io, chain) = connect_tls(board, io).await?;
     say(&mut io, &Greeting::ListRevocations).await?;
     let mut list = Vec::new();
@@ -201,7 +201,7 @@ pub(crate) async fn list_revocations(
         match hear(&mut io, None).await? {
             Greeting::Revoked(entry) if list.len() < REVOCATIONS_MAX => list.push(entry),
             Greeting::Hello(theirs) => {
-                return Ok((check(board, &theirs, None, chain.first())?.identity.host, list));
+                return Ok((check(board, &theirs, None, chain.first())?, list));
             }
             other => return Err(unexpected(other)),
         }
@@ -225,7 +225,7 @@ pub(crate) async fn listen(board: &Connections, io: Box<dyn Io>) -> Result<Optio
         }
         (Some(_), byte) if byte == MAGIC[0] => {
             let text = "the remote peer does not use TLS, which this peer requires: create its certificates \
-                 with skein cert";
+                 with `skein cert`";
             hear(&mut io, heard).await?;
             refuse(&mut io, Reason::Tls, text, patience).await;
             return Err(Refused::us(Reason::Tls, text));
@@ -388,7 +388,7 @@ async fn hear_hello(
 }
 
 async fn refuse_for_secret(board: &Connections, io: &mut Box<dyn Io>, why: &str) -> Refused {
-    let text = format!("{why}: give all peers of the cell the same --secret-file");
+    let text = format!("{why}: give all peers in the cell the same --secret-file");
     refuse(io, Reason::Secret, &text, board.options.timeouts.handshake).await;
     Refused::us(Reason::Secret, text)
 }
@@ -479,10 +479,14 @@ async fn admit(
     certificate: Option<&CertificateDer<'static>>,
 ) -> Result<PeerInfo, Refused> {
     let peer = check(board, theirs, expected, certificate)?;
+    // A peer without connections may have missed a revocation.
+    if board.options.tls.is_some() && board.state().peers.is_empty() {
+        board.fetch_revocations().await;
+    }
     let Some(source) = board.revoked_according_to(&peer).await else { return Ok(peer) };
     let text = format!(
-        "host {source} reports that host {} or its certificate was revoked: create a new ticket with \
-         skein tickets --new-id, and start that host with an empty directory",
+        "host {source} reports that host {} or its certificate was revoked; check `skein audit`, and if \
+         the report is false, block the reporting host and restart the peer that received the report",
         peer.identity.host
     );
     Err(Refused::us(Reason::Admission, text))
@@ -526,7 +530,7 @@ fn check(
             Refused::us(
                 Reason::Duplicate,
                 format!(
-                    "another process uses this peer's host ID, {host}: run skein init to give one of the \
+                    "another process uses this peer's host ID, {host}: run `skein init` to give one of the \
                      two processes a directory with a new ID"
                 ),
             )

@@ -2,7 +2,8 @@
 //!
 //! An admitted peer is fully trusted, and can replace this peer's catalog. A peer that is new or
 //! has been offline therefore cannot wait to learn of revocations from the catalog. Before
-//! admitting its first peer, it fetches the revocation lists from all known peers.
+//! admitting its first peer, it fetches the revocation lists from all known peers. It does the same
+//! after the process was suspended, before it processes any data on its existing connections.
 //!
 //! A host is rejected if it appears in any list, so a compromised host cannot gain access by
 //! omitting itself from its own list. Unreachable peers are skipped, because a cell must be able to
@@ -14,46 +15,85 @@ use crate::{addresses_of, greet};
 use futures_util::future::join_all;
 use skein_model::HostId;
 use std::collections::BTreeMap;
-use tokio::time::{Instant, timeout_at};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The maximum number of addresses to query for one DNS name.
 const ADDRS_MAX: usize = 16;
+/// If [`watch_for_pauses`] has not run for this long, the process may have missed a revocation.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// A revocation list, with the peer that sent it.
+type List = (PeerInfo, Vec<Revocation>);
 
 /// The revocation lists that other peers have sent since this process started.
-#[derive(Default)]
 pub(crate) struct RevocationLists {
-    by_source: BTreeMap<HostId, Vec<Revocation>>,
-    /// When the last round of requests ended.
-    fetched: Option<Instant>,
+    by_source: watch::Sender<BTreeMap<HostId, List>>,
+    /// When the last round of requests ended. Locked while a round is in progress.
+    fetched: Mutex<Option<Instant>>,
+    /// When [`watch_for_pauses`] last ran. After a pause, it fetches the lists before the update.
+    awake: watch::Sender<Instant>,
+}
+
+impl Default for RevocationLists {
+    fn default() -> RevocationLists {
+        let awake = watch::Sender::new(Instant::now());
+        RevocationLists { by_source: watch::Sender::default(), fetched: Mutex::default(), awake }
+    }
+}
+
+/// Fetches the lists whenever the process has been suspended, until the transport stops.
+pub(crate) async fn watch_for_pauses(board: Arc<Connections>) {
+    while !*board.stopped.borrow() {
+        sleep(PAUSE / 4).await;
+        if PAUSE < board.revocations.awake.borrow().elapsed() {
+            board.fetch_revocations().await;
+        }
+        board.revocations.awake.send_replace(Instant::now());
+    }
 }
 
 impl Connections {
-    /// Returns a host whose revocation list contains the peer. If this process has no connections,
-    /// it may have missed a revocation, so it fetches the lists first.
+    /// Returns a host whose revocation list contains the peer. If the process was suspended, waits
+    /// for new lists first. Lists from hosts that the handler knows to be revoked are ignored.
     pub(crate) async fn revoked_according_to(&self, peer: &PeerInfo) -> Option<HostId> {
         // Skip the check without TLS, because a revoked host could simply claim another ID.
         self.options.tls.as_ref()?;
-        let arrived = Instant::now();
-        let mut lists = self.revocations.lock().await;
-        // Skip the fetch if a concurrent handshake completed one while this task was waiting for
-        // the lock.
-        if self.state().peers.is_empty() && lists.fetched.is_none_or(|fetched| fetched < arrived) {
-            let sources = self.handler()?.revocation_sources().await;
-            // Use less than half of the handshake timeout, because both ends may fetch the lists
-            // during the same handshake.
-            let deadline = Instant::now() + self.options.timeouts.handshake * 2 / 5;
-            let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
-            lists.by_source.extend(join_all(fetches).await.into_iter().flatten());
-            lists.fetched = Some(Instant::now());
+        let RevocationLists { by_source, awake, .. } = &self.revocations;
+        if PAUSE < awake.borrow().elapsed() {
+            let _ = awake.subscribe().wait_for(|awake| awake.elapsed() <= PAUSE).await;
         }
         let matches = |entry: &Revocation| match *entry {
             Revocation::Host(host) => host == peer.identity.host,
             Revocation::Key(key) => Some(key) == peer.key,
         };
-        lists.by_source.iter().find(|(_, list)| list.iter().any(matches)).map(|(source, _)| *source)
+        let is_trusted = |source: &PeerInfo| self.handler().is_none_or(|it| !it.is_revoked(source));
+        let lists = by_source.borrow();
+        lists
+            .iter()
+            .find(|(_, (source, list))| list.iter().any(matches) && is_trusted(source))
+            .map(|it| *it.0)
     }
 
-    async fn fetch_lists(&self, name: &str, deadline: Instant) -> Vec<(HostId, Vec<Revocation>)> {
+    /// Fetches the lists from all sources. Concurrent calls share one round of requests.
+    pub(crate) async fn fetch_revocations(&self) {
+        let called = Instant::now();
+        let mut fetched = self.revocations.fetched.lock().await;
+        let Some(handler) = self.handler().filter(|_| fetched.is_none_or(|it| it < called)) else { return };
+        let sources = handler.revocation_sources().await;
+        // Use less than half of the handshake timeout, because both ends may fetch the lists during
+        // the same handshake.
+        let deadline = Instant::now() + self.options.timeouts.handshake * 2 / 5;
+        let fetches: Vec<_> = sources.iter().map(|name| self.fetch_lists(name, deadline)).collect();
+        let lists = join_all(fetches).await.into_iter().flatten().map(|list| (list.0.identity.host, list));
+        self.revocations.by_source.send_modify(|known| known.extend(lists));
+        // Capped, so that a round that was itself suspended does not count as recent.
+        *fetched = Some(Instant::now().min(deadline));
+    }
+
+    async fn fetch_lists(&self, name: &str, deadline: Instant) -> Vec<List> {
         let Ok(Ok(addrs)) = timeout_at(deadline, addresses_of(name)).await else { return Vec::new() };
         let fetch = |addr| async move {
             greet::list_revocations(self, self.options.network.connect(addr).await?).await

@@ -80,6 +80,9 @@ impl Transport {
         let (ended, listening) = watch::channel(());
         tokio::spawn(accept::listen(board.clone(), ended, listener));
         tokio::spawn(accept::announce(board.clone()));
+        if board.options.tls.is_some() {
+            tokio::spawn(crate::revocations::watch_for_pauses(board.clone()));
+        }
         Ok(Transport { shared: Arc::new(Shared { local, board, listening }) })
     }
 

@@ -221,3 +221,28 @@ async fn a_stolen_host_gains_no_access_by_accusing_others_and_is_ignored_once_it
         assert_eq!(new.ask(&honest, ECHO, "").await.is_ok(), is_known);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_peer_accepts_no_request_from_a_host_that_was_revoked_meanwhile() {
+    for was_connected in [false, true] {
+        let [paused, honest, stolen] = newcomer_and_two_sources().await;
+        paused.ask(&honest, ECHO, "").await.unwrap();
+        if was_connected {
+            stolen.ask(&paused, ECHO, "").await.unwrap();
+        }
+        honest.notes.revoked.lock().unwrap().push(Revocation::Host(stolen.host));
+        // Unlike a sleep, this advances the clock without running any task in between.
+        tokio::time::advance(std::time::Duration::from_secs(4)).await;
+        assert!(stolen.ask(&paused, ECHO, "").await.is_err());
+        honest.ask(&paused, ECHO, "").await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_false_report_ends_when_its_source_is_known_to_be_revoked() {
+    let [new, honest, stolen] = newcomer_and_two_sources().await;
+    stolen.notes.revoked.lock().unwrap().push(Revocation::Host(honest.host));
+    assert!(new.ask(&honest, ECHO, "").await.is_err());
+    new.notes.revoked.lock().unwrap().push(Revocation::Host(stolen.host));
+    honest.ask(&new, ECHO, "").await.unwrap();
+}

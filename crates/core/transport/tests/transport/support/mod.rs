@@ -102,6 +102,10 @@ impl Handler for Recorder {
         Ok(())
     }
 
+    fn is_revoked(&self, peer: &PeerInfo) -> bool {
+        self.0.revoked.lock().unwrap().contains(&Revocation::Host(peer.identity.host))
+    }
+
     fn revocations(&self) -> Vec<Revocation> {
         self.0.revoked.lock().unwrap().clone()
     }

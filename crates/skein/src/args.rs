@@ -53,7 +53,7 @@ pub enum Command {
     #[command(after_help = "Example:\n  skein delete airports OSL")]
     Delete(DeleteArgs),
     /// List the rows of a table, by key prefix or by index
-    #[command(after_help = rows::SCAN_HELP)]
+    #[command(alias = "query", after_help = rows::SCAN_HELP)]
     Scan(rows::ScanArgs),
     /// List the versions of a row and their authors, newest first
     #[command(after_help = "Example:\n  skein history airports OSL --limit 10")]
@@ -228,10 +228,10 @@ mod tests {
     fn every_command_that_prints_data_has_a_json_flag() {
         // These commands print only progress or a confirmation. The exceptions are `completions`,
         // which prints a script, and `export`, which always prints JSON.
-        const WITHOUT_DATA: &str = "app deploy, app dev, app pause, app remove, app replay, app resume, \
-            app rollback, atlas apply, atlas cancel, atlas watch, cert ca, cert peer, completions, console, \
+        const WITHOUT_DATA: &str = "app dev, app pause, app remove, app replay, app resume, \
+            atlas apply, atlas cancel, atlas watch, cert ca, cert peer, completions, console, \
             demo-sweeper, drain, drive attach, drive drain, drive recover, export, forget, group apply, \
-            group failover, group remove, group switchover, import, man, rejoin, serve, tickets";
+            group failover, group remove, group switchover, man, rejoin, serve, tickets";
         fn collect(command: &clap::Command, path: &str, found: &mut Vec<String>) {
             if !command.has_subcommands() && command.get_arguments().all(|it| it.get_long() != Some("json")) {
                 found.push(path.trim().to_owned());

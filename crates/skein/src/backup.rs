@@ -78,11 +78,11 @@ pub fn cannot(what: &str) -> impl Fn(BackupError) -> CliError {
                  AWS_SECRET_ACCESS_KEY",
             ),
             BackupError::NoBackups(_) => trouble(Exit::Failed).next(
-                "check the target and --from-cell; to create the first backup, run skein backup \
-                    create TARGET",
+                "check the target and --from-cell; to create the first backup, run `skein backup \
+                    create TARGET`",
             ),
             BackupError::Damaged { .. } => trouble(Exit::Damaged).next(
-                "skein backup verify TARGET --read lists the points in time that can still be restored",
+                "`skein backup verify TARGET --read` lists the points in time that can still be restored",
             ),
             BackupError::Target { .. } => trouble(Exit::Failed)
                 .next("check the target's free space and permissions, and for s3:// the AWS_* variables"),
@@ -321,7 +321,7 @@ async fn show(args: &RepositoryArgs, id: Option<&str>) -> Result<Report, BackupE
         .without_archive()
         .rfind(|it| format!("{:016x}", it.number).starts_with(id));
     let found = found.ok_or_else(|| {
-        BackupError::NoSuchMoment(format!("there is no backup {id}; skein backup list shows the IDs"))
+        BackupError::NoSuchMoment(format!("there is no backup {id}; `skein backup list` shows the IDs"))
     })?;
     let mut backup = repository.manifest(found).await?;
     backup.cut.settings.users = backup.cut.settings.users.map(|_| "(not shown)".to_owned());

@@ -53,7 +53,7 @@ fn peer(host: HostId, ca_dir: &Path, out: &Path, names: &[String]) -> Result<Str
             CliError::new(Exit::Config, &what)
                 .because(format!("cannot read {}", path.display()))
                 .because_of(&e)
-                .next(format!("create a CA with skein cert ca {}", ca_dir.display()))
+                .next(format!("create a CA with `skein cert ca {}`", ca_dir.display()))
         })
     };
     let ca = Pem { certificate: read(&ca_certificate)?, key: read(&ca_key)? };

@@ -89,7 +89,7 @@ impl Certificates {
         let peers = files.peers.as_ref().map(|files| {
             read_peers(files).map_err(|trouble| {
                 trouble.next(
-                    "use the files that skein cert created, or omit all three peer TLS settings if \
+                    "use the files that `skein cert` created, or omit all three peer TLS settings if \
                         you trust the network",
                 )
             })
@@ -195,7 +195,7 @@ fn read_peers(files: &TlsFiles) -> Result<Tls, CliError> {
         |error| {
             CliError::new(Exit::Config, what)
                 .because_of(&error)
-                .next("create a CA and matching certificates with skein cert")
+                .next("create a CA and matching certificates with `skein cert`")
         },
     )
 }

@@ -418,7 +418,7 @@ impl Config {
                 if !is_guarded && !is_loopback(addr.ip()) {
                     return Err(ConfigError::Value(format!(
                         "peer_addr ({addr}) lets anyone on the network join as a peer, and read and change \
-                         everything; create tickets for the hosts with skein tickets, or add --open if \
+                         everything; create tickets for the hosts with `skein tickets`, or add --open if \
                          you trust the network"
                     )));
                 }
@@ -446,7 +446,7 @@ impl Config {
         }
         let secret = self.secret_file.as_deref().map(read_secret).transpose()?;
         if self.find.is_some() && secret.is_none() {
-            return Err(ConfigError::Value(format!("find needs a secret_file; {MAKE_SECRET}")));
+            return Err(ConfigError::Value(format!("`find` needs a secret_file; {MAKE_SECRET}")));
         }
         let hail = self.hail.iter().map(|text| parse_hail(text)).collect::<Result<Vec<_>, _>>()?;
         if let Some((_, addr)) = hail.iter().find(|(_, addr)| !is_this_machine(addr))
@@ -456,7 +456,7 @@ impl Config {
         {
             return Err(ConfigError::Value(format!(
                 "hail ({addr}) names another machine, which cannot reach this server because the server \
-                 listens only on localhost; create tickets for the hosts with skein tickets, or add \
+                 listens only on localhost; create tickets for the hosts with `skein tickets`, or add \
                  --open if you trust the network"
             )));
         }
@@ -466,7 +466,7 @@ impl Config {
             _ => {
                 return Err(ConfigError::Value(
                     "peer_tls_ca, peer_tls_cert and peer_tls_key must be used together; set all three, or \
-                     none (skein cert creates the files)"
+                     none (`skein cert` creates the files)"
                         .to_owned(),
                 ));
             }

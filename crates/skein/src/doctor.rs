@@ -91,7 +91,9 @@ pub fn run(args: &DoctorArgs) -> Result<Exit, CliError> {
     let mut parts = vec![("identity", identity), ("catalog", catalog), ("log", log), ("store", store)];
     if let Err(e) = &table {
         let mut finding = Finding::failed(e, file_exit(e));
-        finding.notes.push(format!("to recreate the file, run skein drive recover DRIVE {}", dir.display()));
+        finding
+            .notes
+            .push(format!("to recreate the file, run `skein drive recover DRIVE {}`", dir.display()));
         parts.push(("drives", finding));
     } else {
         let damage = host.map(|host| lost_cohorts(dir, host, &known)).unwrap_or_default();

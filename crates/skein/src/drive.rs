@@ -45,7 +45,7 @@ enum DriveCommand {
 
 #[derive(Debug, Subcommand)]
 enum DriveVerb {
-    /// Show the drives of the server
+    /// Show the server's drives
     List {
         /// Print JSON instead of text
         #[arg(long)]
@@ -112,7 +112,7 @@ pub async fn run(DriveArgs { admin: args, command }: DriveArgs) -> Result<Exit, 
             }
             match wait {
                 true => until_drained(&mut admin, &args, &path).await?,
-                false => output::out(format_args!("draining {path}; skein drive list shows the progress")),
+                false => output::out(format_args!("draining {path}; `skein drive list` shows the progress")),
             }
         }
     }
@@ -192,7 +192,7 @@ fn refuse_copy(dir: &Path) -> Result<(), CliError> {
     let Some(original) = table.last_directory().filter(is_original) else { return Ok(()) };
     Err(CliError::new(Exit::WrongDirectory, format!("cannot use {}", dir.display()))
         .because(format!("the directory is a copy of {}, and would use the same drives", original.display()))
-        .next("to move the server here, rename the original; for a second server, use skein restore"))
+        .next("to move the server here, rename the original; for a second server, use `skein restore`"))
 }
 
 /// The data directory to which an additional drive belongs. Any other path is returned as it is.
@@ -213,7 +213,7 @@ pub fn data_directory(dir: &Path) -> Result<PathBuf, CliError> {
         .because(format!("{why} {}", label.primary.display()))
         .next(format!(
             "specify the path of the data directory, which contains skein.id; if its disk has failed, run \
-             skein drive recover {} NEW_DIRECTORY",
+             `skein drive recover {} NEW_DIRECTORY`",
             dir.display()
         )))
 }

@@ -42,11 +42,11 @@ pub fn trouble(what: String, dir: &Path, error: &DataDirError) -> CliError {
     let (exit, next) = match error {
         DataDirError::NotADirectory { .. } | DataDirError::NotInitialised { .. } => (
             Exit::WrongDirectory,
-            format!("run skein init {dir}, or skein serve --init {dir} to initialise and serve it"),
+            format!("run `skein init {dir}`, or `skein serve --init {dir}` to initialise and serve it"),
         ),
         DataDirError::Restoring { .. } => (
             Exit::WrongDirectory,
-            "run the interrupted skein restore or skein drive recover command again".to_owned(),
+            "run the interrupted `skein restore` or `skein drive recover` command again".to_owned(),
         ),
         DataDirError::Foreign { .. } => {
             (Exit::WrongDirectory, "choose a directory that is empty or does not exist".to_owned())

@@ -133,7 +133,7 @@ impl HttpLinks {
     fn explain(&self, answer: &HttpResponse, group: &str, name: &str, cell: &OtherCell) -> String {
         let file = self.file(name, "token");
         let needed = format!(
-            "{} must contain the token of a user of that cell with the permission \"copy {group}\"",
+            "{} must contain the token of a user in that cell who has the permission \"copy {group}\"",
             file.display()
         );
         match answer.status {

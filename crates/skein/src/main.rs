@@ -67,6 +67,8 @@ fn main() -> ExitCode {
         // be world-readable.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     }
+    // The exit code of a server does not depend on whether its messages could be printed.
+    let is_server = matches!(cli.command, Command::Serve(_) | Command::Demo(_));
     let outcome = match cli.command {
         Command::Demo(args) => small_runtime().and_then(|runtime| {
             let outcome = runtime.block_on(demo::run(args));
@@ -110,7 +112,8 @@ fn main() -> ExitCode {
         Command::Doctor(args) => doctor::run(&args),
         Command::Gossip(args) => run(Box::pin(gossip::run(args))),
     };
-    match outcome {
+    let written = if is_server { Ok(()) } else { output::check_written() };
+    match outcome.and_then(|exit| written.map(|()| exit)) {
         Ok(exit) => exit.into(),
         Err(trouble) => {
             output::err(trouble.render().trim_end());

@@ -37,6 +37,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// Runs `skein restore`.
 pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
+    announce_timestamp(args.at);
     let report = match &args.dir {
         Some(dir) => {
             let ids = args.join.as_deref().map(|ticket| Ticket::read(ticket)?.ids()).transpose()?;
@@ -60,6 +61,21 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, CliError> {
         None => crate::small_runtime()?.block_on(into_cell(args, args.table.as_deref().unwrap_or_default())),
     };
     Ok(report?.print(args.json))
+}
+
+/// Prints the absolute value of `--at`, because a value such as `1h ago` changes with every run.
+fn announce_timestamp(at: Option<TxClock>) {
+    if let Some(at) = at {
+        output::err(format_args!("using --at {}", moment(at)));
+    }
+}
+
+/// The advice to retry with the same absolute timestamp.
+fn retry_advice(at: Option<TxClock>) -> String {
+    match at {
+        Some(at) => format!("run the command again with --at {}", moment(at)),
+        None => "run the same command again".to_owned(),
+    }
 }
 
 /// For `serve --restore-from`: restores the latest recovery point, unless the directory has a
@@ -135,8 +151,10 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     let mut report =
         json!({"rows": rows, "time": snapshot.at.0, "cell": cell, "host": host, "pausedApps": apps});
     for app in &apps {
-        text +=
-            &format!("\napp {app} is paused; if this cell replaces the old one, run skein app resume {app}");
+        text += &format!(
+            "\napp {app} is paused; \
+                      if this cell replaces the old one, run `skein app resume {app}`"
+        );
     }
     if !settings.targets.is_empty() && !choices.without.contains(&CellPart::Schedule) {
         text +=
@@ -144,8 +162,8 @@ fn into_directory(repository: &RepositoryArgs, choices: Choices<'_>, dir: &Path)
     }
     for group in snapshot.cut().groups.keys() {
         text += &format!(
-            "\nthe tables of group {group} are read-only until you run skein group apply or skein group \
-             remove {group}"
+            "\nthe tables of group {group} are read-only until you run `skein group apply` or `skein group \
+             remove {group}`"
         );
     }
     if choices.history {
@@ -197,7 +215,8 @@ fn fill(
         runtime
             .block_on(skein_backup::restore(options(dir, identity), snapshot, shape, &|more| rows.inc(more)));
     drop(runtime);
-    restored.map_err(|error| trouble(&what, error, "fix the problem, and run the same command again"))?;
+    let next = format!("fix the problem, and {}", retry_advice(choices.at));
+    restored.map_err(|error| trouble(&what, error, &next))?;
     data_dir::finish_restore(dir).map_err(refused)?;
     Ok((identity, rows.position()))
 }
@@ -279,8 +298,11 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let mut send = async |changes| send_table(args, what, &snapshot, (id, &into), &mut admin, changes).await;
     if args.replace
         && !args.overwrite.yes
-        && let Some(report) =
-            send(Changes::new(args.overwrite, true)).await?.0.confirm(table, args.overwrite)?
+        && let Some(report) = send(Changes::new(args.overwrite, true)).await?.0.confirm(
+            table,
+            Some(snapshot.at),
+            args.overwrite,
+        )?
     {
         return Ok(report);
     }
@@ -289,7 +311,7 @@ async fn into_cell(args: &RestoreArgs, table: &str) -> Result<Report, CliError> 
     let rename = with_wish(Method::PATCH, &into, &Wish::from([("name".to_owned(), Some(name.clone()))]));
     request(&mut admin, &args.admin, what, rename).await?;
     let text = format!(
-        "{name}: restored {} of {table} as of {}",
+        "restored {} from table {table} as of {} into the new table {name}",
         output::count(rows as usize, "row"),
         moment(snapshot.at)
     );
@@ -374,6 +396,7 @@ async fn send_table(
 
 /// Runs `skein rewind`.
 pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
+    announce_timestamp(args.to);
     let what = &format!("cannot rewind {}", args.table.as_deref().unwrap_or("the tables"));
     let mut admin = connection(&args.admin, what)?;
     let tables = match &args.table {
@@ -395,7 +418,7 @@ pub async fn rewind(args: RewindArgs) -> Result<Exit, CliError> {
     if !args.overwrite.yes {
         let (preview, failures) = rewind_tables(&args, &tables, &mut admin, true).await?;
         if let Some(report) =
-            preview.confirm(args.table.as_deref().unwrap_or("all tables"), args.overwrite)?
+            preview.confirm(args.table.as_deref().unwrap_or("all tables"), args.to, args.overwrite)?
         {
             return conclude(report.print(args.json), failures);
         }
@@ -447,7 +470,7 @@ async fn rewind_tables(
     if !duplicates.is_empty() {
         let error = CliError::new(Exit::Failed, format!("cannot restore {}", duplicates.join(", ")))
             .because("other rows now have the same values in a unique index")
-            .next("change or delete those rows, and run the command again");
+            .next(format!("change or delete those rows, and {}", retry_advice(args.to)));
         failures.push(error);
     }
     Ok((changes, failures))
@@ -506,10 +529,19 @@ impl Changes {
 
     /// Shows the result of a dry run, and asks for confirmation. Returns the final report if the
     /// command should stop, or `None` if it should continue.
-    fn confirm(&self, table: &str, args: OverwriteArgs) -> Result<Option<Report>, CliError> {
-        let Report(summary, json) = self.summary();
-        let plan =
-            format!("{table}: this would write {}: {summary}", output::count(self.rows as usize, "row"));
+    fn confirm(
+        &self,
+        table: &str,
+        at: Option<TxClock>,
+        args: OverwriteArgs,
+    ) -> Result<Option<Report>, CliError> {
+        let Report(summary, mut json) = self.summary();
+        let mut rows = output::count(self.rows as usize, "row");
+        if let Some(at) = at {
+            rows += &format!(" to restore the state as of {}", moment(at));
+            json["time"] = at.0.into();
+        }
+        let plan = format!("{table}: this would write {rows}: {summary}");
         let is_interactive = std::io::stdin().is_terminal();
         if args.dry_run {
             return Ok(Some(Report(plan, json)));

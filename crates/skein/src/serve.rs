@@ -339,8 +339,8 @@ async fn serve(
                 without a certificate",
             )
             .next(
-                "add --solo if this server is the whole cell, create tickets for the hosts with skein \
-                tickets, or add --open if you trust the network",
+                "add --solo if this server is the whole cell, create tickets for the hosts with `skein \
+                tickets`, or add --open if you trust the network",
             ));
     }
     let local_key = match LocalKey::write(&args.dir) {
@@ -575,7 +575,7 @@ fn first_hint(cell: &Cell, config: &CheckedConfig, addrs: &Addresses) -> String 
         Readiness::Ready if config.solo && config.access != Access::Users => {
             format!("ready; try: curl -i -XPUT -d '\"hello\"' 'http://{http}/table/0x1?key=a'")
         }
-        Readiness::Ready => format!("ready; check the cell with skein status --url {scheme}://{admin}"),
+        Readiness::Ready => format!("ready; check the cell with: skein status --url {scheme}://{admin}"),
         // The cohorts normally have no leaders for a short time after startup.
         Readiness::NotReady(_) if !cell.atlas().is_empty() => format!(
             "listening, and waiting for the leaders of the cohorts; {scheme}://{admin}/health/ready shows \
@@ -637,7 +637,7 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
     let dir = dir.display();
     if let OpenError::Transport(error) = error {
         return trouble.next(match error {
-            StartError::Tls(_) => "create a certificate for this host with skein cert peer HOST",
+            StartError::Tls(_) => "create a certificate for this host with `skein cert peer HOST`",
             StartError::Multicast(..) => {
                 "stop the process that uses this port, or use --hail instead of --find"
             }
@@ -646,12 +646,12 @@ fn cannot_open(dir: &Path, error: &OpenError) -> CliError {
     }
     match exit {
         Exit::Damaged if matches!(error, OpenError::DriveTable(_)) => trouble.next(format!(
-            "each additional drive has a copy of the file; to restore it, run skein drive \
-                recover DRIVE {dir}"
+            "each additional drive has a copy of the file; to restore it, run `skein drive \
+                recover DRIVE {dir}`"
         )),
         Exit::Damaged => trouble.next(format!(
-            "no request was served; skein doctor {dir} lists all damage. Restore a backup or, if other \
-             peers have the same rows, run skein forget HOST and start with an empty directory"
+            "no request was served; `skein doctor {dir}` lists all damage. Restore a backup or, if other \
+             peers have the same rows, run `skein forget HOST` and start with an empty directory"
         )),
         Exit::WrongDirectory => trouble.next("use the release that wrote the directory, or a later one"),
         Exit::Config => trouble,

@@ -216,7 +216,7 @@ impl Ticket {
     /// Reads a ticket from a file, or from standard input for `-`.
     pub fn read(path: &Path) -> Result<Ticket, CliError> {
         let wrong = || {
-            let next = "use a complete, unmodified file that skein tickets created for this host";
+            let next = "use a complete, unmodified file that `skein tickets` created for this host";
             CliError::new(Exit::Config, format!("cannot use the ticket {}", path.display())).next(next)
         };
         let mut text = String::new();
@@ -234,7 +234,7 @@ impl Ticket {
         let (Some(host), Some(cell)) = ids else {
             return Err(CliError::new(Exit::Config, "cannot use the ticket")
                 .because("the IDs in the ticket are damaged")
-                .next("use a complete, unmodified file that skein tickets created"));
+                .next("use a complete, unmodified file that `skein tickets` created"));
         };
         Ok((host, cell))
     }

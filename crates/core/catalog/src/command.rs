@@ -334,7 +334,7 @@ pub enum Refusal {
         key: String,
     },
     /// The cell has not been bootstrapped yet.
-    #[error("this cell has no atlas yet: PUT /atlas, or start one peer with --solo")]
+    #[error("this cell has no atlas yet: run `skein atlas apply`, or start one peer with --solo")]
     NotBootstrapped,
     /// The cell has already been bootstrapped.
     #[error("the cell already exists, with bootstrap ID {bootstrap_id}")]
@@ -476,7 +476,7 @@ pub enum Refusal {
     },
     /// The host may still be a voter in a cohort that is being moved.
     #[error(
-        "host {host} may still be a voter of cohort {cohort}, which is moving: forget the host once the atlas is settled (see `skein atlas watch`); if the atlas cannot settle without the host, restart the host, or move the cohort to running hosts with PUT /atlas"
+        "host {host} may still be a voter in cohort {cohort}, which is moving: forget the host once the atlas is settled (see `skein atlas watch`); if the atlas cannot settle without the host, restart the host, or move the cohort to running hosts with PUT /atlas"
     )]
     MayVote {
         /// The host.
@@ -573,7 +573,7 @@ impl Request {
     /// Decodes the output of [`Request::encode`]. Returns an error for malformed input.
     pub fn decode(bytes: &[u8]) -> Result<Request, RequestFault> {
         match bytes.split_first() {
-            None => Err(RequestFault::Malformed("it is empty".into())),
+            None => Err(RequestFault::Malformed("the entry is empty".into())),
             Some((&REQUEST_VERSION, body)) => match postcard::take_from_bytes(body) {
                 Ok((request, [])) => Ok(request),
                 Ok((_, rest)) => Err(RequestFault::Malformed(format!("{} trailing bytes", rest.len()))),

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 /// This peer and another one belong to different databases with the same cell ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "two cells have the same cell ID: this peer's cell has bootstrap ID {ours}, and another peer's has {theirs}; keep the cell that has your rows, and start the peers of the other one in new directories (skein init)"
+    "two cells have the same cell ID: this peer's cell has bootstrap ID {ours}, and another peer's has {theirs}; keep the cell that has your rows, and start the other cell's peers in new directories (`skein init`)"
 )]
 pub struct TwoBootstraps {
     /// The bootstrap ID of this peer's cell.

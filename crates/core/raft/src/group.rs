@@ -60,7 +60,7 @@ pub enum GroupError {
         leader: Option<ReplicaAddr>,
     },
     /// Too few replicas responded.
-    #[error("too few replicas of the group are responding: {0}")]
+    #[error("too few replicas in the group are responding: {0}")]
     NoQuorum(String),
     /// A membership change is already in progress, or the requested change is not possible.
     #[error("the group cannot change its members or its leader now: {0}")]

@@ -91,7 +91,7 @@ impl RowsError {
     fn undecodable(keyspace: Keyspace, key: &[u8], error: DecodeError) -> RowsError {
         EngineError::Damaged {
             what: format!("the keyspace {keyspace}"),
-            detail: format!("the entry of key {} is invalid: {error}", key.escape_ascii()),
+            detail: format!("the entry for key {} is invalid: {error}", key.escape_ascii()),
         }
         .into()
     }

@@ -130,7 +130,7 @@ async fn change_access(view: &View<'_>, change: AccessChange) -> HttpResult<Acce
         return Err(Problem::new(
             Kind::PeersUnguarded,
             "Anyone who can reach this server's peer port could join the cell, and read or modify all \
-             data. Before adding users, join the peers with tickets (skein tickets), or start them \
+             data. Before adding users, join the peers with tickets (see `skein tickets`), or start them \
              with --open if you trust the network. Nothing changed.",
         ));
     }

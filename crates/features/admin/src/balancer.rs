@@ -96,7 +96,8 @@ impl Balancer {
         let read = self.cell.read_boxed(BALANCE_SCHEDULE, KEY, None, deadline).await?;
         let stored = read.value.map_or(Ok(Balancing::default()), |it| serde_json::from_slice(&it.bytes));
         let balancing = stored.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the balancing schedule; set it again with skein atlas balance");
+            tracing::warn!(%error, "cannot read the balancing schedule; set it again with `skein atlas \
+                balance`");
             Balancing::default()
         });
         Ok((balancing, read.read_time))
@@ -182,7 +183,7 @@ impl Balancer {
             let cohorts = targets.into_iter().map(|hosts| Cohort::Settled { hosts }).collect();
             let put =
                 self.cell.on_behalf_of(USER).admin().put_atlas(cohorts, Some(version), step_deadline()).await;
-            put.map_err(|error| format!("the new atlas is not confirmed: {error}; see skein atlas show"))?;
+            put.map_err(|error| format!("the new atlas is not confirmed: {error}; see `skein atlas show`"))?;
         }
         Ok(summary)
     }

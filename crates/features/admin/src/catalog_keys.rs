@@ -65,7 +65,7 @@ impl<'a> Params<'a> {
             return match self.timeout {
                 None => Ok(None),
                 Some(_) => Err(Problem::bad_request(
-                    "The timeout parameter requires watch, as in ?watch=7&timeout=30s.",
+                    "The `timeout` parameter requires `watch`, as in ?watch=7&timeout=30s.",
                 )),
             };
         };

@@ -68,7 +68,7 @@ pub(crate) async fn recovery(view: &View<'_>, query: Option<&str>, confirms: boo
                 (Kind::NotReady, "Nothing changed. Retry, or stop that host.")
             }
             RecoveryError::Rejected(_) => {
-                (Kind::NotInCell, "Nothing changed. Send the request to a peer of the running cell.")
+                (Kind::NotInCell, "Nothing changed. Send the request to a peer in the running cell.")
             }
             RecoveryError::CannotKeep(_) => {
                 (Kind::BadRequest, "Nothing changed. Start that host, or specify another host.")

@@ -35,7 +35,7 @@ const WATCH_KEY: Parameter = Parameter::query(
 );
 const TIMEOUT: Parameter = Parameter::query("timeout", "How long to watch, such as 30s; at most 60s.");
 const AFTER_KEY: Parameter = Parameter::query("after", "Return only keys that sort after this key.");
-const SLICE: Parameter = Parameter::query("slice", "The index of the slice, out of nslices.");
+const SLICE: Parameter = Parameter::query("slice", "The index of the slice, from 0 to `nslices` - 1.");
 const NSLICES: Parameter =
     Parameter::query("nslices", "The number of slices to divide the table into. Must be a power of two.");
 const NOW: Parameter =
@@ -113,7 +113,7 @@ pub(crate) fn routes() -> Vec<Route> {
         Route::new(BOTH, READ, &["/flock"], Needs::User, |r| Box::pin(topology::topology(r.view, r.headers)))
             .summary("The catalog's members, the leader of each cohort, and the addresses of the peers.")
             .parameters(&[IF_NONE_MATCH])
-            .responses(&[(200, "Done."), (304, "Nothing but the commit index has changed.")])
+            .responses(&[(200, "Done."), (304, "Not modified, apart from the commit index.")])
             .refreshes_catalog(),
         Route::new(DATA, READ, &["/peers"], Needs::User, |r| {
             Box::pin(async move { atlas::peers(r.view, r.query, true) })
@@ -213,7 +213,7 @@ pub(crate) fn routes() -> Vec<Route> {
         .summary("Reclaim the disk space used by a table's deleted data now.")
         .parameters(&[TABLE])
         .responses(&[
-            (200, "Completed on all reachable peers."),
+            (200, "The operation completed on all reachable peers."),
             (202, "Space is being reclaimed; GET returns the progress."),
         ])
         .returns(JSON, "Reclaim"),
@@ -424,7 +424,7 @@ fn of_atlas(ports: &'static [Port], paths: &'static [&str]) -> [Route; 2] {
     let get = Route::new(ports, READ, paths, Needs::User, |r| {
         Box::pin(async move { atlas::get(r.view, r.headers) })
     })
-    .summary("Get the atlas, which lists the cohorts of the cell.")
+    .summary("Get the atlas, which lists the cell's cohorts.")
     .parameters(&[IF_NONE_MATCH])
     .responses(&[(200, "The cohorts. The ETag header contains the atlas version."), KNOWN])
     .returns(JSON, "Atlas");

@@ -49,7 +49,7 @@ fn expiring(access: &AccessState, now: TxClock) -> BTreeMap<String, String> {
                 || is_later && (expires_soon(lifetime, left_at(other.created)) || lifetime <= SESSION_MAX)
         };
         if expires_soon(lifetime, left_at(now)) && !access.tokens().any(|(_, other)| is_successor(other)) {
-            let detail = format!("the token expires at {}; skein user list shows its owner", moment(ends));
+            let detail = format!("the token expires at {}; `skein user list` shows its owner", moment(ends));
             alerts.insert(format!("token {id}"), detail);
         }
     }

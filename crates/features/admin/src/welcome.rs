@@ -64,11 +64,13 @@ pub(crate) fn page(view: &View<'_>, host: Option<&HeaderValue>) -> Response<Body
     };
     let scan = tables.first().map_or("table/0x1", |table| table);
     let body = format!(
-        "<!DOCTYPE html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
-         <title>Skein</title><style>{STYLE}</style><h1>Skein</h1><p>{status}</p><h2>Tables</h2><ul>{list}</ul><h2>Try it</h2>\
-         <pre>curl -X PUT -d '\"world\"' '{row}'\ncurl '{row}'\ncurl '{rows_at}/{scan}?limit=20'</pre>\
-         <p>Rows are on port {data}, administration and the <a href=\"//{name}:{admin}/console/\">console</a> are on port \
-         {admin}. <a href=\"openapi.json\">openapi.json</a> lists what this port serves; <code>skein status</code> shows the cell.</p></html>\n"
+        "<!DOCTYPE html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" \
+         content=\"width=device-width\"><title>Skein</title><style>{STYLE}</style><h1>Skein</h1><p>{status}</p><h2>Tables</h2><ul>{list}</ul><h2>Try \
+         it</h2><pre>curl -X PUT -d '\"world\"' '{row}'\ncurl '{row}'\ncurl \
+         '{rows_at}/{scan}?limit=20'</pre><p>Rows are on port {data}; administration and the <a \
+         href=\"//{name}:{admin}/console/\">console</a> are on port {admin}. <a \
+         href=\"openapi.json\">openapi.json</a> lists what this port serves; <code>skein status</code> \
+         shows the cell's status.</p></html>\n"
     );
     let mut response = whole("text/html; charset=utf-8", body);
     let headers = response.headers_mut();

@@ -73,7 +73,7 @@ fn routes() -> Vec<Route> {
         .label("call")
         .takes_timestamps(),
         Route::new(DATA, READ, &["/{app}@"], OF_APP, |r| Box::pin(run(r)))
-            .summary("Get the replies of a run, or the status of the app.")
+            .summary("Get a run's replies, or the app's status.")
             .parameters(&[APP, RUN, RUN_WAIT])
             .responses(CALLED)
             .returns(ANY, "Value")

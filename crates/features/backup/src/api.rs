@@ -46,7 +46,7 @@ fn routes() -> Vec<Route> {
         Route::new(ADMIN, &[Post], &["/admin/backups"], Needs::OneOf(&[Backup]), |r| {
             Box::pin(source(r.view, r.headers, r.body))
         })
-        .summary("Read part of a backup (used by skein backup create).")
+        .summary("Read part of a backup (used by `skein backup create`).")
         .body("application/octet-stream", "Value")
         .returns("application/octet-stream", "Value"),
         Route::new(ADMIN, &[Delete], &["/admin/backups"], Needs::OneOf(&[Backup]), |r| {
@@ -77,7 +77,7 @@ fn routes() -> Vec<Route> {
                 rewind::replace(r.view, newest_id(r.view, r.name).await?, r.query, r.headers, r.body).await
             })
         })
-        .summary("Restore a range of rows (used by skein restore).")
+        .summary("Restore a range of rows (used by `skein restore`).")
         .body("application/octet-stream", "Value")
         .parameters(&[TABLE, DRY_RUN, SKIP_TRIGGERS])
         .label("table-rows"),
@@ -105,8 +105,8 @@ async fn forget(view: &View<'_>, query: Option<&str>) -> HttpResult {
     let address = text("target", parameter(query, "target").unwrap_or_default())?;
     let address = address.trim_end_matches('/').to_owned();
     if view.catalog().backups.expected.iter().all(|it| it.address != address) {
-        let detail = "The cell has no backup target at this address; run skein backup status to list the \
-             targets. Nothing changed.";
+        let detail = "The cell has no backup target at this address; run `skein backup status` to list the \
+            targets. Nothing changed.";
         return Err(Problem::new(Kind::NotFound, detail));
     }
     CellSource::new(view.cell()?)

@@ -47,7 +47,7 @@ pub enum BackupError {
     /// written.
     #[error(
         "{0} previously contained backups of this cell, but is empty now; mount its disk or, if the \
-         backups were deleted on purpose, start again with skein backup create {0} --full"
+         backups were deleted on purpose, start again with `skein backup create {0} --full`"
     )]
     Emptied(String),
     /// The target contains a backup that this cell did not write. Extending it would mix the

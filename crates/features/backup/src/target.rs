@@ -173,7 +173,7 @@ impl Target {
     fn error(&self, file: &str, error: object_store::Error) -> BackupError {
         use object_store::Error::{Generic, NotFound};
         if matches!(error, NotFound { .. }) && !file.is_empty() {
-            return BackupError::damaged(file, "it is missing");
+            return BackupError::damaged(file, "the file is missing");
         }
         let mut why = error.to_string();
         let causes = std::iter::successors(std::error::Error::source(&error), |error| error.source());

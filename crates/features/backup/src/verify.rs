@@ -131,7 +131,7 @@ impl Repository {
                         format!("its size is {size} bytes, expected {expected}"),
                     ));
                 }
-                None => return Err(BackupError::damaged(&file, "it is missing")),
+                None => return Err(BackupError::damaged(&file, "the file is missing")),
             }
         }
         Ok(())

@@ -90,8 +90,8 @@ impl BackupStatus {
         match behind {
             Some(behind) if LEASE < Duration::from_micros(now.0.saturating_sub(self.reported)) => {
                 Some(format!(
-                    "{behind}, and no peer reports on this target; start a peer with --backup-to, or run \
-                     skein backup forget {}",
+                    "{behind}, and no peer reports the status of this target; start a peer with \
+                     --backup-to, or run `skein backup forget {}`",
                     self.target
                 ))
             }

@@ -51,7 +51,7 @@ const TO_CELL: Parameter = Parameter::query("to", "The name of the new writer.")
 const GROUP_TABLE: Parameter =
     Parameter::query("table", "Restrict the operation to the ranges of this table.");
 const AT_CELL: Parameter =
-    Parameter::query("at", "The name of this cell. Any other cell rejects the request.").required();
+    Parameter::query("at", "The name of the intended cell. Any other cell rejects the request.").required();
 const LOST: Parameter =
     Parameter::query("lost", "The names of the lost cells, separated by commas.").required();
 const SUMS_AT: Parameter = Parameter::query(

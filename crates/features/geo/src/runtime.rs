@@ -47,7 +47,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 #[derive(Debug, thiserror::Error)]
 pub enum GeoError {
     /// This cell is not a member of the named group.
-    #[error("this cell is not a member of group {0}; use skein group apply to join a group")]
+    #[error("this cell is not a member of group {0}; use `skein group apply` to join a group")]
     NoGroup(String),
     /// The request is not valid in the group's current state. Nothing changed.
     #[error("{0}")]
@@ -214,8 +214,8 @@ impl Geo {
     async fn settled_group(&self, name: &str, deadline: Instant) -> Result<Arc<GeoGroup>, GeoError> {
         self.group_when(name, |group| group.fenced_at.is_some(), deadline).await?.ok_or_else(|| {
             GeoError::Unfinished(format!(
-                "group {name} has changed, but not all cohorts have applied the change yet; see skein \
-                 status"
+                "group {name} has changed, but not all cohorts have applied the change yet; see `skein \
+                 status`"
             ))
         })
     }

@@ -59,6 +59,6 @@ impl Values {
     ) -> Result<(Option<TxClock>, TableIndexes), RequestError> {
         let read = self.read_boxed(INDEX_STATES, TableIndexes::key(table), at, deadline).await?;
         let Some(value) = read.value else { return Ok(Default::default()) };
-        Ok((Some(read.time), codec::from_value("state of indexes", &value)?))
+        Ok((Some(read.time), codec::from_value("index state", &value)?))
     }
 }

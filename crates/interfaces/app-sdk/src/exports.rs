@@ -19,7 +19,7 @@ pub fn manifest(handlers: &[&str], settings: Value) {
 fn describe(handlers: &[&str], mut settings: Value) -> Result<Value, String> {
     let mut names = settings.as_object().into_iter().flatten().map(|(name, _)| name.as_str());
     if let Some(name) = names.find(|name| !["table", "on", "allow", "limits"].contains(name)) {
-        return Err(format!("app! accepts table, on, allow and limits, not {name}"));
+        return Err(format!("`app!` accepts `table`, `on`, `allow` and `limits`, not `{name}`"));
     }
     let given = match settings["on"].take() {
         Value::Null => serde_json::Map::new(),

@@ -43,7 +43,7 @@ pub struct Refused {
 /// Rejects the call. The caller receives the status, which must be from 400 to 499, and the detail.
 pub fn refuse(status: u16, detail: impl fmt::Display) -> Refused {
     if !(400..500).contains(&status) {
-        return Refused::error(format_args!("refuse needs a status from 400 to 499, not {status}"));
+        return Refused::error(format_args!("`refuse` needs a status from 400 to 499, not {status}"));
     }
     Refused { status: Some(status), detail: detail.to_string() }
 }

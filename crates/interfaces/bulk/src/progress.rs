@@ -168,7 +168,7 @@ pub enum ProgressError {
         why: String,
     },
     /// Another peer has taken over the import.
-    #[error("another peer of the cell has taken over the import")]
+    #[error("another peer in the cell has taken over the import")]
     TakenOver,
 }
 

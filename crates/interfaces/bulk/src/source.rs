@@ -460,7 +460,7 @@ fn exported_row(line: u64, bytes: Vec<u8>) -> Result<Row, String> {
     };
     if let Some(size) = parsed.clipped {
         return Err(format!(
-            "the line does not include the row's value ({size} bytes); write this row with skein put"
+            "the line does not include the row's value ({size} bytes); write this row with `skein put`"
         ));
     }
     if parsed.expires_in.is_some() {

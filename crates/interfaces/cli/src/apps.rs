@@ -16,18 +16,18 @@ use serde::de::DeserializeOwned;
 use skein_api::apps::{AppInfo, Cleared, DeadEvent, ReplayPage};
 use std::path::Path;
 
-const NO_APPS: &str = "there are no apps; deploy one with skein app deploy FILE";
+const NO_APPS: &str = "there are no apps; deploy one with `skein app deploy FILE`";
 
 /// Runs `skein app`.
 pub async fn run(AppArgs { admin, verb }: AppArgs) -> Result<Exit, CliError> {
     let admin = &mut AppAdmin { connection: connection(&admin, "cannot use --url")?, args: admin };
     let outcome = match &verb {
-        AppVerb::Put(file) => put(admin, file).await,
+        AppVerb::Put { file, json } => put(admin, file, *json).await,
         AppVerb::List { json } => list(admin, *json).await,
         AppVerb::Dev(file) => follow::dev(admin, file).await,
         AppVerb::Log { app, follow, json } => follow::log(admin, app, *follow, *json).await,
         AppVerb::Top { app, json } => top::top(admin, app.as_deref(), *json).await,
-        AppVerb::Rollback { app, to } => roll_back(admin, app, *to).await,
+        AppVerb::Rollback { app, to, json } => roll_back(admin, app, *to, *json).await,
         AppVerb::Pause { app } => switch(admin, app, "pause").await,
         AppVerb::Resume { app } => switch(admin, app, "resume").await,
         AppVerb::Dead(args) => dead(admin, args).await,
@@ -84,8 +84,14 @@ fn read(file: &Path) -> Result<Vec<u8>, CliError> {
         .map_err(|e| CliError::new(Exit::Failed, format!("cannot read {}", file.display())).because_of(&e))
 }
 
-fn report(AppInfo { name, version, handlers, warnings, .. }: &AppInfo) {
-    output::out(harmless(&format!("{name}: version {version} with {handlers}"), "  "));
+fn report(app: &AppInfo, json: bool) {
+    let AppInfo { name, version, handlers, warnings, .. } = app;
+    match json {
+        true => output::out(serde_json::json!(app)),
+        false => {
+            output::out(harmless(&format!("deployed {name} version {version} (handlers: {handlers})"), "  "))
+        }
+    }
     warnings.iter().for_each(|warning| output::err(format_args!("warning: {warning}")));
 }
 
@@ -95,7 +101,7 @@ async fn switch(admin: &mut AppAdmin, app: &str, verb: &str) -> Result<Exit, Cli
     Ok(Exit::Done)
 }
 
-async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Result<(), CliError> {
+async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>, json: bool) -> Result<(), CliError> {
     let name = app_name(args);
     let what = format!("cannot deploy {} as app {name}", args.file.display());
     let uploaded = admin.ask(&what, call(Method::PUT, &name, "").body(code)).await;
@@ -103,12 +109,12 @@ async fn upload(admin: &mut AppAdmin, args: &AppFileArgs, code: Vec<u8>) -> Resu
         true => trouble,
         false => trouble.next("choose another name with --name"),
     })?;
-    report(&app);
+    report(&app, json);
     Ok(())
 }
 
-async fn put(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit, CliError> {
-    upload(admin, args, read(&args.file)?).await.map(|()| Exit::Done)
+async fn put(admin: &mut AppAdmin, args: &AppFileArgs, json: bool) -> Result<Exit, CliError> {
+    upload(admin, args, read(&args.file)?, json).await.map(|()| Exit::Done)
 }
 
 async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, CliError> {
@@ -125,7 +131,7 @@ async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, CliError> {
             harmless(&app.handlers, "  "),
         ]
     };
-    let head = ["NAME", "VERSION", "SINCE", "EARLIER", "WORKERS", "HANDLERS"].map(str::to_owned);
+    let head = ["NAME", "VERSION", "DEPLOYED", "PREVIOUS", "WORKERS", "HANDLERS"].map(str::to_owned);
     let lines: Vec<_> = [head].into_iter().chain(apps.iter().map(line)).collect();
     match json {
         true => output::out(serde_json::json!(apps)),
@@ -135,11 +141,14 @@ async fn list(admin: &mut AppAdmin, json: bool) -> Result<Exit, CliError> {
     Ok(Exit::Done)
 }
 
-async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>) -> Result<Exit, CliError> {
+async fn roll_back(admin: &mut AppAdmin, app: &str, to: Option<u64>, json: bool) -> Result<Exit, CliError> {
     let query = to.map(|to| format!("?to={to}")).unwrap_or_default();
     let call = call(Method::POST, app, &format!("/rollback{query}"));
     let app: AppInfo = admin.ask(&format!("cannot roll back app {app}"), call).await?;
-    report(&app);
+    report(&app, json);
+    if json {
+        return Ok(Exit::Done);
+    }
     output::out(format_args!(
         "the new version is a copy of version {}",
         to.unwrap_or(app.version.saturating_sub(2))
@@ -209,7 +218,7 @@ async fn remove(admin: &mut AppAdmin, app: &str, yes: bool) -> Result<Exit, CliE
         // Report an unknown name before asking for confirmation.
         admin.request(&what, call(Method::GET, app, "")).await?;
         output::err(format_args!(
-            "This removes app {app} with all its versions, and discards its events. The rows of its tables \
+            "This removes app {app} with all its versions, and discards its events. The rows in its tables \
              are kept."
         ));
         if !confirmed()? {

@@ -24,8 +24,16 @@ pub use table::{TableArgs, TableDeletionArgs, TableSettingArgs, TableVerb};
 pub use tools::{CompletionsArgs, ConsoleArgs, DemoArgs, ManArgs, Shell};
 
 use clap::Args;
-use skein_model::TxClock;
+use skein_model::{HostId, TxClock};
 use std::time::SystemTime;
+
+/// Parses a host ID. The error says where to find the ID, because users often give a peer's name.
+fn parse_host(text: &str) -> Result<HostId, &'static str> {
+    text.parse().map_err(|_| {
+        "expected a host ID, \
+                              such as 0xF47F4AA7602F3857; `skein status` shows each peer's ID"
+    })
+}
 
 /// Parses a timestamp: microseconds since the Unix epoch, an RFC 3339 date and time in UTC, or a
 /// duration followed by `ago`, which is relative to this machine's clock.
@@ -56,7 +64,8 @@ pub fn parse_time(text: &str) -> Result<TxClock, String> {
 /// The environment variable that supplies `--url` to administrative commands. `SKEIN_ADMIN_URL`
 /// takes precedence if it is set, for deployments in which the admin port cannot be discovered.
 pub fn admin_url_variable() -> &'static str {
-    if std::env::var_os("SKEIN_ADMIN_URL").is_some() { "SKEIN_ADMIN_URL" } else { "SKEIN_URL" }
+    let is_set = std::env::var_os("SKEIN_ADMIN_URL").is_some_and(|url| !url.is_empty());
+    if is_set { "SKEIN_ADMIN_URL" } else { "SKEIN_URL" }
 }
 
 /// The server that an administrative command connects to.

@@ -79,7 +79,7 @@ pub async fn run(args: AtlasArgs) -> Result<Exit, CliError> {
                 put(&mut admin, &args.admin, &targets, status.atlas_version).await?;
             }
             let next =
-                if is_settling { "; skein atlas watch shows when all cohorts are settled" } else { "" };
+                if is_settling { "; `skein atlas watch` shows when all cohorts are settled" } else { "" };
             output::out(format_args!("{message}{next}"));
             Ok(Exit::Done)
         }
@@ -104,7 +104,7 @@ async fn apply(
     }
     put(admin, args, &targets, status.atlas_version).await?;
     if detach {
-        output::out("the cell accepted the atlas; skein atlas watch shows the progress");
+        output::out("the cell accepted the atlas; `skein atlas watch` shows the progress");
         return Ok(Exit::Done);
     }
     watch(admin, args).await
@@ -131,7 +131,7 @@ fn read_wanted(wanted: &Wanted) -> Result<Option<Proposal>, CliError> {
             .into_bytes(),
     };
     let cohorts = Atlas::parse_targets(&bytes)
-        .map_err(|e| wrong().because(e).next(r#"write, for example, [{"hosts":["0x1","0x2","0x3"]}]"#))?;
+        .map_err(|e| wrong().because(e).next(r#"use JSON such as [{"hosts":["0x1","0x2","0x3"]}]"#))?;
     let targets = cohorts.iter().map(|cohort: &Cohort| cohort.target().clone()).collect();
     Ok(Some(Proposal { targets, advice: None }))
 }
@@ -159,16 +159,20 @@ async fn put(
         .header("content-type", "application/json")
         .body(atlas_json(targets).to_string());
     let response = admin.call(call).await.map_err(|e| {
-        unreachable(args, what, &e)
-            .next("the change may have been accepted; check with skein atlas show before you run this command again")
+        unreachable(args, what, &e).next(
+            "the change may have been accepted; \
+                   check with `skein atlas show` before you run this command again",
+        )
     })?;
     if response.status.is_success() {
         return Ok(());
     }
     let trouble = CliError::new(Exit::Failed, what).because(response.explanation());
     Err(if response.status == http::StatusCode::PRECONDITION_FAILED {
-        trouble
-            .next("the atlas was changed in the meantime; check it with skein atlas show, then run this command again")
+        trouble.next(
+            "the atlas was changed in the meantime; \
+                   check it with `skein atlas show`, then run this command again",
+        )
     } else {
         trouble
     })
@@ -182,7 +186,7 @@ fn show(status: &CellStatus) -> String {
     }
     if status.cohorts.is_empty() {
         text.push_str(
-            "no cohorts, so no rows are served; create one with skein atlas apply --hosts HOST,…\n",
+            "no cohorts, so no rows are served; create one with `skein atlas apply --hosts HOST,…`\n",
         );
     }
     for cohort in &status.cohorts {
@@ -210,8 +214,8 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
             biased;
             exit = stops.next() => {
                 display.clear();
-                output::out("the move continues in the background; follow it with skein atlas watch, or \
-                    cancel it with skein atlas cancel");
+                output::out("the move continues in the background; follow it with `skein atlas watch`, or \
+                    cancel it with `skein atlas cancel`");
                 return Ok(exit);
             }
             looked = fetch(admin, args, "cannot watch the move") => looked,
@@ -222,7 +226,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
                 display.show(&status);
                 if status.cohorts.is_empty() {
                     display.clear();
-                    output::out("there is no atlas yet; create one with skein atlas apply --hosts HOST,…");
+                    output::out("there is no atlas yet; create one with `skein atlas apply --hosts HOST,…`");
                     return Ok(Exit::Done);
                 }
                 if status.cohorts.iter().all(|cohort| cohort.state == CohortState::Settled)
@@ -236,7 +240,7 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
                                 "the atlas is in place, but the cell is not serving all rows",
                             )
                             .because(why)
-                            .next("skein status shows the reason"));
+                            .next("`skein status` shows the reason"));
                         }
                         tokio::time::sleep(WATCH_EVERY).await;
                         continue;
@@ -255,8 +259,8 @@ async fn watch(admin: &mut Connection, args: &AdminArgs) -> Result<Exit, CliErro
             biased;
             exit = stops.next() => {
                 display.clear();
-                output::out("the move continues in the background; follow it with skein atlas watch, or \
-                    cancel it with skein atlas cancel");
+                output::out("the move continues in the background; follow it with `skein atlas watch`, or \
+                    cancel it with `skein atlas cancel`");
                 return Ok(exit);
             }
             () = tokio::time::sleep(WATCH_EVERY) => {}

@@ -117,6 +117,15 @@ pub enum ClientError {
     },
 }
 
+/// The remedy for a 401 response.
+pub(crate) const SET_TOKEN: &str =
+    "set SKEIN_TOKEN to a valid token or, on the server's machine, set SKEIN_DIR to the data directory";
+
+/// Removes the advice for HTTP clients from the detail of a 401 response.
+pub(crate) fn without_header_advice(detail: &str) -> &str {
+    detail.split_once(" Send the header").map_or(detail, |(reason, _)| reason)
+}
+
 /// A complete response.
 #[derive(Debug)]
 pub struct HttpResponse {
@@ -131,7 +140,7 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// The server's error message: title and detail of a problem document, or the plain text.
+    /// The server's error message: the detail of a problem document, or the plain text.
     pub fn explanation(&self) -> String {
         #[derive(serde::Deserialize)]
         struct Problem {
@@ -139,19 +148,14 @@ impl HttpResponse {
             detail: Option<String>,
         }
         let text = match serde_json::from_slice::<Problem>(&self.body) {
-            Ok(Problem { title: Some(title), detail: Some(detail) }) => format!("{title}: {detail}"),
-            Ok(Problem { title, detail }) => title.or(detail).unwrap_or_default(),
+            Ok(Problem { title, detail }) => detail.or(title).unwrap_or_default(),
             Err(_) => String::from_utf8_lossy(&self.body).trim().chars().take(500).collect(),
         };
-        let hint = match self.status {
-            StatusCode::UNAUTHORIZED => {
-                " Set SKEIN_TOKEN to a valid token or, on the server's machine, set SKEIN_DIR to the data \
-                 directory."
-            }
-            _ => "",
-        };
+        if self.status == StatusCode::UNAUTHORIZED {
+            return format!("{} To authenticate, {SET_TOKEN}.", without_header_advice(&text));
+        }
         let colon = if text.is_empty() { "" } else { ": " };
-        format!("{}{colon}{text}{hint}", self.status)
+        format!("{}{colon}{text}", self.status)
     }
 
     /// The `type` of the problem document, if there is one.
@@ -385,7 +389,7 @@ mod tests {
         };
         let problem =
             response(r#"{"type":"urn:x:table-not-found","title":"No such table","detail":"add it"}"#);
-        assert_eq!(problem.explanation(), "404 Not Found: No such table: add it");
+        assert_eq!(problem.explanation(), "404 Not Found: add it");
         assert_eq!(problem.problem_type().as_deref(), Some("urn:x:table-not-found"));
         assert_eq!(response("plain\n").explanation(), "404 Not Found: plain");
         assert_eq!(response("").explanation(), "404 Not Found");

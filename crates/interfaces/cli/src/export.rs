@@ -86,7 +86,7 @@ pub async fn run(args: ExportArgs) -> Result<Exit, CliError> {
         Err(error) => Err(failed().because_of(&error).next(match error {
             ExportError::Write { .. } => "free some space at the destination, then run the command again",
             ExportError::Lines(LinesError::Large { .. }) => {
-                "copy this table with skein backup, or individual values with skein get"
+                "copy this table with `skein backup`, or individual values with `skein get`"
             }
             _ => "the output is incomplete; run the command again",
         })),
@@ -101,7 +101,7 @@ async fn refused(response: http::Response<Incoming>, trouble: CliError) -> CliEr
     let trouble = trouble.because(format!("the server returned {}", answer.explanation()));
     match answer.problem_type() {
         Some(kind) if kind.ends_with("table-not-found") => {
-            trouble.next("list the table names with skein table list, or use the table's ID, such as 0x1")
+            trouble.next("list the table names with `skein table list`, or use the table's ID, such as 0x1")
         }
         _ => trouble,
     }

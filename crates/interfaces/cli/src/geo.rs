@@ -99,7 +99,8 @@ impl CellAdmin {
         Err(match problem["type"].as_str().and_then(|it| it.rsplit(':').next()) {
             Some("group-not-found") => {
                 trouble.because("the cell does not belong to a group with this name").next(
-                    "list the cell's groups with skein group status, or join a group with skein group apply",
+                    "list the cell's groups with `skein group status`, \
+                     or join a group with `skein group apply`",
                 )
             }
             Some("invalid-group") => trouble.because(detail.trim_end_matches('.')),

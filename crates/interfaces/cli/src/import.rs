@@ -43,12 +43,14 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
             .because("--resume needs a file, because standard input can be read only once"));
     }
     let target: Target = args.url.parse().map_err(|e| usage(&e))?;
-    let admin: Target = args.admin_url.as_ref().unwrap_or(&args.url).parse().map_err(|e| usage(&e))?;
+    let admin_url = args.admin_url.filter(|url| !url.is_empty());
+    let admin: Target = admin_url.as_ref().unwrap_or(&args.url).parse().map_err(|e| usage(&e))?;
     let target =
         target.data_port().await.map_err(|e| CliError::new(Exit::Failed, "cannot import").because(e))?;
     let import = Import {
         target,
         admin: admin.for_admin(),
+        has_admin_url: admin_url.is_some(),
         format: args.format.or_else(|| format_of(&args.file)),
         table: args.table,
         create: args.create_table,
@@ -90,7 +92,20 @@ pub async fn run(args: ImportArgs) -> Result<Exit, CliError> {
     if let Notes::File(path) = &notes {
         Progress::remove(path).map_err(|e| import.cannot_note(&e))?;
     }
-    output::out(report(&summary, &import.table, started.elapsed()));
+    let text = report(&summary, &import.table, started.elapsed());
+    if args.json {
+        if !summary.is_complete() {
+            output::err(text);
+        }
+        output::out(serde_json::json!({
+            "rows": summary.rows,
+            "rowsBefore": summary.rows_before,
+            "invalid": summary.bad.total,
+            "duplicates": summary.repeated.total,
+        }));
+    } else {
+        output::out(text);
+    }
     Ok(if summary.is_complete() { Exit::Done } else { Exit::BadLines })
 }
 
@@ -103,19 +118,19 @@ fn format_of(file: &Path) -> Option<Format> {
 fn report(summary: &Summary, table: &str, took: Duration) -> String {
     let Summary { rows, rows_before, bad, repeated } = summary;
     let rate = *rows as f64 / took.as_secs_f64().max(0.001);
-    let mut text =
-        format!("imported {rows} rows into {table} in {:.1}s ({rate:.0} rows/s)", took.as_secs_f64());
+    let count = |number: u64, what: &str| output::count(number as usize, what);
+    let (rows, seconds) = (count(*rows, "row"), took.as_secs_f64());
+    let mut text = format!("imported {rows} into {table} in {seconds:.1}s ({rate:.0} rows/s)");
     if *rows_before != 0 {
-        text.push_str(&format!("; an earlier run had already imported {rows_before} rows"));
+        text.push_str(&format!("; an earlier run had already imported {}", count(*rows_before, "row")));
     }
     if bad.total != 0 {
-        text.push_str(&format!("\nskipped {} invalid lines:{bad}", bad.total));
+        text.push_str(&format!("\nskipped {}:{bad}", count(bad.total, "invalid line")));
     }
     if repeated.total != 0 {
-        let count = repeated.total;
-        text.push_str(&format!(
-            "\n{count} rows replaced earlier rows of the file with the same key:{repeated}"
-        ));
+        let rows = count(repeated.total, "row");
+        let earlier = if repeated.total == 1 { "an earlier row" } else { "earlier rows" };
+        text.push_str(&format!("\n{rows} replaced {earlier} with the same key:{repeated}"));
     }
     text
 }
@@ -153,7 +168,7 @@ impl Notes<'_> {
             Notes::File(path) => format!("remove {}", path.display()),
             Notes::None => "run the command again".to_owned(),
             Notes::Cell(_) => {
-                return "remove --import, and load the missing rows with skein import".to_owned();
+                return "remove --import, and load the missing rows with `skein import`".to_owned();
             }
         };
         format!(
@@ -168,6 +183,8 @@ struct Import {
     /// The seed peer, from which the client discovers the rest of the cell.
     target: Target,
     admin: Target,
+    /// Whether `admin` was specified separately, and could therefore belong to another cell.
+    has_admin_url: bool,
     table: String,
     /// Whether to create a missing table, and with which ID.
     create: Option<Option<TableId>>,
@@ -258,8 +275,11 @@ impl Import {
         read: Arc<AtomicU64>,
         mut stop: watch::Receiver<bool>,
     ) -> Result<(FileFacts, Ahead), CliError> {
-        let cannot_read =
-            |e: io::Error| self.trouble(Exit::Failed).because("cannot read the file").because_of(&e);
+        let cannot_read = |e: io::Error| match e.kind() {
+            // The file is readable, but an option such as --key is missing or wrong.
+            io::ErrorKind::InvalidInput => self.trouble(Exit::Failed).because_of(&e),
+            _ => self.trouble(Exit::Failed).because("cannot read the file").because_of(&e),
+        };
         let (facts, input): (_, Box<dyn Read + Send>) = if self.file.as_os_str() == "-" {
             (FileFacts::default(), Box::new(io::stdin()))
         } else {
@@ -304,7 +324,7 @@ impl Import {
         })?;
         if source.format() == Format::Rows && self.format.is_none() && self.key.is_some() {
             output::err(format_args!(
-                "{} was written by skein export, so --key is ignored and the rows keep their keys and \
+                "{} was written by `skein export`, so --key is ignored and the rows keep their keys and \
                  values; use --format jsonl to import the lines themselves as values",
                 self.file.display()
             ));
@@ -314,7 +334,12 @@ impl Import {
 
     async fn create_table(&self, id: Option<TableId>) -> Result<TableId, CliError> {
         let mut admin = Connection::new(self.admin.clone());
-        match tables::ensure(&mut admin, &self.table, id).await {
+        let mut data = Connection::new(self.target.clone());
+        let ensured = match self.has_admin_url {
+            true => tables::ensure_in_same_cell(&mut admin, &mut data, &self.table, id).await,
+            false => tables::ensure(&mut admin, &self.table, id).await,
+        };
+        match ensured {
             Ok(table) => {
                 if table.created {
                     output::err(format_args!(
@@ -331,6 +356,9 @@ impl Import {
                     tables::TableError::Client(_) => {
                         trouble.next("check that the server is running and that --url is its address")
                     }
+                    tables::TableError::OtherCell(..) | tables::TableError::NotVisible => trouble.next(
+                        "omit SKEIN_ADMIN_URL and --admin-url, or point them at the same cell as --url",
+                    ),
                     tables::TableError::Refused(_) | tables::TableError::OtherId { .. } => trouble,
                 })
             }
@@ -434,7 +462,7 @@ impl Import {
         Client::connect(config).await.map_err(|e| {
             self.trouble(Exit::Failed)
                 .because_of(&e)
-                .next("check that --url is the address of a peer of the cell")
+                .next("check that --url is the address of a peer in the cell")
         })
     }
 

@@ -49,7 +49,7 @@ pub async fn run(JobArgs { admin, verb: JobVerb::List { host, json } }: JobArgs)
         false => output::out(render(&list.jobs).trim_end()),
     }
     for host in list.missing {
-        output::err(format_args!("peer {host} did not respond, so its jobs are missing; see skein status"));
+        output::err(format_args!("peer {host} did not respond, so its jobs are missing; see `skein status`"));
     }
     Ok(Exit::Done)
 }

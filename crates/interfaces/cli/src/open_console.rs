@@ -93,7 +93,7 @@ async fn user_of(args: &ConsoleArgs) -> Result<Option<String>, CliError> {
         (Some(user), _) | (None, [user]) => Ok(Some(user.user.clone())),
         (None, []) => Err(failed()
             .because("the cell has no users yet")
-            .next("create a user with skein user add NAME --grant all")),
+            .next("create a user with `skein user add NAME --grant all`")),
         (None, _) => {
             let names: Vec<&str> = users.iter().map(|user| user.user.as_str()).collect();
             let why = format!("the cell has several users: {}", names.join(", "));

@@ -1,5 +1,5 @@
-//! Human-readable command output. Unlike `println!`, these functions ignore write errors, so that a
-//! closed pipe or output redirected to a full disk does not abort the command.
+//! Human-readable command output. Unlike `println!`, these functions do not abort the command on a
+//! write error. [`check_written`] reports the error after the command has finished.
 
 pub use skein_api::format::count;
 
@@ -8,6 +8,22 @@ use crate::progress;
 use clap::builder::styling::AnsiColor;
 use std::fmt::{Display, Write as _};
 use std::io::{self, IsTerminal as _, Write as _};
+use std::sync::OnceLock;
+
+/// The first error in writing to standard output, other than a closed pipe.
+static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
+
+/// Checks that no output was lost.
+///
+/// # Errors
+///
+/// Fails if a write to standard output has failed for any reason other than a closed pipe.
+pub fn check_written() -> Result<(), CliError> {
+    let Some(error) = WRITE_ERROR.get() else { return Ok(()) };
+    Err(CliError::new(Exit::Failed, "cannot write to standard output")
+        .because_of(error)
+        .next("any changes that the command made remain in effect; check them before you run it again"))
+}
 
 /// Writes one or more lines to standard output.
 pub fn out(text: impl Display) {
@@ -21,7 +37,13 @@ pub fn err(text: impl Display) {
 }
 
 fn write_out(text: &dyn Display) {
-    progress::suspend(&|| drop(writeln!(io::stdout(), "{text}")));
+    progress::suspend(&|| {
+        if let Err(error) = writeln!(io::stdout(), "{text}")
+            && error.kind() != io::ErrorKind::BrokenPipe
+        {
+            WRITE_ERROR.get_or_init(|| error);
+        }
+    });
 }
 
 fn write_err(text: &dyn Display) {
@@ -76,7 +98,7 @@ pub fn confirmed() -> Result<bool, CliError> {
             .because("standard input is not a terminal")
             .next("add --yes to continue without confirmation"));
     }
-    out("continue? [y/N]");
+    err("continue? [y/N]");
     let mut response = String::new();
     io::stdin()
         .read_line(&mut response)

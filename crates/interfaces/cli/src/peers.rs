@@ -11,7 +11,10 @@ use crate::progress;
 use crate::signals::Stops;
 use crate::status::fetch;
 use http::{Method, StatusCode};
-use skein_api::status::{CellStatus, CohortStatus};
+use skein_api::peer_names::PeerLabels;
+use skein_api::status::{CellStatus, CohortStatus, Health};
+use skein_model::HostId;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,8 +29,8 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
     done(answer.map_err(|e| unreachable(&args.admin, what, &e))?, what)?;
     if !args.wait {
         output::out(
-            "draining: the peer is transferring leadership to other peers; follow the progress with skein \
-             status, or cancel with skein rejoin",
+            "draining: the peer is transferring leadership to other peers; follow the progress with `skein \
+             status`, or cancel with `skein rejoin`",
         );
         return Ok(Exit::Done);
     }
@@ -35,22 +38,57 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
     let deadline = Instant::now() + args.within.0;
     let spinner = progress::spinner("");
     loop {
-        let held = Held::of(&fetch(&mut admin, &args.admin, what).await?);
-        if held.is_nothing() {
-            output::out("drained: the peer leads no cohort, so you can stop it without delaying requests");
+        let status = fetch(&mut admin, &args.admin, what).await?;
+        let (held, risk) = (Held::of(&status), QuorumRisk::of(&status));
+        if held.is_nothing() && risk.down.is_empty() {
+            if risk.too_few_voters {
+                output::err(
+                    "warning: a cohort or the catalog has fewer than three voting replicas, and will be \
+                     unavailable while this peer is stopped",
+                );
+                output::out("drained: the peer leads no cohort");
+            } else {
+                output::out(
+                    "drained: the peer leads no cohort, so you can stop it without delaying requests",
+                );
+            }
             return Ok(Exit::Done);
         }
         if held.only_here() {
-            return Err(CliError::new(Exit::Failed, "the peer cannot transfer leadership of all its Raft groups")
-                .because(held.describe())
-                .next("move these cohorts to other peers with skein atlas apply, or end the drain with skein rejoin"));
+            return Err(CliError::new(
+                Exit::Failed,
+                "the peer cannot transfer leadership of all its Raft groups",
+            )
+            .because(held.describe())
+            .next(
+                "move these cohorts to other peers with `skein atlas apply`, \
+                       or end the drain with `skein rejoin`",
+            ));
         }
+        let down = PeerLabels::new(&status.peers).list(&risk.down);
         if deadline <= Instant::now() {
-            return Err(CliError::new(Exit::Failed, format!("the peer still leads some Raft groups after {}", args.within))
-                .because(held.describe())
-                .next("check skein status for replicas that are behind or missing; run this command again to continue waiting"));
+            if !risk.down.is_empty() {
+                return Err(CliError::new(Exit::Failed, "stopping this peer would cause a loss of quorum")
+                    .because(format!("other voters are still down after {}: {down}", args.within))
+                    .next(
+                        "restart or replace those peers and run this command again, or end the drain with \
+                         `skein rejoin`",
+                    ));
+            }
+            return Err(CliError::new(
+                Exit::Failed,
+                format!("the peer still leads some Raft groups after {}", args.within),
+            )
+            .because(held.describe())
+            .next(
+                "check `skein status` for replicas that are behind or missing; \
+                       run this command again to continue waiting",
+            ));
         }
-        let text = held.describe();
+        let text = match risk.down.is_empty() {
+            true => held.describe(),
+            false => format!("waiting for {down} to return, because this peer is needed for a quorum"),
+        };
         if progress::update(&spinner, &text) {
             output::out(&text);
         }
@@ -58,7 +96,7 @@ pub async fn drain(args: DrainArgs) -> Result<Exit, CliError> {
             biased;
             exit = stops.next() => {
                 output::out("the peer continues to transfer leadership in the background; to cancel the \
-                    drain, run skein rejoin");
+                    drain, run `skein rejoin`");
                 return Ok(exit);
             }
             () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -124,15 +162,26 @@ pub async fn forget(args: ForgetArgs) -> Result<Exit, CliError> {
     let Forgotten { forgotten, revoked } = ask_to_forget(&mut admin, &args, &what).await?;
     if revoked {
         output::out(format_args!(
-            "revoked: the connected peers no longer accept {}; a replacement needs a new ID (skein tickets \
-             --new-id)\nif its key was stolen, also rotate the CA, because clients and isolated peers \
+            "revoked: the connected peers no longer accept {}; a replacement needs a new ID (`skein tickets \
+             --new-id`)\nif its key was stolen, also rotate the CA, because clients and isolated peers \
              still trust the key",
             args.host
         ));
+        // The revocation has succeeded, so a failure to refresh the status is not an error.
+        let latest = fetch(&mut admin, &args.admin, &what).await;
+        let latest = latest.as_ref().unwrap_or(&status);
+        let missed = unreachable_members(latest, args.host);
+        if !missed.is_empty() {
+            output::err(format_args!(
+                "warning: these peers are disconnected or unhealthy, and may have missed the revocation: \
+                 {}\nIf such a peer is running but partitioned from the cell, stop it and replace it.",
+                PeerLabels::new(&latest.peers).list(&missed)
+            ));
+        }
     } else if !forgotten && peer.is_none() {
         return Err(CliError::new(Exit::Failed, what)
             .because("the cell does not know this host")
-            .next("skein status lists all hosts of the cell"));
+            .next("check the host ID with `skein status`"));
     } else if forgotten {
         output::out(format_args!(
             "forgotten: start {} with an empty directory, and with a new ticket or certificate if it had \
@@ -171,6 +220,45 @@ fn done(answer: HttpResponse, what: &str) -> Result<HttpResponse, CliError> {
     match answer.status {
         StatusCode::OK => Ok(answer),
         _ => Err(CliError::new(Exit::Failed, what).because(answer.explanation())),
+    }
+}
+
+/// The other members that may not have learnt that `revoked` was revoked.
+fn unreachable_members(status: &CellStatus, revoked: HostId) -> Vec<HostId> {
+    let others = status.peers.iter().filter(|peer| !peer.is_me && peer.host != revoked);
+    others.filter(|peer| !peer.connected || peer.health != Health::Healthy).map(|peer| peer.host).collect()
+}
+
+/// The reasons that a Raft group would lose its quorum if the reporting peer stopped.
+#[derive(Default)]
+struct QuorumRisk {
+    /// The unhealthy voters of groups that could otherwise tolerate the loss of the peer.
+    down: BTreeSet<HostId>,
+    /// Whether the peer votes in a group that is too small to tolerate any loss.
+    too_few_voters: bool,
+}
+
+impl QuorumRisk {
+    fn of(status: &CellStatus) -> QuorumRisk {
+        let healthy = status.peers.iter().filter(|peer| peer.health == Health::Healthy);
+        let up: BTreeSet<HostId> = healthy.map(|peer| peer.host).chain([status.host]).collect();
+        let cohorts = status.cohorts.iter().map(|cohort| match cohort.replicas.is_empty() {
+            // Only a leader reports the replicas, so fall back to the atlas.
+            true => cohort.origin.clone(),
+            false => cohort.replicas.iter().filter(|it| it.votes).map(|it| it.host).collect(),
+        });
+        let catalog: BTreeSet<HostId> =
+            status.catalog.members.iter().filter(|it| it.votes != Some(false)).map(|it| it.host).collect();
+        let mut risk = QuorumRisk::default();
+        for voters in cohorts.chain([catalog]).filter(|voters| voters.contains(&status.host)) {
+            let remaining = voters.intersection(&up).count() - 1;
+            if voters.len() < 3 {
+                risk.too_few_voters = true;
+            } else if remaining <= voters.len() / 2 {
+                risk.down.extend(voters.difference(&up).copied());
+            }
+        }
+        risk
     }
 }
 
@@ -213,10 +301,10 @@ impl Held {
     fn describe(&self) -> String {
         let mut parts = Vec::new();
         if !self.shared.is_empty() {
-            parts.push(format!("it leads {}", cohorts(&self.shared)));
+            parts.push(format!("the peer still leads {}", cohorts(&self.shared)));
         }
         if self.catalog {
-            parts.push("it leads the catalog".to_owned());
+            parts.push("the peer still leads the catalog".to_owned());
         }
         if !self.alone.is_empty() {
             parts.push(format!("no other peer has the rows of {}", cohorts(&self.alone)));
@@ -243,15 +331,23 @@ mod tests {
     use serde_json::json;
 
     fn held(cohorts: serde_json::Value, catalog_leader: &str, members: &[&str]) -> Held {
+        Held::of(&status(cohorts, catalog_leader, members))
+    }
+
+    fn status(cohorts: serde_json::Value, catalog_leader: &str, members: &[&str]) -> CellStatus {
+        let peer = |host: u64| {
+            json!({"host": HostId(host), "isMe": host == 1, "health": "healthy", "connected": true,
+                "draining": false, "cohorts": 0, "leads": 0})
+        };
+        let peers: Vec<_> = (1..=5).map(peer).collect();
         let members: Vec<_> =
             members.iter().map(|host| json!({"host": host, "peerAddr": null, "httpAddr": null})).collect();
-        let status: CellStatus = serde_json::from_value(json!({
-            "cell": "0xC", "host": "0x1", "atlasVersion": 4, "alerts": [], "peers": [], "cohorts": cohorts,
+        serde_json::from_value(json!({
+            "cell": "0xC", "host": "0x1", "atlasVersion": 4, "alerts": [], "peers": peers, "cohorts": cohorts,
             "catalog": {"version": 9, "schemaVersion": 1, "term": 1, "commitIndex": null,
                         "leader": catalog_leader, "members": members}
         }))
-        .unwrap();
-        Held::of(&status)
+        .unwrap()
     }
 
     fn cohort(index: usize, leader: &str, hosts: &[&str]) -> serde_json::Value {
@@ -273,10 +369,35 @@ mod tests {
         assert!(!both.is_nothing() && !both.only_here());
         assert_eq!(
             both.describe(),
-            "it leads cohort 0; it leads the catalog; no other peer has the rows of cohort 1"
+            "the peer still leads cohort 0; the peer still leads the catalog; no other peer has the rows \
+             of cohort 1"
         );
         let alone = held(json!([cohort(1, "0x1", &["0x1"])]), "0x1", &["0x1"]);
         assert!(alone.only_here());
+    }
+
+    #[test]
+    fn a_drain_waits_only_for_voters_that_a_quorum_needs() {
+        let risk = |hosts: &[&str], catalog: &[&str]| {
+            let mut status = status(json!([cohort(0, "0x2", hosts)]), "0x2", catalog);
+            status.peers[2].health = Health::Down;
+            let risk = QuorumRisk::of(&status);
+            (Vec::from_iter(risk.down), risk.too_few_voters)
+        };
+        let five = ["0x1", "0x2", "0x3", "0x4", "0x5"];
+        assert_eq!(risk(&five[..3], &five), (vec![HostId(3)], false));
+        assert_eq!(risk(&five, &five[..3]), (vec![HostId(3)], false));
+        assert_eq!(risk(&five, &five), (vec![], false));
+        assert_eq!(risk(&five[1..4], &five), (vec![], false));
+        assert_eq!(risk(&five[..2], &five), (vec![], true));
+    }
+
+    #[test]
+    fn disconnected_and_unhealthy_members_may_miss_a_revocation() {
+        let mut status = status(json!([]), "0x1", &["0x1"]);
+        status.peers[..3].iter_mut().for_each(|peer| peer.connected = false);
+        status.peers[3].health = Health::Suspected;
+        assert_eq!(unreachable_members(&status, HostId(2)), [HostId(3), HostId(4)]);
     }
 
     #[test]

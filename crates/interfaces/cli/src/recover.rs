@@ -45,7 +45,7 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, CliError> {
     }
     let call = Call::new(Method::POST, format!("/admin/recovery?plan={}&{keep}", plan.id)).slow();
     request(&mut admin, &args.admin, what, call).await?;
-    output::out("recovered; the recovery is recorded in the audit log (skein audit). Next steps:");
+    output::out("recovered; the recovery is recorded in the audit log (`skein audit`). Next steps:");
     if !plan.excluded.is_empty() {
         output::out(format_args!(
             "- start {} with an empty directory (and a new ticket or certificate), or apply an atlas \
@@ -54,9 +54,9 @@ pub async fn run(args: RecoverArgs) -> Result<Exit, CliError> {
         ));
     }
     output::out(
-        "- wait until skein status reports that the cell can tolerate the loss of a peer\n- check users \
-         and tables, and reapply any missing changes\n- take a new full backup, and run skein group \
-         check for each replication group",
+        "- wait until `skein status` reports that the cell can tolerate the loss of a peer\n- check users \
+         and tables, and reapply any missing changes\n- take a new full backup, and run `skein group \
+         check` for each replication group",
     );
     Ok(Exit::Done)
 }

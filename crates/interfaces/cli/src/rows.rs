@@ -4,7 +4,7 @@
 mod json;
 
 use crate::args::{CellTableArgs, DeleteArgs, GetArgs, HistoryArgs, PutArgs, RowArgs, ScanArgs, WatchArgs};
-use crate::client::{Call, Connection, HttpResponse, Target, path_segment};
+use crate::client::{Call, Connection, HttpResponse, SET_TOKEN, Target, path_segment, without_header_advice};
 use crate::error::{CliError, Exit};
 use crate::output;
 use bytes::Bytes;
@@ -42,12 +42,14 @@ impl OpenTable {
         let usual = Config::from_env([target.to_string()]);
         let deadline = usual.deadline;
         let config = Config { token: target.token, deadline: CONNECT_WITHIN, ..usual };
-        let client = Client::connect(config).await.map_err(|error| {
-            CliError::new(Exit::Failed, &what).because_of(&error).next(format!(
-                "check that a server is running at {}, or select another server with --url. If the cell \
-                 has users, set SKEIN_TOKEN",
+        let client = Client::connect(config).await.map_err(|error| match error {
+            Error::Refused(refused) if refused.status == 401 => CliError::new(Exit::Failed, &what)
+                .because(without_header_advice(&refused.detail))
+                .next(SET_TOKEN),
+            error => CliError::new(Exit::Failed, &what).because_of(&error).next(format!(
+                "check that a server is running at {}, or select another server with --url",
                 args.url
-            ))
+            )),
         })?;
         let table = match args.table.parse::<TableId>() {
             Ok(id) => Table::id(id.0),
@@ -64,15 +66,14 @@ impl OpenTable {
         let trouble = CliError::new(Exit::Failed, &self.what).because_of(error);
         match error {
             Error::Unknown { .. } => {
-                trouble.next("the write may still commit; check with skein history before you retry")
+                trouble.next("the write may still commit; check with `skein history` before you retry")
             }
-            Error::Stale { .. } => trouble.next("nothing changed; skein history shows the newer version"),
-            Error::Collision(_) => {
-                trouble.next("nothing changed; omit --create to replace the existing value")
-            }
-            Error::Refused(refused) if refused.kind == "table-not-found" => {
-                trouble.next("list the tables with skein table list, or create one with skein table create")
-            }
+            Error::Stale { .. } => trouble.next("nothing changed; `skein history` shows the newer version"),
+            Error::Collision(_) => CliError::new(Exit::Failed, &self.what)
+                .because("the row already exists")
+                .next("nothing changed; omit --create to replace the existing value"),
+            Error::Refused(refused) if refused.kind == "table-not-found" => trouble
+                .next("list the tables with `skein table list`, or create one with `skein table create`"),
             _ => trouble,
         }
     }
@@ -138,8 +139,8 @@ pub async fn get(args: GetArgs) -> Result<Exit, CliError> {
     let Some(value) = row.value else {
         let trouble = CliError::new(Exit::RowNotFound, open.what);
         return Err(match args.at {
-            Some(time) => trouble.because(format!("the row had no value at {}", exact_time(time))),
-            None => trouble.because("the row has no value"),
+            Some(time) => trouble.because(format!("the row did not exist at {}", exact_time(time))),
+            None => trouble.because("the row does not exist"),
         });
     };
     if args.json {
@@ -161,8 +162,8 @@ async fn download(
     as_json: bool,
 ) -> Result<Exit, CliError> {
     let found = open.client.download(&open.table, key, at).await.map_err(|e| open.trouble(&e))?;
-    let mut download =
-        found.ok_or_else(|| CliError::new(Exit::RowNotFound, &open.what).because("the row has no value"))?;
+    let mut download = found
+        .ok_or_else(|| CliError::new(Exit::RowNotFound, &open.what).because("the row does not exist"))?;
     if as_json {
         let line = json::large(key, &download);
         return Ok(if print(line.as_bytes())? { Exit::Done } else { Exit::Interrupted });

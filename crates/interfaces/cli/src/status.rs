@@ -10,7 +10,7 @@ use http::Method;
 use skein_api::format::size;
 use skein_api::operating::{self, diagnose};
 use skein_api::peer_names::PeerLabels;
-use skein_api::status::{CellStatus, CohortState, CohortStatus, MoveStatus, PeerStatus};
+use skein_api::status::{CellStatus, CohortState, CohortStatus, Health, MoveStatus, PeerStatus};
 use skein_model::HostId;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -64,7 +64,7 @@ fn render(status: &CellStatus) -> String {
         output::count(status.cohorts.len(), if status.resharding.is_some() { "slice" } else { "cohort" })
     );
     let _ = writeln!(text, "as seen by {}\n", labels.label(status.host));
-    let mut rows = vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEERS", "BUILD"])];
+    let mut rows = vec![row(["PEER", "HEALTH", "COHORTS", "LEADS", "FREE", "HTTP", "PEER ADDRESS", "BUILD"])];
     rows.extend(status.peers.iter().map(peer));
     text.push_str(&columns(&rows));
     for peer in status.peers.iter().filter(|peer| !peer.facts.is_empty()) {
@@ -88,7 +88,7 @@ fn render(status: &CellStatus) -> String {
             "ROWS",
             "REPLICAS",
         ])];
-        rows.extend(status.cohorts.iter().map(|it| cohort(it, &labels)));
+        rows.extend(status.cohorts.iter().map(|it| cohort(it, &status.peers, &labels)));
         text.push_str(&columns(&rows));
     }
     if let Some(change) = &status.resharding {
@@ -176,12 +176,14 @@ fn peer(peer: &PeerStatus) -> [String; 8] {
     ]
 }
 
-fn cohort(cohort: &CohortStatus, labels: &PeerLabels) -> [String; 8] {
+fn cohort(cohort: &CohortStatus, peers: &[PeerStatus], labels: &PeerLabels) -> [String; 8] {
     let mut replicas = String::new();
     for replica in &cohort.replicas {
         let comma = if replicas.is_empty() { "" } else { ", " };
         let _ = write!(replicas, "{comma}{}", labels.label(replica.host));
+        let health = peers.iter().find(|peer| peer.host == replica.host).map(|peer| peer.health);
         match (replica.votes, replica.lag) {
+            _ if matches!(health, Some(Health::Down | Health::Missing)) => replicas.push_str(" (down)"),
             (true, None | Some(0)) => {}
             (true, Some(lag)) => drop(write!(replicas, " ({lag} behind)")),
             (false, _) if let Some(copy) = &replica.copy => {
@@ -292,6 +294,13 @@ mod tests {
     }
 
     #[test]
+    fn a_running_replica_shows_its_lag() {
+        let mut status = status();
+        status.peers[1].health = Health::Healthy;
+        assert!(render(&status).contains("0x0000000000000002 (catching up, 70 behind)"));
+    }
+
+    #[test]
     fn a_status_tells_who_is_missing_what_moves_and_who_leads() {
         let text = render(&status());
         for part in [
@@ -299,7 +308,7 @@ mod tests {
             "0x0000000000000001 *  healthy",
             "missing, draining",
             "3.0GiB",
-            "0x0000000000000002 (catching up, 70 behind)",
+            "0x0000000000000002 (down)",
             "cohort 0 is moving: 512B of 1.5KiB, 10 of 30 rows, 11B/s, about 1m 30s left",
             "catalog version 9 on 0x0000000000000001, led by 0x0000000000000001",
         ] {

@@ -240,7 +240,7 @@ fn dropped(restorable_until: Option<u64>) -> String {
 /// Formats the tables in columns, one table per line.
 fn render(tables: &[TableLine]) -> String {
     if tables.is_empty() {
-        return "there are no tables; create one with skein table create NAME\n".to_owned();
+        return "there are no tables; create one with `skein table create NAME`\n".to_owned();
     }
     let cells = |table: &TableLine| {
         let settings = table.settings.iter().map(|(name, value)| {

@@ -4,9 +4,14 @@
 use crate::client::{Call, ClientError, Connection, path_segment};
 use http::Method;
 use serde::Deserialize;
-use skein_model::TableId;
+use skein_model::{CellId, TableId};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-/// The reason that a table could not be added. With `Client`, the schema may or may not have
+/// How long to wait for a new table to become visible on another peer.
+const VISIBLE_WITHIN: Duration = Duration::from_secs(5);
+
+/// The reason that a table could not be added. With `Client` and `NotVisible`, the schema may have
 /// changed. With any other variant, it is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
@@ -16,6 +21,15 @@ pub enum TableError {
     /// The admin port rejected the request.
     #[error("the server returned {0}")]
     Refused(String),
+    /// The two ports report different cell IDs.
+    #[error("the data port belongs to cell {0}, but the admin port belongs to cell {1}; nothing was changed")]
+    OtherCell(CellId, CellId),
+    /// The data port did not confirm the table's ID.
+    #[error(
+        "the table exists on the admin port, but is not visible on the data port, which may belong to \
+         another cell; no rows were written"
+    )]
+    NotVisible,
     /// The name is a table ID, and a different ID was requested.
     #[error("{name} and {id} are two different table IDs; specify only one of them")]
     OtherId {
@@ -65,4 +79,44 @@ pub async fn ensure(admin: &mut Connection, name: &str, id: Option<TableId>) -> 
         Some((id, created)) => Ok(Ensured { id, created }),
         None => Err(TableError::Refused(response.explanation())),
     }
+}
+
+/// Like [`ensure`], but also verifies that `admin` and `data` lead to the same cell. In any other
+/// cell, the returned ID could belong to an unrelated table.
+pub async fn ensure_in_same_cell(
+    admin: &mut Connection,
+    data: &mut Connection,
+    name: &str,
+    id: Option<TableId>,
+) -> Result<Ensured, TableError> {
+    if name.parse::<TableId>().is_ok() {
+        return ensure(admin, name, id).await;
+    }
+    let (data_cell, admin_cell) = (cell_tables(data).await?.cell, cell_tables(admin).await?.cell);
+    if data_cell != admin_cell {
+        return Err(TableError::OtherCell(data_cell, admin_cell));
+    }
+    let table = ensure(admin, name, id).await?;
+    // Two cells can be initialised with the same ID, so also resolve the name on the data port.
+    let deadline = Instant::now() + VISIBLE_WITHIN;
+    while !cell_tables(data).await.is_ok_and(|it| it.tables.get(name) == Some(&table.id)) {
+        if deadline <= Instant::now() {
+            return Err(TableError::NotVisible);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(table)
+}
+
+/// The part of the topology that identifies a cell and its tables.
+#[derive(Deserialize)]
+struct CellTables {
+    cell: CellId,
+    #[serde(default)]
+    tables: BTreeMap<String, TableId>,
+}
+
+async fn cell_tables(port: &mut Connection) -> Result<CellTables, TableError> {
+    let response = port.call(Call::new(Method::GET, "/flock")).await?;
+    serde_json::from_slice(&response.body).map_err(|_| TableError::Refused(response.explanation()))
 }

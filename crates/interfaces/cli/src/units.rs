@@ -96,7 +96,7 @@ impl FromStr for CopyRate {
             other => match other.parse() {
                 Ok(bytes) if bytes >= COPY_RATE_MIN => Ok(CopyRate::Bytes(bytes)),
                 Ok(_) => Err(UnitError(format!(
-                    "a copy at less than {COPY_RATE_MIN} per second might never finish; use a higher rate"
+                    "copying at less than {COPY_RATE_MIN} per second might never finish; use a higher rate"
                 ))),
                 Err(_) => Err(UnitError(format!(
                     "{text:?} is not a rate; expected adaptive, unlimited, or bytes per second, for \

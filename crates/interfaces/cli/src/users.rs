@@ -8,6 +8,7 @@ use crate::units::{Span, date_and_time};
 use crate::{local_key, output};
 use http::Method;
 use skein_api::access::{NewTokenBody, UserBody};
+use skein_model::access::{AccessFault, AccessList, with_user};
 use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -32,15 +33,20 @@ pub async fn run(args: UserArgs) -> Result<Exit, CliError> {
         UserVerb::Token { name, .. } => format!("cannot create a token for user {name}"),
         UserVerb::Revoke { name, .. } => format!("cannot revoke the tokens of user {name}"),
         UserVerb::List => "cannot list the users".to_owned(),
-        UserVerb::Rules { .. } => "cannot use the access list".to_owned(),
+        UserVerb::Rules { .. } => "cannot read or change the access list".to_owned(),
     };
     let admin = connection(&args.admin, &what)?;
     let mut session = Session { args: args.admin, admin, what, token_id: None };
     let json = args.json;
     match args.verb {
         UserVerb::Add { name, may, ends, if_not_exists } => {
-            let added = session.token(name.clone(), Some(may), None, ends).await;
-            if added.is_err() && if_not_exists && session.already_existed(&name).await {
+            let added = session.token(name.clone(), Some(may.clone()), None, ends).await;
+            let duplicate = AccessFault::DuplicateUser(name.clone()).to_string();
+            if if_not_exists
+                && added.as_ref().is_err_and(|error| error.render().contains(&duplicate))
+                && session.already_existed(&name).await
+            {
+                session.validate_grant(&name, &may).await?;
                 match json {
                     true => output::out(r#"{"token":null}"#),
                     false => output::err(format_args!("user {name} already exists; nothing was changed")),
@@ -111,6 +117,20 @@ impl Session {
         user.is_some_and(|user| user.tokens.iter().all(|token| Some(&token.id) != self.token_id.as_ref()))
     }
 
+    /// Checks the syntax and the roles of `grant`, as if the user did not exist yet.
+    async fn validate_grant(&mut self, name: &str, grant: &str) -> Result<(), CliError> {
+        let response = self.call(Call::new(Method::GET, LIST)).await?;
+        let checked = AccessList::parse(&String::from_utf8_lossy(&response.body)).and_then(|mut list| {
+            list.users.remove(name);
+            with_user(&list.to_string(), name, grant)
+        });
+        checked.map(drop).map_err(|error| {
+            CliError::new(Exit::Failed, &self.what)
+                .because(error)
+                .next("correct --grant; nothing was changed")
+        })
+    }
+
     /// Resolves a user's token ID. If `id` is omitted, the user must have exactly one token.
     async fn token_of(&mut self, name: &str, id: Option<String>) -> Result<String, CliError> {
         let users = self.users().await?;
@@ -125,7 +145,7 @@ impl Session {
                     (None, Some(id)) => format!("the user has no token {id}"),
                     (None, None) => "the user has no token".to_owned(),
                 };
-                let next = "skein user list shows the tokens of each user";
+                let next = "`skein user list` shows the tokens of each user";
                 Err(CliError::new(Exit::Config, &self.what).because(why).next(next))
             }
         }
@@ -221,7 +241,7 @@ fn in_force(answer: &HttpResponse) -> String {
 fn render(users: &[UserBody]) -> String {
     if users.is_empty() {
         return "no users: any client that can reach the server has full access; create the first user with \
-            skein user add"
+            `skein user add`"
             .to_owned();
     }
     let mut out = String::new();

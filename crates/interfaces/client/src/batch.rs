@@ -131,7 +131,7 @@ impl Batch {
     fn body(&self) -> Result<Vec<u8>, Error> {
         let invalid = |what, why: String| Error::Invalid { what, why };
         if BATCH_OPS_MAX < self.ops.len() {
-            let why = format!("it has {} operations; the limit is {BATCH_OPS_MAX}", self.ops.len());
+            let why = format!("too large ({} operations); the limit is {BATCH_OPS_MAX}", self.ops.len());
             return Err(invalid("batch", why));
         }
         let value_bytes = |op: &Op| match &op.kind {
@@ -187,7 +187,7 @@ impl Batch {
                 match &value.content_type {
                     ContentType::Json => {
                         serde_json::from_slice::<IgnoredAny>(&value.bytes)
-                            .map_err(|why| invalid("value", format!("it is not valid JSON: {why}")))?;
+                            .map_err(|why| invalid("value", format!("not valid JSON: {why}")))?;
                         if value.bytes.trim_ascii().len() == value.bytes.len() {
                             body.extend_from_slice(b",\"value\":");
                             body.extend_from_slice(&value.bytes);
@@ -206,7 +206,7 @@ impl Batch {
             }
             body.push(b'}');
             if BATCH_BYTES_MAX <= body.len() {
-                return Err(invalid("batch", format!("it exceeds the limit of {BATCH_BYTES_MAX} bytes")));
+                return Err(invalid("batch", format!("exceeds the limit of {BATCH_BYTES_MAX} bytes")));
             }
         }
         body.push(b']');

@@ -90,7 +90,8 @@ impl Client {
     /// # Errors
     ///
     /// [`Error::Invalid`], [`Error::WrongCell`], and [`Error::Unavailable`] if no peer responds
-    /// before the deadline.
+    /// before the deadline. [`Error::Refused`] with status 401 if the peers still reject the
+    /// credentials at the deadline.
     pub async fn connect(config: Config) -> Result<Client, Error> {
         let (config, is_tls) = config.check()?;
         let begun = Instant::now();
@@ -202,6 +203,8 @@ async fn first_topology(
     let deadline = begun + config.deadline;
     let mut tried = 0;
     let mut last = "the client has no known peers".to_owned();
+    // A 401 does not end the search, because an old address may now belong to another cell.
+    let mut unauthenticated = None;
     loop {
         let mut foreign = None;
         let mut silent = false;
@@ -211,7 +214,11 @@ async fn first_topology(
             }
             tried += 1;
             let until = deadline.min(Instant::now() + config.attempt);
-            match ask_topology(pool, address, "hello", until).await {
+            let response = pool.fetch(address, &Call::new(Method::GET, "/flock"), "hello", until).await;
+            if let Ok(response) = &response {
+                unauthenticated = (response.status == 401).then(|| response.refused());
+            }
+            match response.and_then(|response| parse_topology(pool, address, &response)) {
                 Ok(topology) => return Ok(topology),
                 Err(Fault::Foreign(found)) => {
                     last = format!("{address} belongs to cell {found}");
@@ -228,7 +235,8 @@ async fn first_topology(
             return Err(Error::WrongCell { address, found, wanted });
         }
         if deadline <= Instant::now() + CONNECT_PAUSE {
-            return Err(Error::Unavailable { tried, waited: begun.elapsed(), last });
+            let unavailable = Error::Unavailable { tried, waited: begun.elapsed(), last };
+            return Err(unauthenticated.map_or(unavailable, Error::Refused));
         }
         sleep(CONNECT_PAUSE).await;
     }
@@ -236,6 +244,10 @@ async fn first_topology(
 
 async fn ask_topology(pool: &Pool, address: &str, id: &str, until: Instant) -> Result<Topology, Fault> {
     let response = pool.fetch(address, &Call::new(Method::GET, "/flock"), id, until).await?;
+    parse_topology(pool, address, &response)
+}
+
+fn parse_topology(pool: &Pool, address: &str, response: &HttpResponse) -> Result<Topology, Fault> {
     if response.status != 200 {
         return Err(Fault::Ambiguous(format!("{address}: {}", response.refused())));
     }

@@ -118,7 +118,9 @@ impl Config {
         for contact in &mut self.contacts {
             let address = Address::parse(contact).ok_or_else(|| Error::Invalid {
                 what: "contacts",
-                why: format!("{contact:?} is not a valid address; write, for example, localhost:7070"),
+                why: format!(
+                    "{contact:?} is not a valid address; expected an address such as localhost:7070"
+                ),
             })?;
             *contact = address.host_port;
             tls.push(address.is_tls);

@@ -81,7 +81,7 @@ pub enum Error {
         latest: TxClock,
     },
     /// A row being created already has a value. Nothing was written.
-    #[error("the row being created already exists: {0}")]
+    #[error("{}", .0.detail)]
     Collision(Refused),
     /// The update cannot be applied to the row's value because of a bound violation, a missing
     /// field, a failed test or a type mismatch. Nothing was written.
@@ -96,7 +96,7 @@ pub enum Error {
     },
     /// The requested timestamp is beyond the table's retention, or the name now refers to another
     /// table.
-    #[error("the requested history is not available: {0}")]
+    #[error("{}", .0.detail)]
     HistoryGone(Refused),
     /// The cell rejected the request for another reason, and would reject a retry. Nothing was
     /// written.

@@ -294,7 +294,8 @@ impl GroupClient {
     pub async fn commit(&self, batch: &Batch) -> Result<CellWrite, Error> {
         if batch.belongs_to_a_cell() {
             let why =
-                "its timestamp or ID is valid in only one cell; commit it with client.cell(name)".to_owned();
+                "the batch's timestamp or ID is valid in only one cell; commit it with `client.cell(name)`"
+                    .to_owned();
             return Err(Error::Invalid { what: "batch", why });
         }
         self.write(
@@ -493,6 +494,10 @@ impl Cells {
         let ((name, config), began) = (&self.config.cells[cell], Instant::now());
         let connecting = self.clients[cell].get_or_try_init(|| Client::connect(config.clone()));
         match timeout_at(deadline.min(began + self.config.switch_reads_after), connecting).await {
+            // Each cell has its own users, so another cell may still serve the request.
+            Ok(Err(Error::Refused(refused))) => {
+                Err(Error::Unavailable { tried: 1, waited: began.elapsed(), last: refused.to_string() })
+            }
             Ok(client) => client.cloned(),
             Err(_) => {
                 let last =

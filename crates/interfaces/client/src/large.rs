@@ -63,10 +63,7 @@ impl Client {
         loop {
             let mut chunk = Vec::new();
             let read = (&mut reader).take(CHUNK_BYTES).read_to_end(&mut chunk).await;
-            read.map_err(|error| Error::Invalid {
-                what: "value",
-                why: format!("it cannot be read: {error}"),
-            })?;
+            read.map_err(|error| Error::Invalid { what: "value", why: format!("cannot be read: {error}") })?;
             let (chunk, start) = (Bytes::from(chunk), offset);
             // The request that writes the row has no body, so it is cheap to retry.
             let patch = |offset, complete| {
@@ -98,7 +95,7 @@ impl Client {
                 };
             }
             if offset < start {
-                return Err(unusable("the upload has lost bytes"));
+                return Err(unusable("some of the uploaded bytes were lost"));
             }
         }
     }

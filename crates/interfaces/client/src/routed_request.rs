@@ -33,7 +33,7 @@ const PATH_BYTES_MAX: usize = 65_534;
 pub(crate) fn check_path(path: &str) -> Result<(), Error> {
     if PATH_BYTES_MAX < path.len() {
         let why =
-            format!("they take {} bytes when percent-encoded; the limit is {PATH_BYTES_MAX}", path.len());
+            format!("the size is {} bytes when percent-encoded; the limit is {PATH_BYTES_MAX}", path.len());
         return Err(Error::Invalid { what: "keys", why });
     }
     Ok(())

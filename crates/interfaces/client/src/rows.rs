@@ -67,7 +67,7 @@ pub(crate) fn encode(key: &[u8]) -> percent_encoding::PercentEncode<'_> {
 
 pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
     if KEY_BYTES_MAX < key.len() {
-        let why = format!("it has {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
+        let why = format!("the size is {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
         return Err(Error::Invalid { what: "key", why });
     }
     Ok(())
@@ -468,12 +468,12 @@ pub(crate) fn media_type(name: &str) -> Result<HeaderValue, Error> {
 
 pub(crate) fn check_value(value: &Value) -> Result<(), Error> {
     if VALUE_BYTES_MAX < value.bytes.len() {
-        let why = format!("it has {} bytes; the limit is {VALUE_BYTES_MAX}", value.bytes.len());
+        let why = format!("the size is {} bytes; the limit is {VALUE_BYTES_MAX}", value.bytes.len());
         return Err(Error::Invalid { what: "value", why });
     }
     match &value.content_type {
         ContentType::Other(name) if CONTENT_TYPE_BYTES_MAX < name.len() => {
-            let why = format!("it has {} bytes; the limit is {CONTENT_TYPE_BYTES_MAX}", name.len());
+            let why = format!("the size is {} bytes; the limit is {CONTENT_TYPE_BYTES_MAX}", name.len());
             Err(Error::Invalid { what: "content type", why })
         }
         ContentType::Large(_) => Err(only_a_size()),

@@ -509,7 +509,7 @@ pub(crate) fn parse(line: &Bytes, pick: Pick) -> Result<ScannedRow, String> {
     let key = match (row.key, row.key_base64) {
         (Some(key), None) => Bytes::copy_from_slice(key.as_bytes()),
         (None, Some(key)) => decode(&key)?,
-        _ => return Err("it must have exactly one key".to_owned()),
+        _ => return Err("a row must have exactly one key".to_owned()),
     };
     let text = row.value.get();
     let value = if text == "null" && pick != Pick::Latest && !row.exists {

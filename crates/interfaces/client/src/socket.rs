@@ -97,7 +97,7 @@ impl Connector {
                     roots.add(root).map_err(|why| named(&why))?;
                 }
                 if roots.is_empty() {
-                    return Err(named(&"it contains no certificate"));
+                    return Err(named(&"the file contains no certificate"));
                 }
             }
             None => roots = system_roots(),

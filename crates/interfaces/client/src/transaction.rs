@@ -293,7 +293,7 @@ impl Run {
     fn at_hand(&self, name: &Name) -> Result<Option<Row>, Error> {
         let state = self.state();
         if state.done {
-            return Err(Error::Invalid { what: "transaction", why: "it has already ended".to_owned() });
+            return Err(Error::Invalid { what: "transaction", why: "already ended".to_owned() });
         }
         let read_time = state.span.map_or(TxClock::ZERO, |(_, to)| to);
         let own = |value: Option<Value>| Row { value, time: TxClock::ZERO, read_time };
@@ -390,7 +390,9 @@ impl Run {
                 return Err(Overtaken::By(Error::Stale { latest }));
             }
             if state.create_undone {
-                let why = "it deletes a row that it created; read the row before you create it".to_owned();
+                let why = "a transaction cannot create and then delete the same row unless it reads the row \
+                           first; read the row before you create it"
+                    .to_owned();
                 return Err(Overtaken::Not(Error::Invalid { what: "transaction", why }));
             }
             state.writes.is_empty().then(|| std::mem::take(&mut state.reads))

@@ -175,7 +175,7 @@ fn log_change(
     let outcome = problem.map_or("done", |problem| problem.kind.name());
     tracing::info!(
         target: "audit", ?id, user = user.name(), token = user.token().map(|token| token.to_string()),
-        from = %conn.from, method = %parts.method, path = %parts.uri, outcome, "an administrative change"
+        from = %conn.from, method = %parts.method, path = %parts.uri, outcome, "administrative change"
     );
 }
 

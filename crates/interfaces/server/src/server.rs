@@ -156,7 +156,8 @@ fn fit_connections(config: &mut ServerConfig, open_files: Option<u64>) {
             open_files = files,
             wanted = config.connections_max,
             taken = room,
-            "the open file limit reduces the maximum number of connections; raise it with ulimit -n"
+            "the open file limit reduces the maximum number of connections; raise the limit with `ulimit \
+             -n`"
         );
         config.connections_max = room;
     }

@@ -127,7 +127,7 @@ impl Demo {
         let _turn = self.turn.lock().await;
         let hosts = running(&self.processes);
         if hosts.len() < 3 {
-            return Err("three replicas of each row need three running peers; press r or a first".to_owned());
+            return Err("three peers must be running; press r to restart peers, or a to add one".to_owned());
         }
         let mut outcome = apply_atlas(&self.processes).await;
         // A newly started peer takes a moment to join the cell.
@@ -139,7 +139,7 @@ impl Demo {
         }
         outcome?;
         Ok(format!(
-            "spreading the rows over peers {} while the workload continues; skein atlas watch shows the \
+            "spreading the rows over peers {} while the workload continues; `skein atlas watch` shows the \
              progress",
             numbers(&hosts, ", ")
         ))
@@ -188,7 +188,7 @@ async fn apply_atlas(processes: &Processes) -> Result<(), String> {
     command.args(["atlas", "apply", "--yes", "--detach", "--url", &admin, "--spread", &hosts]);
     command.args(["--cohorts", COHORTS]).stdin(Stdio::null());
     let output = tokio::task::spawn_blocking(move || command.output()).await.map_err(|e| e.to_string())?;
-    match output.map_err(|e| format!("cannot run skein atlas: {e}"))? {
+    match output.map_err(|e| format!("cannot run `skein atlas`: {e}"))? {
         output if output.status.success() => Ok(()),
         output => Err(String::from_utf8_lossy(&output.stderr).trim_end().to_owned()),
     }

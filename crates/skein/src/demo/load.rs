@@ -106,7 +106,7 @@ impl Visitors {
     /// Formats a table of hub visit counts at several timestamps up to the present.
     pub(super) async fn look_back(&self) -> Result<String, String> {
         let client = self.client.within(Duration::from_secs(3));
-        let cannot = |error: Error| format!("cannot read the table visits: {error}");
+        let cannot = |error: Error| format!("cannot read the `visits` table: {error}");
         let now = client.get(&self.visits, HUBS[0]).await.map_err(cannot)?.read_time;
         let span = (now.0.saturating_sub(self.began.0) / 1_000_000).clamp(3, 60);
         let mut text = format!("{:<10}{}", "visits", HUBS.map(|hub| format!("{hub:>7}")).concat());

@@ -19,7 +19,7 @@ use std::time::{Duration, UNIX_EPOCH};
 /// Arguments of `skein drive recover`.
 #[derive(Debug, Args)]
 pub struct DriveRecoverArgs {
-    /// Any working drive of the server
+    /// One of the server's working drives
     drive: PathBuf,
     /// The new data directory, or the existing directory if only its "drives" file is lost
     dir: PathBuf,
@@ -65,7 +65,7 @@ pub fn run(args: &DriveRecoverArgs) -> Result<Exit, CliError> {
     let exists = holds_store(&dir, store);
     if exists && table_in(&dir).is_some_and(|table| !table.additional().is_empty()) {
         return Err(refused("the directory needs no recovery, or has already been recovered".to_owned())
-            .next("start the server; if that fails, run skein doctor to find the cause"));
+            .next("start the server; if that fails, run `skein doctor` to find the cause"));
     }
     let kept = if exists { RealDrives::store_dirs(&dir).unwrap_or_default() } else { Vec::new() };
     let lost = found.lost(&kept.into_iter().map(|(group, _)| group).collect::<Vec<_>>());

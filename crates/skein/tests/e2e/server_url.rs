@@ -92,3 +92,27 @@ fn a_discovered_port_that_is_closed_or_belongs_to_another_server_is_not_used() {
     }
     assert!(!get(&unrelated.admin, "/admin/schema").body.contains("fruit"));
 }
+
+#[test]
+fn an_import_never_uses_a_table_id_from_another_cell() {
+    let root = tempfile::tempdir().unwrap();
+    let start = |dir: &str, cell: &str| {
+        Server::start(&["--solo", "--init", "--host", "0x1", "--cell", cell], &root.path().join(dir))
+    };
+    let (server, other, same_id) = (start("a", "0xA"), start("b", "0xB"), start("c", "0xA"));
+    std::fs::write(root.path().join("rows.jsonl"), "{\"id\":\"apple\"}\n").unwrap();
+    let command = |admin: &str, line: &str| {
+        let variables = [("SKEIN_URL", server.http.as_str()), ("SKEIN_ADMIN_URL", admin)];
+        skein().current_dir(root.path()).envs(variables).args(line.split(' ')).output().unwrap()
+    };
+    // An empty variable counts as unset.
+    succeeded(command("", "table create unrelated"));
+    let import = "import fruit rows.jsonl --key id --create-table";
+    for (admin, reason) in [(&other.admin, "nothing was changed"), (&same_id.admin, "no rows were written")] {
+        let output = command(admin, import);
+        assert!(output.status.code() == Some(1) && said(&output).contains(reason), "{}", said(&output));
+    }
+    assert!(!get(&other.admin, "/admin/schema").body.contains("fruit"));
+    assert_eq!(succeeded(command("", "scan unrelated")), "");
+    succeeded(command("", import));
+}

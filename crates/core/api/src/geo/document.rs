@@ -156,7 +156,7 @@ impl GeoDocument {
         for (name, member) in &self.cells {
             check_name(name)?;
             if !ids.insert(member.cell) {
-                return Err(format!("the cell {} has two names; each cell needs its own ID", member.cell));
+                return Err(format!("cell {} has two names; each cell needs its own ID", member.cell));
             }
             if member.at.is_empty() {
                 return Err(format!(

@@ -66,7 +66,7 @@ pub(super) fn peers_of(status: &CellStatus, spread: &[String]) -> Result<Vec<Ove
     let mut named = BTreeSet::new();
     for host in sites(status, &over)?.iter().map(|site| site.host) {
         if !status.peers.iter().any(|peer| peer.host == host) {
-            return Err(wrong(format!("{host} is not a peer of this cell")));
+            return Err(wrong(format!("{host} is not a peer in this cell")));
         }
         if !named.insert(host) {
             return Err(wrong(format!("{host} is listed twice")));
@@ -78,10 +78,13 @@ pub(super) fn peers_of(status: &CellStatus, spread: &[String]) -> Result<Vec<Ove
 /// The number of replicas per cohort, if the cell is stable enough to be rebalanced.
 fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
     let Some(replicas) = status.cohorts.first().map(|cohort| cohort.target.len()) else {
-        return Err(PlanError::new("there is no atlas yet", "create one with skein atlas apply"));
+        return Err(PlanError::new("there is no atlas yet", "create one with `skein atlas apply`"));
     };
     if status.resharding.is_some() || status.cohorts.iter().any(|it| it.state != CohortState::Settled) {
-        return Err(PlanError::new("a move is in progress", "skein atlas watch shows its progress"));
+        return Err(PlanError::new(
+            "a move is in progress",
+            "run `skein atlas watch` to follow its progress",
+        ));
     }
     for peer in &status.peers {
         if peer.health != Health::Healthy {
@@ -91,7 +94,7 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
         if peer.draining {
             return Err(PlanError::new(
                 format!("{} is draining", peer.host),
-                "run skein rejoin to stop draining the peer",
+                "run `skein rejoin` to stop draining the peer",
             ));
         }
     }
@@ -99,10 +102,10 @@ fn replicas_if_calm(status: &CellStatus) -> Result<usize, PlanError> {
         let is_copying = cohort.replicas.iter().any(|replica| !replica.votes || replica.copy.is_some());
         if cohort.bytes.is_none() || is_copying {
             let because = format!("cohort {} has no leader, or a replica is catching up", cohort.index);
-            return Err(PlanError::new(because, "see skein status"));
+            return Err(PlanError::new(because, "see `skein status`"));
         }
         if cohort.target.len() != replicas {
-            let next = "give all cohorts the same number with skein atlas apply --spread all --replicas N";
+            let next = "give all cohorts the same number with `skein atlas apply --spread all --replicas N`";
             return Err(PlanError::new("the cohorts have different numbers of replicas", next));
         }
     }
@@ -123,7 +126,7 @@ pub fn balance(status: &CellStatus, spread: &[String], limit: MoveLimit) -> Resu
     let changed =
         |targets: &[BTreeSet<HostId>]| now.iter().zip(targets).filter(|(it, to)| it.hosts != **to).count();
     if changed(&goal) == 0 {
-        let advice = advice.map_or(String::new(), |advice| format!("; {advice} with skein atlas apply"));
+        let advice = advice.map_or(String::new(), |advice| format!("; {advice} with `skein atlas apply`"));
         let summary = format!("the peers are as balanced as possible without splitting cohorts{advice}");
         return Ok(Balanced { targets: None, summary });
     }

@@ -186,7 +186,7 @@ fn obstacles(status: &CellStatus, targets: &[BTreeSet<HostId>]) -> String {
         let _ = match status.peers.iter().find(|peer| peer.host == *wanted) {
             None => writeln!(
                 text,
-                "{wanted} is unknown: start it with --hail first, and check that skein status lists it"
+                "{wanted} is unknown: start it with --hail first, and check that `skein status` lists it"
             ),
             Some(peer) if peer.health != Health::Healthy => {
                 writeln!(

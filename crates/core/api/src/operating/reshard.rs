@@ -57,7 +57,7 @@ pub(super) fn cancel(change: &ReshardStatus, next: Option<u32>) -> Result<Option
     Err(PlanError::new(
         format!("the new cohorts already accept writes for {moved} of {}", count(*slices as usize, "slice")),
         format!(
-            "wait until the change is complete (skein atlas watch), then apply an atlas with {}",
+            "wait until the change is complete (see `skein atlas watch`), then apply an atlas with {}",
             count(from.len(), "cohort")
         ),
     ))
@@ -155,7 +155,7 @@ pub(super) fn plan(status: &CellStatus, targets: &Targets, leaders: &[Option<Hos
     }
     let _ = writeln!(
         text,
-        "{} {} and {rows_all} rows to write, over all replicas; the old copies are deleted when the new \
+        "{} {} and {rows_all} rows to write, across all replicas; the old copies are deleted when the new \
          ones are complete",
         if unknown { "at least" } else { "about" },
         size(bytes_all)
@@ -202,7 +202,7 @@ mod tests {
         for part in [
             "1 cohort becomes 2: each row is copied to every host",
             &format!("   1  new on {A}, {B}, {C}; about 1.0KiB and 6 rows from cohort 0; to be led by "),
-            "about 6.0KiB and 36 rows to write, over all replicas",
+            "about 6.0KiB and 36 rows to write, across all replicas",
             &format!("{B} has 1000B free, but will receive about 2.0KiB"),
             "leads after: ",
         ] {

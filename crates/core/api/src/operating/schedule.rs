@@ -69,7 +69,7 @@ impl Balancing {
         self.last = Some(BalanceRun { time: now.0, host, outcome });
         let missed = || {
             let because = format!("the cell was not available at {} or in the hour after it", schedule.at);
-            PlanError::new(because, "run skein atlas balance to rebalance now")
+            PlanError::new(because, "run `skein atlas balance` to rebalance now")
         };
         Some(if late <= LATE_MAX { Ok(schedule) } else { Err(missed()) })
     }

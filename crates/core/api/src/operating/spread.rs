@@ -126,7 +126,7 @@ pub fn propose(status: &CellStatus, wanted: &SpreadRequest) -> Result<Proposal, 
     let targets = spread(&now, &sites, replicas, cohorts).map_err(|error| {
         let next = match error {
             SpreadError::TooFewPeers { .. } => format!(
-                "start the missing peers (see skein status), add peers to --spread, or use --replicas {} \
+                "start the missing peers (see `skein status`), add peers to --spread, or use --replicas {} \
                  to keep fewer copies",
                 most_replicas(&sites)
             ),
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!(sizes(&SpreadRequest { replicas: Some(3), ..over(&five) }), [3]);
         // While a peer is down, the number of replicas stays the same.
         let text = propose(&now, &over(&five[..4])).unwrap_err().to_string();
-        assert!(text.contains("there are 4") && text.contains("--replicas 3"), "{text}");
+        assert!(text.contains("only 4 are available") && text.contains("--replicas 3"), "{text}");
         let alone = status(&[&["0x1"]], &[]);
         assert_eq!(propose(&alone, &over(&five[..3])).unwrap().targets[0].len(), 3);
     }

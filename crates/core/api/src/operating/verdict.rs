@@ -194,7 +194,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         ),
         AlertKind::NoMajority => (
             "a cohort has lost its quorum, so its rows cannot be read or written",
-            "bring the peers back online, and no data will be lost; if their disks are lost, see \
+            "bring the peers back online to recover without data loss; if their disks are lost, see \
              RECOVERY.md",
         ),
         AlertKind::PeerDown => (
@@ -216,7 +216,7 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
             "wait if the DNS record is about to be created; otherwise, correct the hostname",
         ),
         AlertKind::ReplicaFailed => (
-            "the disk has failed, or corrupt data has no copy on another peer, or data was corrupted \
+            "the disk has failed, corrupt data has no copy on another peer, or data was corrupted \
              again soon after a repair",
             "stop the peer, run `skein doctor DIR`, then replace its directory",
         ),
@@ -290,8 +290,8 @@ pub fn explain(kind: AlertKind) -> (&'static str, &'static str) {
         ),
         AlertKind::GroupStuck => (
             "an initial copy, a change of writer or a full sync has made no progress for a minute",
-            "run `skein group status` in each cell to see what it is waiting for; if it is waiting \
-             for a lost cell, run `skein group failover`",
+            "run `skein group status` in each cell to see what the operation is waiting for; if it is \
+             waiting for a lost cell, run `skein group failover`",
         ),
         AlertKind::DivergentWrites => (
             "some acknowledged writes were not carried over in a failover; they are kept for 90 days",

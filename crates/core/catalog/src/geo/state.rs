@@ -202,8 +202,9 @@ impl GeoState {
                 (None, Some((group, range))) => admit_write(group, range, op),
                 (None, None) => self.former_group_of(op.table).map_or(Admission::Allowed, |group| {
                     let detail = format!(
-                        "this cell was restored, and the other cells of group {group} may have newer rows of table {}; \
-                         apply the group's document, or run skein group remove {group} to use this cell alone",
+                        "this cell was restored, and the other cells in group {group} may have newer \
+                         rows of table {}; apply the group's document, or run \
+                         `skein group remove {group}` to use this cell alone",
                         op.table
                     );
                     Admission::Soon(RequestError::Filling { detail })
@@ -290,9 +291,8 @@ impl GeoState {
             }
             GeoChange::Open { .. } | GeoChange::Filled(_) if group.rollback.is_some() => {}
             GeoChange::Writer { .. } if group.rollback.is_some() => {
-                return Err(
-                    "this cell was rolled back, and is fetching its lost writes; see skein status".to_owned()
-                );
+                return Err("this cell was rolled back, and is fetching its lost writes; see `skein status`"
+                    .to_owned());
             }
             GeoChange::Writer { change, table } => needs_fence = change_writer(group, change, *table)?,
             GeoChange::Learn(lineage) => needs_fence = group.learn(lineage),
@@ -424,7 +424,7 @@ impl GeoState {
             {
                 return Err(format!(
                     "{present} is the writer of {}, not {named}; a group document cannot change the \
-                     writer, so use skein group switchover",
+                     writer, so use `skein group switchover`",
                     range.share
                 ));
             }
@@ -478,13 +478,13 @@ fn admit_write(group: &GeoGroup, range: &GeoRange, op: &RowOp) -> Admission {
         }
         _ if range.is_opening(&group.me) => Admission::Soon(RequestError::overloaded(format!(
             "this cell will accept writes to {} once it has caught up with the previous writer; see \
-             skein group status {}",
+             `skein group status {}`",
             range.share, group.name
         ))),
         _ if !range.filled => Admission::Soon(RequestError::Filling {
             detail: format!(
                 "this cell will accept writes to {} once it has fetched newer rows from another cell; \
-                 see skein group status {}",
+                 see `skein group status {}`",
                 range.share, group.name
             ),
         }),
@@ -505,7 +505,7 @@ fn change_writer(
     if let Some(wrong) = named.iter().find(|name| !group.others().any(|other| other == **name)) {
         let others: Vec<&str> = group.others().map(String::as_str).collect();
         return Err(format!(
-            "{wrong} is not among the other cells of group {}: {}",
+            "{wrong} is not among the other cells in group {}: {}",
             group.name,
             others.join(", ")
         ));

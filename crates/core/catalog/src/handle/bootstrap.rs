@@ -326,7 +326,7 @@ impl Inner {
                 bootstrap.members.keys().copied().filter(|host| *host != self.me.host).collect();
             if !others.is_empty() && self.link.reachable().iter().all(|host| !others.contains(host)) {
                 let why = "cannot resume an interrupted bootstrap, because no other peer is reachable to \
-                     check whether the cell already exists; start another peer of the cell";
+                     check whether the cell already exists; start another peer in the cell";
                 return Err(CatalogError::NotAdmitted { why: why.to_owned() });
             }
             self.look_around(deadline).await?;

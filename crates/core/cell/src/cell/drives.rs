@@ -162,7 +162,7 @@ impl PeerState {
                 Some(_) => Err(format!("Already attached: {given:?}")),
                 None => match others.find(|it| it.starts_with(&path) || path.starts_with(it)) {
                     _ if path.components().any(|it| it == Component::ParentDir) => {
-                        Err("the path contains ..".into())
+                        Err("the path contains `..`".into())
                     }
                     _ if DRIVES_MAX <= table.drives.len() + plan.new.len() => {
                         Err(format!("a peer can have at most {DRIVES_MAX} drives"))

@@ -93,7 +93,7 @@ impl PeerState {
                 if self.summary(group).is_none() && !self.stored_groups().await?.contains(&group) {
                     return Ok(Bytes::new());
                 }
-                let why = "an operator discarded the replica with skein recover";
+                let why = "an operator discarded the replica with `skein recover`";
                 self.note_recovery(group, surveyed, ReplicaCondition::Discarded, why).await?;
                 self.distrust(group, why);
                 tracing::warn!(%group, "{why}");
@@ -154,7 +154,7 @@ impl PeerState {
 
     async fn finish_forcing(&self, group: RaftGroupId) -> Result<(), String> {
         let name = self.catalog_state().group_name(group);
-        tracing::warn!(%group, "skein recover has made this peer the only replica of {name}");
+        tracing::warn!(%group, "`skein recover` has made this peer the only replica of {name}");
         self.marks.trust(group).await.map_err(|error| error.to_string())?;
         self.rebuilds.state().cases.remove(&group);
         Ok(())
@@ -218,7 +218,7 @@ impl PeerState {
 }
 
 /// The reason recorded for keeping the source replica stopped if its peer crashes during recovery.
-const INTERRUPTED: &str = "skein recover was interrupted";
+const INTERRUPTED: &str = "`skein recover` was interrupted";
 
 #[cfg(test)]
 mod tests {

@@ -210,7 +210,7 @@ fn faults(look: &HealthInputs) -> Faults {
     // If the log has failed, do not also report each replica. They have all stopped, but their data
     // is intact.
     for (group, why) in look.failed.iter().filter(|_| look.log.is_none()) {
-        let detail = format!("{why}; next: stop the peer, then run skein doctor DIR");
+        let detail = format!("{why}; next: stop the peer, then run `skein doctor DIR`");
         fault(AlertKind::ReplicaFailed, format!("{} on {me}", state.group_name(*group)), detail);
     }
     if let Some(why) = &look.log {
@@ -243,7 +243,7 @@ impl PeerState {
             let host = self.me().host;
             return Some(refused.unwrap_or_else(|| {
                 format!(
-                    "there is no atlas; next: run skein atlas apply --hosts {host}, adding any other \
+                    "there is no atlas; next: run `skein atlas apply --hosts {host}`, adding any other \
                      hosts that should store rows, or restart with --solo"
                 )
             }));

@@ -94,7 +94,7 @@ impl PeerState {
             let names = if names.is_empty() { "no replica".to_owned() } else { names.join(", ") };
             let next = format!(
                 "reconnect the drive and restart the peer, or abandon the drive with \
-                 skein drive drain {path}"
+                 `skein drive drain {path}`"
             );
             Some((
                 format!("{path} on {}", self.me().host),

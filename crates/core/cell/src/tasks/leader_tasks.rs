@@ -62,7 +62,7 @@ impl PeerState {
         let wanted = state.wanted_replicas(position);
         let hosts = skein_catalog::state::wanted(&state.atlas.cohorts[position]);
         if hosts.len() != wanted.len() {
-            self.waits(group, Some("a host of the cohort to join the cell".into()));
+            self.waits(group, Some("one of the cohort's hosts to join the cell".into()));
             // After a forced recovery, the surviving hosts need not wait for the excluded ones.
             if (hosts - &state.excluded_hosts()).len() == wanted.len() && !wanted.is_empty() {
                 // Any unfinished work continues in the next round.

@@ -294,7 +294,7 @@ fn with_room(due: &Due, stats: &EngineStats, space: &DiskSpace) -> (Vec<Keyspace
         due.keyspaces.iter().partition(|keyspace| space.has_room_to_free(needed(**keyspace)));
     let trouble = large.into_iter().map(needed).min().map(|needed| {
         format!(
-            "deleted data still takes disk space, because compaction temporarily needs {needed} bytes \
+            "deleted data still takes up disk space, because compaction temporarily needs {needed} bytes \
              and only {} are free; free some space on the drive",
             space.free_bytes().unwrap_or(0)
         )

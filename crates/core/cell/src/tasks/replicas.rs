@@ -78,7 +78,7 @@ fn log_atlas(atlas: &Atlas, logged: &mut Option<(u64, usize, usize)>) {
     *logged = now;
     let (version, cohorts) = (atlas.version, atlas.cohorts.len());
     let settled = cohorts - issuing - moving;
-    tracing::info!(version, cohorts, settled, issuing, moving, "the atlas");
+    tracing::info!(version, cohorts, settled, issuing, moving, "atlas updated");
 }
 
 impl PeerState {
@@ -131,7 +131,7 @@ impl PeerState {
         match self.stored_groups().await {
             Ok(stored) => &(&stored & &known) - &running,
             Err(error) => {
-                tracing::warn!(error, "cannot list the replicas of this peer");
+                tracing::warn!(error, "cannot list the replicas on this peer");
                 BTreeSet::new()
             }
         }
@@ -264,7 +264,7 @@ impl PeerState {
         let stored = match blocking(move || drives.groups()).await {
             Ok(Ok(stored)) => stored,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "cannot list the stores of this peer");
+                tracing::warn!(%error, "cannot list the stores on this peer");
                 return;
             }
             Err(_) => return,

@@ -307,7 +307,7 @@ async fn a_dead_data_directory_costs_only_its_own_replicas() {
     assert_eq!((writable(&cell).await, cell.alerts().list()), (20, vec![]));
     stop(cell).await;
 
-    assert!(recover(&image, &["/c"]).err().unwrap().contains("not a lost drive"));
+    assert!(recover(&image, &["/c"]).err().unwrap().contains("this server's lost drives"));
     additional(&image, "/c").files().flip_bit("recovery", 300).unwrap();
     assert!(recover(&image.killed(), &[]).is_ok(), "one readable copy is enough");
     image.additional().remove(Path::new("/c"));

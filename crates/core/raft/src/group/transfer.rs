@@ -54,7 +54,7 @@ impl<M: Machine> Group<M> {
         // one lease period. Transferring leadership to it would block writes until the next
         // election.
         if !self.answers(transferee, term).await {
-            return Err(GroupError::Membership(format!("{to} does not respond")));
+            return Err(GroupError::Membership(format!("{to} is not responding")));
         }
         inner.machine.prepare_transfer().await;
         match inner.engine.update(|core, _| core.hand_over(term, transferee.0)) {

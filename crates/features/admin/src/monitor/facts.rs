@@ -32,8 +32,8 @@ pub(super) fn plain_ttl(headers: &RequestHeaders<'_>, what: &str) -> HttpResult<
     let ttl = headers.ttl(None, false)?;
     if ttl.keeps || ttl.ttl.is_some_and(|ttl| ttl != skein_model::Ttl::fixed(ttl.seconds)) {
         return Err(Problem::bad_request(format!(
-            "The TTL of {what} must be a plain duration, without idle, until, keep or if-new. Nothing \
-             changed."
+            "The TTL of {what} must be a plain duration, without `idle`, `until`, `keep` or `if-new`. \
+             Nothing changed."
         )));
     }
     Ok(ttl.ttl.map(|ttl| Duration::from_secs(ttl.seconds.into())))

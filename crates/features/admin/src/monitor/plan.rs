@@ -53,7 +53,7 @@ pub(crate) async fn plan(
     let body = serde_json::from_slice(&body)
         .map_err(|why| invalid(format!(r#"{why}; send, for example, {{"spread":["all"]}}"#)))?;
     let Ok(Ok(turn)) = tokio::time::timeout_at(view.deadline(), PLANNING.acquire()).await else {
-        let detail = "This peer is still computing another plan. Try again, or use skein atlas plan.";
+        let detail = "This peer is still computing another plan. Try again, or use `skein atlas plan`.";
         return Err(Problem::overloaded(detail, Duration::from_secs(1)));
     };
     let status = view.cell()?.monitor().status(view.deadline()).await;
@@ -77,7 +77,7 @@ fn planned(
         None if PEERS_MAX < spread.len() || Some(REPLICAS_MAX) < replicas => {
             return Err(invalid(format!(
                 "server-side planning supports at most {PEERS_MAX} listed peers and {REPLICAS_MAX} \
-                 replicas; use skein atlas plan"
+                 replicas; use `skein atlas plan`"
             )));
         }
         None if !spread.is_empty() => {

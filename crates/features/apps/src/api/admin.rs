@@ -131,7 +131,7 @@ async fn put(
 ) -> HttpResult {
     let known = permissions::apps_for_worker(view, name)?.app(name, view.deadline()).await;
     let if_version = version_wanted(headers, "the app", known.map_or(0, |app| app.version.number))?;
-    let limit = BodyLimit { what: "The code of an app", bytes_max: VALUE_BYTES_MAX };
+    let limit = BodyLimit { what: "An app's code", bytes_max: VALUE_BYTES_MAX };
     let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
     // Detect JSON by its opening brace, because curl sends no useful content type. Code modules
     // never start with a brace.

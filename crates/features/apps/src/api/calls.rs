@@ -126,7 +126,7 @@ fn wait_of(seconds: &str) -> HttpResult<Duration> {
 async fn data_of(view: &View<'_>, headers: &RequestHeaders<'_>, body: &mut RequestBody) -> HttpResult<Value> {
     // The limit is below the maximum value size, because the row that stores an event also holds
     // metadata.
-    let limit = BodyLimit { what: "The data of a call", bytes_max: VALUE_BYTES_MAX - (64 << 10) };
+    let limit = BodyLimit { what: "A call's data", bytes_max: VALUE_BYTES_MAX - (64 << 10) };
     let content_type = content_type(headers.content_type)?;
     let bytes = read_body(view.config(), body, limit, headers.expects_continue).await?;
     let is_absent = bytes.is_empty() && content_type == ContentType::Json;

@@ -51,7 +51,7 @@ pub enum AppError {
     #[error(transparent)]
     Rows(RequestError),
     /// The app with this name is paused.
-    #[error("app {0} is paused; resume it with skein app resume {0}")]
+    #[error("app {0} is paused; resume it with `skein app resume {0}`")]
     Paused(String),
     /// The named user's access was revoked after the call was sent.
     #[error("the caller, {0}, has been revoked or no longer has permission to call the app")]
@@ -64,7 +64,10 @@ impl AppError {
     }
 
     pub(crate) fn no_app(name: &str) -> AppError {
-        AppError::NotFound(format!("there is no app {name:?}; run skein app list to see the deployed apps"))
+        AppError::NotFound(format!(
+            "there is no app {name:?}; run `skein app list` to see the deployed \
+            apps"
+        ))
     }
 
     /// Whether the error may be transient, in which case the event's attempt is not counted.

@@ -92,8 +92,8 @@ impl Scope {
         }
         let user = state.access.of_app(name).ok_or_else(|| {
             AppError::Failed(format!(
-                "app {name} runs as the user {name}, which does not exist; create the user with skein \
-                 user add"
+                "app {name} runs as the user {name}, which does not exist; create the user with `skein \
+                 user add`"
             ))
         })?;
         let version = app.version.clone();
@@ -129,7 +129,10 @@ impl Scope {
             Some(table)
                 if self.snapshot.is_some_and(|time| time < self.state.table_names.taken_over(table.id)) =>
             {
-                let detail = format!("at that timestamp, the name {name} belonged to another table");
+                let detail = format!(
+                    "at the requested timestamp, the name {name} belonged to another \
+                    table"
+                );
                 Err(AppError::refused(410, detail).into())
             }
             Some(table) if table.memory.is_none() => Ok(table.id),

@@ -470,7 +470,7 @@ impl Apps {
         let CallRequest { app, name, key, mode, .. } = &call.request;
         if deadline <= Instant::now() {
             return Err(AppError::TimedOut(
-                "the call timed out in the queue, or because of conflicts".into(),
+                "the call timed out while queued or while retrying after conflicts".into(),
             )
             .into());
         }
@@ -527,7 +527,7 @@ impl Apps {
         let pool = self.pool(app, Some(&attempt.scope.version));
         let no_worker = || {
             AppError::TimedOut(format!(
-                "no worker for {app} became available in time; see skein app top {app}"
+                "no worker for {app} became available in time; see `skein app top {app}`"
             ))
         };
         let lease = timeout_at(deadline, pool.take(Waiter::Call)).await.map_err(|_| no_worker())?;

@@ -555,7 +555,7 @@ impl Apps {
                 ops.push(RowOp::new(DEAD_LETTERS, key, WriteOp::Update(encode(&event))));
                 let (app, name) = (&owner.app.name, &owner.name);
                 Some(Err(AppError::RunFailed(format!(
-                    "{app}@{name} has failed: {error}; see skein app dead-letters {app}"
+                    "{app}@{name} has failed: {error}; see `skein app dead-letters {app}`"
                 ))))
             }
         };

@@ -316,7 +316,7 @@ impl Apps {
             let Some(EventKey { queue, .. }) = EventKey::of_row(DEAD_LETTERS, &row.key) else { break };
             if let Some((app, name)) = state.apps.owner(queue) {
                 let detail = format!(
-                    "events have failed permanently; retry or drop them with skein app dead-letters {}",
+                    "events have failed permanently; retry or drop them with `skein app dead-letters {}`",
                     app.name
                 );
                 alerts.insert(format!("{}@{name}, dead letters", app.name), detail);
@@ -397,7 +397,7 @@ impl Job for WatchQueues {
                     |it| it.0,
                 );
                 let detail =
-                    format!("events are more than a minute overdue: {why}; see skein app top {}", app.name);
+                    format!("events are more than a minute overdue: {why}; see `skein app top {}`", app.name);
                 alerts.insert(format!("{}@{name}", app.name), detail);
             }
         }

@@ -84,7 +84,7 @@ impl Geo {
             if self.group(&group)?.rollback.is_some() { "its lost writes" } else { "its initial copy" };
         let detail = format!(
             "This cell is still fetching {what} of {range}, and has processed {rows} rows so far. Read \
-             from another cell, or try again later; see skein group status {group}."
+             from another cell, or try again later; see `skein group status {group}`."
         );
         let problem = Problem::new(Kind::Filling, detail).text("group", &group).member("rows", rows);
         Err(problem.retry_after(Duration::from_secs(1)))
@@ -119,8 +119,8 @@ impl Geo {
                  state"
             }
             Arrival::Divergent => {
-                "will not arrive, because it was not replicated before a failover. See skein group \
-                 divergent, and read without the After header"
+                "will not arrive, because it was not replicated before a failover. See `skein group \
+                 divergent`, and read without the After header"
             }
         };
         Err(Problem::new(Kind::Behind, format!("The write {write} {why}.")))

@@ -122,7 +122,7 @@ fn a_faulty_document_is_refused_with_the_fault() {
         (&[("orders", "rom")], "specify one of the cells"),
         (&[("logins", "all")], "has a sliding TTL"),
         (&[("orders", "ams"), ("orders", "osl")], "overlap"),
-        (&[("orders", "osl")], "use skein group switchover"),
+        (&[("orders", "osl")], "use `skein group switchover`"),
         (&[], "1 to 256"),
     ] {
         let error = ams.put(document(tables)).unwrap_err();

@@ -246,7 +246,7 @@ impl Geo {
         let now = self.group_cut(&group.name).await?;
         if (now.group.id, now.group.number) != (group.id, group.number) {
             return Err(GeoError::Refused(format!(
-                "the document of group {} has changed; start again from the beginning",
+                "the document for group {} has changed; start again from the beginning",
                 group.name
             )));
         }
@@ -305,8 +305,8 @@ impl Geo {
             _ if range.cleaning.is_some() => "is replacing divergent writes",
             _ if !range.filled => "is fetching its initial copy",
             Some(full_sync) if full_sync.needs_consent() && !range.may_delete => {
-                "needs to delete many rows, and is waiting for confirmation with skein group repair \
-                 --yes-delete"
+                "needs to delete many rows, and is waiting for confirmation with `skein group repair \
+                 --yes-delete`"
             }
             Some(_) => "is running a full sync",
             None => return Ok(None),

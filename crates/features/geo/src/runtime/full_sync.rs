@@ -131,8 +131,8 @@ impl GeoLink<'_> {
                 self.source,
                 format!(
                     "the remote cell has deleted {rows} rows of {} that this cell still has; review them \
-                     with skein group status {name} --json, then run skein group repair {name} \
-                     --yes-delete",
+                     with `skein group status {name} --json`, then run `skein group repair {name} \
+                     --yes-delete`",
                     range.share
                 ),
             ));
@@ -441,8 +441,8 @@ impl FullSync<'_> {
         if let Some(value) = &value {
             self.link.cell.values.keep_chunks(table, &key, value, DIVERGENT_WRITES_KEPT.seconds).await?;
         }
-        tracing::warn!(group = self.group.name, %table, %origin, "replacing a divergent write; see skein \
-             group divergent");
+        tracing::warn!(group = self.group.name, %table, %origin, "replacing a divergent write; see `skein \
+            group divergent`");
         metrics::counter!("skein_group_strays_total", "group" => self.group.name.clone()).increment(1);
         let record = DivergentWriteRecord {
             table,

@@ -43,8 +43,8 @@ impl Geo {
                 };
                 if !self.monitor().await_closed(local, time, step_deadline()).await {
                     return Err(GeoError::Unfinished(format!(
-                        "This peer's replica of cohort {id} has not reached timestamp {time}; see skein \
-                         status"
+                        "This peer's replica of cohort {id} has not reached timestamp {time}; see `skein \
+                         status`"
                     )));
                 }
                 let mut ranges = BTreeMap::new();

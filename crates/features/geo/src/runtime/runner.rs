@@ -533,7 +533,8 @@ impl Geo {
                     lag_seconds: link.lag_seconds.map(|lag| lag + age.as_secs_f64()),
                     rows_per_second: 0.0,
                     waits: Some(
-                        "this cell cannot write, or no peer is running the link; see skein status".to_owned(),
+                        "this cell cannot write, or no peer is running the link; see `skein status`"
+                            .to_owned(),
                     ),
                     waits_since: Some(reported),
                     ..link.clone()

@@ -126,7 +126,10 @@ impl ScheduledCheck {
         match rows {
             0 => alerts.clear(AlertKind::CellsDiffer, subject),
             _ => {
-                let detail = format!("{rows} rows differ; run skein group check {name}{deep} to list them");
+                let detail = format!(
+                    "{rows} rows differ; run `skein group check {name}{deep}` to list \
+                    them"
+                );
                 alerts.raise(AlertKind::CellsDiffer, subject, detail);
             }
         }
@@ -140,7 +143,7 @@ impl ScheduledCheck {
             0 => alerts.clear(AlertKind::DivergentWrites, format!("group {name}")),
             writes => {
                 let detail = format!(
-                    "a failover left {} unreplicated; see skein group divergent {name}",
+                    "a failover left {} unreplicated; see `skein group divergent {name}`",
                     count(writes as usize, "write")
                 );
                 alerts.raise(AlertKind::DivergentWrites, format!("group {name}"), detail);

@@ -139,7 +139,7 @@ impl Geo {
                 }
                 if deadline <= Instant::now() + RESPONSE_WITHIN {
                     let why = format!(
-                        "this cell is still catching up; see skein group status {name}, and try again or \
+                        "this cell is still catching up; see `skein group status {name}`, and try again or \
                          fail over to another cell"
                     );
                     return Err(GeoError::Refused(why));
@@ -193,7 +193,7 @@ impl Geo {
         let group = group.ok_or_else(|| {
             GeoError::Unfinished(format!(
                 "the change has started, but {writer} has not yet confirmed that it accepts writes; see \
-                 skein group status {name}"
+                 `skein group status {name}`"
             ))
         })?;
         let result = |range: &GeoRange| match &range.epochs {

@@ -205,7 +205,7 @@ impl Values {
             if state.is_stuck() {
                 round
                     .stuck
-                    .insert(format!("{name}{}", index.pointer), format!("{detail}; see skein table list"));
+                    .insert(format!("{name}{}", index.pointer), format!("{detail}; see `skein table list`"));
             }
             round.progress.extend((state != IndexState::Ready).then_some(detail));
             round.has_work |= !state.is_stuck() && state != IndexState::Ready;

@@ -116,7 +116,7 @@ pub(super) async fn dev(admin: &mut AppAdmin, args: &AppFileArgs) -> Result<Exit
         let before = std::mem::replace(&mut seen, stamp(file));
         if seen == before && seen != tried {
             tried = seen;
-            match async { upload(admin, args, read(file)?).await }.await {
+            match async { upload(admin, args, read(file)?, false).await }.await {
                 Ok(()) => exists = true,
                 Err(trouble) => {
                     complain(&trouble);

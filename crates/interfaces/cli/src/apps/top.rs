@@ -59,7 +59,7 @@ fn screen(apps: &[AppFigures]) -> String {
 fn render((status, is_built_in, is_paused): &AppFigures) -> String {
     let AppStatus { app, version, workers, handlers, missing } = status;
     let workers = match (workers, is_built_in) {
-        _ if *is_paused => format!("PAUSED until you run skein app resume {app}"),
+        _ if *is_paused => format!("PAUSED until you run `skein app resume {app}`"),
         (0, true) => "no worker; the next call or event starts one".to_owned(),
         (0, false) => {
             format!("NO WORKER; events are queued until an external worker polls /admin/work/{app}")
@@ -76,7 +76,7 @@ fn render((status, is_built_in, is_paused): &AppFigures) -> String {
     }
     if handlers.values().any(|handler| handler.dead != 0) {
         text +=
-            &format!("some events have failed permanently; list them with skein app dead-letters {app}\n");
+            &format!("some events have failed permanently; list them with `skein app dead-letters {app}`\n");
     }
     if !missing.is_empty() {
         text += &format!("these figures exclude {}, which did not respond\n", missing.join(", "));

@@ -91,7 +91,14 @@ pub struct AppArgs {
 pub enum AppVerb {
     /// Deploy a file as the new version of an app
     #[command(name = "deploy", alias = "put", after_help = DEPLOY_HELP)]
-    Put(AppFileArgs),
+    Put {
+        /// The file to deploy.
+        #[command(flatten)]
+        file: AppFileArgs,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// List the apps with their versions and handlers
     List {
         /// Print JSON
@@ -130,6 +137,9 @@ pub enum AppVerb {
         /// Version to roll back to [default: the previous version]
         #[arg(long, value_name = "N")]
         to: Option<u64>,
+        /// Print JSON
+        #[arg(long)]
+        json: bool,
     },
     /// Pause an app: reject calls, and suspend its events, triggers and schedules
     #[command(after_help = "Example:\n  skein app pause shop")]

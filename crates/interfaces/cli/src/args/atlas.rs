@@ -51,7 +51,9 @@ pub enum AtlasVerb {
         #[arg(long)]
         json: bool,
     },
-    /// Show the plan for a new atlas, apply it after confirmation, and follow its progress
+    /// Show the plan for a new atlas, apply it, and follow its progress
+    ///
+    /// Asks for confirmation if rows would be copied or deleted, or if hosts are missing.
     Apply {
         /// The new atlas.
         #[command(flatten)]
@@ -79,6 +81,7 @@ pub struct Wanted {
     pub file: Option<PathBuf>,
     /// Use a single cohort on these hosts
     #[arg(long, value_name = "HOST", value_delimiter = ',', conflicts_with = "spread")]
+    #[arg(value_parser = super::parse_host)]
     pub hosts: Vec<HostId>,
     /// Generate a balanced atlas for these peers, each given as HOST[=CAPACITY][@ZONE[/RACK]], or
     /// for all healthy peers

@@ -82,7 +82,7 @@ pub enum BackupVerb {
     },
     /// List the backups and the points in time that can be restored
     List(RepositoryArgs),
-    /// Show the tables of one backup
+    /// Show the tables in a backup
     Show {
         /// The backups.
         #[command(flatten)]
@@ -115,7 +115,7 @@ pub enum BackupVerb {
         /// Delete old backups immediately. Do not use this while a backup or restore is running
         #[arg(long)]
         now: bool,
-        /// Also delete the backups that verify has found damaged, and those that depend on them
+        /// Also delete the backups that failed verification, and those that depend on them
         #[arg(long)]
         damaged: bool,
     },
@@ -152,6 +152,9 @@ pub enum BackupVerb {
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("into").args(["dir", "name", "replace"]).required(true))]
 #[command(group = clap::ArgGroup::new("preview").args(["dry_run", "skip_triggers"]).multiple(true).conflicts_with_all(["dir", "name"]))]
+// By default, clap would list the required group before the first positional argument.
+#[command(override_usage = "skein restore [OPTIONS] <BACKUP> <DIR|--as <NAME>|--replace>")]
+#[command(mut_args(|arg| if arg.get_id().as_str() == "target" { arg.value_name("BACKUP") } else { arg }))]
 pub struct RestoreArgs {
     /// The backups.
     #[command(flatten)]

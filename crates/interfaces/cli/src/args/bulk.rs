@@ -65,10 +65,13 @@ pub struct ImportArgs {
     /// File that records the progress [default: FILE.skein-progress; none for standard input]
     #[arg(long, value_name = "FILE")]
     pub resume: Option<PathBuf>,
-    /// Resume even if more than a day has passed or rows of the earlier run were deleted; the last
+    /// Resume even if more than a day has passed or previously imported rows were deleted; the last
     /// transactions of that run may be written twice
     #[arg(long)]
     pub resume_late: bool,
+    /// Print JSON
+    #[arg(long)]
+    pub json: bool,
     /// File to load, or - for standard input
     pub file: PathBuf,
 }

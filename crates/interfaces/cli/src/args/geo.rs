@@ -76,7 +76,7 @@ pub enum GeoVerb {
         #[arg(long)]
         json: bool,
     },
-    /// Show the cohorts, leaders, addresses and lag of all cells of a group
+    /// Show the cohorts, leaders, addresses and lag of all cells in a group
     Routes {
         /// Name of the replication group
         name: String,

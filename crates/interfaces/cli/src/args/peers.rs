@@ -44,7 +44,7 @@ pub struct DrainArgs {
     /// The peer to drain.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Wait until the peer no longer leads any cohort
+    /// Wait until the peer leads no cohort, and enough other voters are up to keep a quorum
     #[arg(long)]
     pub wait: bool,
     /// Maximum time to wait with --wait
@@ -73,6 +73,7 @@ pub struct ForgetArgs {
     #[arg(long)]
     pub revoke: bool,
     /// ID of the host whose directory is lost
+    #[arg(value_parser = super::parse_host)]
     pub host: HostId,
 }
 
@@ -83,7 +84,7 @@ pub struct RecoverArgs {
     #[command(flatten)]
     pub admin: AdminArgs,
     /// Hosts whose writes to keep if replicas conflict, in order of preference
-    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',', value_parser = super::parse_host)]
     pub keep: Vec<HostId>,
     /// Show the plan and change nothing
     #[arg(long, conflicts_with = "yes")]

@@ -14,7 +14,7 @@ Examples:
   skein serve --peer-tls-ca tls/ca.pem --peer-tls-cert tls/peer-….pem \\
     --peer-tls-key tls/peer-….key ./data
 
-With certificates, peers use mutual TLS among themselves. Either all peers of a cell have
+With certificates, peers use mutual TLS among themselves. Either all peers in a cell have
 certificates, or none. `skein tickets` does all of this for a new cell.";
 
 /// The examples and notes in `skein tickets --help`.

@@ -68,7 +68,7 @@ pub struct ConsoleArgs {
     /// The peer that serves the page.
     #[command(flatten)]
     pub admin: AdminArgs,
-    /// Sign in as this user [default: the user of SKEIN_TOKEN, or else the cell's only user]
+    /// Sign in as this user [default: the owner of SKEIN_TOKEN, or the cell's only user]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     /// Print the address instead of opening a browser

@@ -53,7 +53,7 @@ async fn once(admin: &mut Connection, args: &AdminArgs, wanted: BalanceArgs) -> 
 
 fn show(Balancing { schedule, next, last }: Balancing) {
     match schedule {
-        None => output::out("balancing is off; to enable it, run skein atlas balance --daily-at 03:00"),
+        None => output::out("balancing is off; to enable it, run `skein atlas balance --daily-at 03:00`"),
         Some(BalanceSchedule { at, move_max, spread }) => {
             let peers = match spread == ["all"] {
                 true => "all peers, ignoring capacities and zones".to_owned(),

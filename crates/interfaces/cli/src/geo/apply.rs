@@ -92,8 +92,9 @@ pub(super) async fn apply(mut cells: Vec<CellAdmin>, args: &GeoFileArgs) -> Resu
 async fn check(cells: &mut [CellAdmin], args: &GeoFileArgs) -> Result<CheckedDocument, CliError> {
     let unusable = || CliError::new(Exit::Config, format!("cannot use {}", args.file.display()));
     let text = Bytes::from(std::fs::read(&args.file).map_err(|error| unusable().because_of(&error))?);
-    let document: GeoDocument = serde_json::from_slice(&text)
-        .map_err(|error| unusable().because(error).next("see skein group --help for an example document"))?;
+    let document: GeoDocument = serde_json::from_slice(&text).map_err(|error| {
+        unusable().because(error).next("see `skein group --help` for an example document")
+    })?;
     let stem = || args.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let (name, mut plans) = (args.name.clone().unwrap_or_else(stem), Vec::<GeoPlan>::new());
     let what = format!("nothing changed: cannot plan group {name}");

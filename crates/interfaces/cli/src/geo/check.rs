@@ -76,7 +76,7 @@ pub(super) async fn repair(
         _ => {
             let (rows, name) = (thousands(allowed), &args.name);
             output::out(format_args!(
-                "the full sync will continue and delete {rows} rows; see skein group status {name}"
+                "the full sync will continue and delete {rows} rows; see `skein group status {name}`"
             ));
             Ok(Exit::Done)
         }
@@ -229,8 +229,8 @@ impl PairReport {
                 "for each row whose values differ, read it in both cells and write the correct value"
                     .to_owned()
             }
-            _ if kind.is_repaired_here() => format!("run skein group repair {name} in {}", self.cell),
-            _ => format!("run skein group repair {name} in {}", self.with),
+            _ if kind.is_repaired_here() => format!("run `skein group repair {name}` in {}", self.cell),
+            _ => format!("run `skein group repair {name}` in {}", self.with),
         };
         self.kinds.keys().map(advice).collect()
     }

@@ -30,7 +30,7 @@ pub(super) async fn check(args: &GeoArgs, name: &str) -> Result<Exit, CliError> 
     if times.iter().any(|it| it.cell != times[0].cell) {
         return Err(CliError::new(Exit::Config, what)
             .because("the URLs point to different cells")
-            .next("specify one --url for each peer of a single cell"));
+            .next("specify one --url for each peer in a single cell"));
     }
     let at = times.iter().map(|it| it.at).max().unwrap_or_default();
     let (lines, is_equal) = compare(&ask_all(&format!("?at={at}")).await?);

@@ -26,7 +26,7 @@ pub async fn summary(admin: &mut Connection) -> Option<String> {
         .iter()
         .map(|it| format!("{} (as {}, with {})", it.name, it.cell, it.others.join(", ")))
         .collect();
-    (!groups.is_empty()).then(|| format!("groups: {}; see skein group status", groups.join(", ")))
+    (!groups.is_empty()).then(|| format!("groups: {}; see `skein group status`", groups.join(", ")))
 }
 
 pub(super) async fn status(
@@ -111,7 +111,7 @@ fn render(status: &GeoStatus) -> String {
         let (divergent_writes, name) = (thousands(status.findings.open_divergent_writes), &status.name);
         let _ = writeln!(
             text,
-            "{}  unresolved divergent writes: {divergent_writes}; see skein group divergent {name}",
+            "{}  unresolved divergent writes: {divergent_writes}; see `skein group divergent {name}`",
             status.cell
         );
     }

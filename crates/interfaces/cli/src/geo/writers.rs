@@ -79,7 +79,7 @@ fn warning(status: &GeoStatus, args: &TakeOverArgs) -> Option<String> {
         lines.push(format!("Writes that {} acknowledged{after} may become divergent writes.", link.from));
         if link.waits.is_none() {
             lines.push(format!(
-                "{} is still responding; use skein group switchover to avoid losing writes.",
+                "{} is still responding; use `skein group switchover` to avoid losing writes.",
                 link.from
             ));
         }

@@ -143,6 +143,7 @@ pub async fn load(
     let import = Import {
         target,
         admin,
+        has_admin_url: false,
         table: load.table.clone(),
         create: Some(None),
         key: Some(load.key.clone()),

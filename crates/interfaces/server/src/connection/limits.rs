@@ -240,7 +240,7 @@ impl Connection {
         let waited = now.saturating_sub(since);
         match phase {
             Phase::Idle if limits.idle < waited => Some("idle for too long"),
-            Phase::Head if limits.head < waited => Some("the headers took too long"),
+            Phase::Head if limits.head < waited => Some("the headers took too long to arrive"),
             _ => None,
         }
     }

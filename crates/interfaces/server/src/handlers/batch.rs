@@ -118,7 +118,8 @@ pub(crate) fn parse_batch<'t>(
     }
     if ops.iter().all(|op| op.op == WriteOp::Hold) {
         return Err(Problem::bad_request(
-            "Batch must have some writes. Add a create, an update or a delete; holds alone write nothing.",
+            "Batch must have some writes. Add a create, an update or a delete; `hold` operations alone \
+             write nothing.",
         ));
     }
     Ok(ops)

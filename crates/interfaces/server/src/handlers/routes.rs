@@ -14,7 +14,11 @@ const CELL: Parameter = Parameter::header("Cell", "The ID of the intended cell. 
 const AFTER: Parameter = Parameter::header("After", "The Origin-TxClock of a write to wait for.");
 const END: Parameter = Parameter::query("end", "Stop before this key.");
 const CONDITION_TXCLOCK: Parameter = Parameter::header("Condition-TxClock", TIMESTAMP);
-const COPIES: Parameter = Parameter::header("Copies", "The cells to wait for, as in quorum; within=2s.");
+const COPIES: Parameter = Parameter::header(
+    "Copies",
+    "The cells that must confirm the write, such as \
+    `quorum; within=2s`.",
+);
 const NAMED_TRANSACTION: Parameter = Parameter::header(
     "Transaction-ID",
     "The ID of the transaction. Required unless Idempotency-Key is sent.",
@@ -66,15 +70,21 @@ const UPLOAD: Parameter =
     Parameter::query("upload", "The Transaction-ID of the request that began an upload.");
 const KEY: Parameter = Parameter::path("key", "The row's key, percent-encoded once. Encode a slash as %2F.");
 const CONTENT_RANGE: Parameter =
-    Parameter::header("Content-Range", "The byte range to overwrite, such as bytes 100-199/*.");
-const UPLOAD_COMPLETE: Parameter =
-    Parameter::header("Upload-Complete", "?0 if more bytes follow, otherwise ?1.");
+    Parameter::header("Content-Range", "The byte range to overwrite, such as `bytes 100-199/*`.");
+const UPLOAD_COMPLETE: Parameter = Parameter::header(
+    "Upload-Complete",
+    "Use `?0` if more data follows, or `?1` if this request completes \
+        the upload.",
+);
 const UPLOAD_LENGTH: Parameter = Parameter::header("Upload-Length", "The size of the whole value in bytes.");
 const UPLOAD_OFFSET: Parameter = Parameter::header("Upload-Offset", "The number of bytes uploaded so far.");
 const SCAN: Parameter = Parameter::query("scan", "Start a scan at `key`, instead of reading that row.");
 const LAST_EVENT_ID: Parameter = Parameter::header("Last-Event-ID", "For a watch: overrides `since`.");
-const EXPIRES_IN: Parameter =
-    Parameter::header("Expires-In", "The TTL: 60, 30m, 30m idle, 30m if-new, until TIME, keep or never.");
+const EXPIRES_IN: Parameter = Parameter::header(
+    "Expires-In",
+    "The TTL, such as `60`, `30m`, `30m idle`, `30m if-new`, `until TIME`, \
+        `keep` or `never`.",
+);
 const ADD: Parameter = Parameter::query("add", "Add this 64-bit integer. The request has no body.");
 const MIN: Parameter = Parameter::query("min", "With `add`: the smallest allowed result.");
 const MAX: Parameter = Parameter::query("max", "With `add`: the largest allowed result.");
@@ -150,7 +160,10 @@ fn routes() -> Vec<Route> {
         .summary("Write multiple rows atomically.")
         .parameters(&[TRANSACTION_ID, IDEMPOTENCY_KEY, CONDITION_TXCLOCK, EXPIRES_IN, CELL, COPIES])
         .body(JSON, "Batch")
-        .responses(&[(200, "Written; Value-TxClock is the timestamp of all new versions."), TOO_FEW_COPIES])
+        .responses(&[
+            (200, "The write committed; Value-TxClock is the timestamp of all new versions."),
+            TOO_FEW_COPIES,
+        ])
         .returns_nothing()
         .about_rows(),
         Route::new(BOTH, &[Post], &["/batch-read"], Needs::User, |r| {
@@ -171,7 +184,7 @@ fn routes() -> Vec<Route> {
         )
         .parameters(&[NAMED_TRANSACTION, IDEMPOTENCY_KEY, LOOK])
         .responses(&[
-            (200, "Committed; Value-TxClock is the commit timestamp."),
+            (200, "The transaction committed; Value-TxClock is the commit timestamp."),
             (404, "With `look`: the transaction is undecided."),
             (409, "Aborted."),
         ])
@@ -198,7 +211,7 @@ fn of_rows(
         Route::rows(ports, verbs, paths, path).summary(summary).parameters(segments).parameters(&parameters)
     };
     let write = |verbs, summary, operations: &[&[Parameter]], upload| {
-        let written = (200, "Written; Value-TxClock is the timestamp of the new version.");
+        let written = (200, "The write committed; Value-TxClock is the timestamp of the new version.");
         route(verbs, summary, operations).responses(&[written, TOO_FEW_COPIES, upload]).returns_nothing()
     };
     let begun = (201, "The upload was created; Location contains its URL.");

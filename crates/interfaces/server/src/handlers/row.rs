@@ -152,8 +152,8 @@ fn show_read(
             let problem = Problem::new(
                 Kind::Stale,
                 format!(
-                    "The row {} does not satisfy {header}: its version is {}. Read it again without the \
-                     header.",
+                    "The row {} does not satisfy {header}: its version is {}. Read the row again without \
+                     the header.",
                     row.display(view),
                     reply.time
                 ),
@@ -455,8 +455,8 @@ pub fn unchanged(view: &View<'_>, row: &RowName, why: PatchFault) -> Box<Problem
         PatchFault::NoRow => (
             Kind::RowNotFound,
             format!(
-                "The row {row} has no value to patch. Set `create` to start an addition or a merge patch \
-                 from {{}}."
+                "The row {row} has no value to patch. Set `create` to treat a missing row as {{}} in an \
+                 add or a merge patch."
             ),
         ),
         _ => (Kind::ChangeRefused, format!("The row {row} cannot be changed: {why}.")),

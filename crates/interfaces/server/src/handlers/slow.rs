@@ -52,7 +52,7 @@ pub(crate) fn note(state: &State, Ended { port, parts, id, label, status, took, 
     {
         tracing::info!(
             id = ?id, method = %parts.method, route = label.name, ?took, table = table.map(|table| table.to_string()),
-            cohort, leader = leader.map(|host| host.to_string()), held_back, "a slow request"
+            cohort, leader = leader.map(|host| host.to_string()), held_back, "slow request"
         );
     }
     // Record only row requests, because other requests may wait deliberately. Exclude

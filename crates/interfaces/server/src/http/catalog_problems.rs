@@ -96,9 +96,9 @@ fn refused(refusal: Refusal, said: String) -> Box<Problem> {
 }
 
 /// The hint in the response to an invalid schema.
-const GRAMMAR: &str = "Define a table as: table users { id: 0x2000; retain: 7d; }; The last semicolon is required, and \
-     `retain` is optional. A name consists of ASCII letters, digits, _ and $, and must not start with a \
-     digit: use user_sessions rather than user-sessions. Nothing changed.";
+const GRAMMAR: &str = "Define a table as `table users { id: 0x2000; retain: 7d; };`. The last semicolon is \
+    required, and `retain` is optional. A name consists of ASCII letters, digits, _ and $, and must not \
+    start with a digit: use user_sessions rather than user-sessions. Nothing changed.";
 
 /// The error for text that is not a valid schema.
 fn invalid(why: &SchemaError) -> Box<Problem> {

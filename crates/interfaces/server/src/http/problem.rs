@@ -43,7 +43,7 @@ kinds! {
     InvalidAccess = BAD_REQUEST, "invalid-access", "The access list has errors";
     InvalidGroup = BAD_REQUEST, "invalid-group", "The group is not valid";
     InvalidApp = BAD_REQUEST, "invalid-app", "The app is not valid";
-    AtlasUnsupported = BAD_REQUEST, "atlas-unsupported", "The peers of the cell cannot serve this atlas";
+    AtlasUnsupported = BAD_REQUEST, "atlas-unsupported", "The peers in the cell cannot serve this atlas";
     Unauthenticated = UNAUTHORIZED, "unauthenticated", "Authentication is required";
     CrossSite = FORBIDDEN, "cross-site", "Cross-origin requests are not allowed";
     Forbidden = FORBIDDEN, "forbidden", "Permission denied";
@@ -51,7 +51,7 @@ kinds! {
     NeedsTls = FORBIDDEN, "needs-tls", "The token was sent in clear text";
     NotFound = NOT_FOUND, "not-found", "The resource does not exist";
     TableNotFound = NOT_FOUND, "table-not-found", "The table does not exist";
-    RowNotFound = NOT_FOUND, "row-not-found", "The row has no value";
+    RowNotFound = NOT_FOUND, "row-not-found", "The row does not exist";
     KeyNotFound = NOT_FOUND, "key-not-found", "The key has no value";
     GroupNotFound = NOT_FOUND, "group-not-found", "The cell does not belong to this group";
     AppNotFound = NOT_FOUND, "app-not-found", "The app or app resource does not exist";
@@ -381,8 +381,12 @@ impl From<RequestError> for Box<Problem> {
                 }
             }
             RequestError::Gone { oldest } => {
-                Problem::new(Kind::HistoryGone, format!("{said}. The oldest readable timestamp is {oldest}."))
-                    .member("oldest", oldest.0)
+                let date = skein_api::format::moment(oldest);
+                Problem::new(
+                    Kind::HistoryGone,
+                    format!("History before {date} ({oldest}) is no longer kept."),
+                )
+                .member("oldest", oldest.0)
             }
             RequestError::FutureTime(future) => {
                 Problem::new(Kind::FutureTime, format!("{said}. Nothing was written."))
@@ -407,7 +411,7 @@ impl From<RequestError> for Box<Problem> {
             RequestError::IdReused { .. } => Problem::new(
                 Kind::TransactionIdReused,
                 format!(
-                    "{said}. This request wrote nothing. If it is a retry of a write whose ID the server \
+                    "{said}. This request wrote nothing. If you are retrying a write whose ID the server \
                      chose, GET /tx-status returns the outcome. A new transaction needs a new \
                      Transaction-ID or Idempotency-Key."
                 ),

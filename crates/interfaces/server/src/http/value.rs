@@ -56,8 +56,8 @@ pub fn content_type_of(text: &str) -> HttpResult<ContentType> {
 /// Explains why a value is not valid JSON, and what to do about it.
 fn not_json(why: &JsonError, bytes: &[u8]) -> String {
     if bytes.is_empty() {
-        return "The value is not JSON: the body is empty. Send the value as the body, as in curl -X PUT -d '{\"n\":1}'; DELETE removes a \
-                row. Nothing was written."
+        return "The value is not JSON: the body is empty. Send the value as the body, as in `curl -X PUT \
+            -d '{\"n\":1}'`; DELETE removes a row. Nothing was written."
             .to_owned();
     }
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(EXCERPT_BYTES)]);

@@ -114,14 +114,14 @@ impl KeyFile {
         let read = found.map_err(|error| error.to_string()).and_then(|found| match found.len() {
             // Accept only regular files, because reading from a pipe would block.
             _ if !found.is_file() => Err("it is not a regular file".to_owned()),
-            bytes if FILE_BYTES_MAX < bytes => Err(format!("it has {bytes} bytes")),
+            bytes if FILE_BYTES_MAX < bytes => Err(format!("the file is too large ({bytes} bytes)")),
             _ => std::fs::read(path).map_err(|error| error.to_string()),
         });
         let keys = read.and_then(|text| serde_json::from_slice(&text).map_err(|error| error.to_string()));
         let keys = keys.map(Arc::new).map_err(|why| {
             let known = before.is_some_and(|before| before.keys.is_some());
             let then = if known { "its earlier keys stay in use" } else { "its tokens are rejected" };
-            tracing::warn!(path, why, "cannot read the keys of an issuer, so {then}");
+            tracing::warn!(path, why, "cannot read an issuer's keys, so {then}");
         });
         Some(KeyFile { state, keys: keys.ok().or_else(|| before.and_then(|before| before.keys.clone())) })
     }
@@ -204,7 +204,7 @@ impl Issuers {
             (known.files.get(&rules.keys).ok_or(Rejection::KeysPending)?.keys.clone(), known.version)
         };
         let keys =
-            keys.ok_or("this server cannot read the keys of the issuer; see the server log for the cause")?;
+            keys.ok_or("this server cannot read the issuer's keys; see the server log for the cause")?;
         let key = match decode_header(token).map_err(malformed)?.kid {
             Some(id) => keys.find(&id),
             None => keys.keys.first().filter(|_| keys.keys.len() == 1),
@@ -213,7 +213,7 @@ impl Issuers {
         let algorithm = algorithm(key).ok_or("the issuer's key is not an RSA, P-256 or Ed25519 key")?;
         let refused = |error: Error| match error.kind() {
             ErrorKind::ExpiredSignature => "it has expired".into(),
-            ErrorKind::InvalidAudience => "it is for another audience".into(),
+            ErrorKind::InvalidAudience => "it was issued for another audience".into(),
             ErrorKind::ImmatureSignature => "it is not valid yet".into(),
             ErrorKind::MissingRequiredClaim(claim) => {
                 Rejection::Invalid(format!("its `{claim}` claim is missing"))

@@ -136,7 +136,7 @@ impl State {
                 false => access.authenticate(token.id, &hash, self.cell.now()),
             };
             let user = known.map_err(|why| refuse(conn, &why.to_string()))?;
-            let replace = format!("Replace it: skein user token {} --replace", user.name());
+            let replace = format!("Replace it with `skein user token {} --replace`", user.name());
             self.check_encrypted(conn, &user, &replace)?;
             user
         };
@@ -214,8 +214,8 @@ fn unauthenticated(what: &str) -> Box<Problem> {
     Problem::new(
         Kind::Unauthenticated,
         format!(
-            "{what} Send the header Authorization: Bearer TOKEN; `skein user add` creates a token. Nothing \
-             changed."
+            "{what} Send the header `Authorization: Bearer TOKEN`; `skein user add` creates a token. \
+             Nothing changed."
         ),
     )
     .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))

@@ -112,7 +112,7 @@ fn calls_take_turns_repeat_safely_and_read_the_past() {
     problem_saying(&add(&[], "-999"), 402, "app-refused", "too little");
     assert_eq!(ok(peer.ask("GET", "/lab%40look/a?times=2", &[("Read-TxClock", &before)], "")), 320);
     problem_saying(&peer.get("/lab@add/a"), 400, "bad-request", "use POST");
-    problem_saying(&post(&peer, "/lab@nosuch", json!(1)), 404, "app-not-found", "it has add");
+    problem_saying(&post(&peer, "/lab@nosuch", json!(1)), 404, "app-not-found", "available handlers: add");
     problem(&post(&peer, "/nosuch@add", json!(1)), 404, "app-not-found");
 
     assert_eq!(ok(post(&peer, "/lab@list", json!({"phantoms": "allowed"}))), json!(["a", "own"]));

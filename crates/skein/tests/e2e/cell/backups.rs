@@ -212,7 +212,8 @@ fn a_table_returns_from_a_backup_or_from_its_own_history() {
     for command in [&["rewind", "t", "--at", &at][..], &["restore", &target, "--table", "t", "--replace"]] {
         let output = cell.command(command);
         assert!(output.contains("changed 104 rows") && values(&cell, "/t") == good, "{output}");
-        cell.command(&output.split_once("skein ").unwrap().1.split_whitespace().collect::<Vec<_>>());
+        let undo = output.split_once("skein ").unwrap().1.lines().next().unwrap();
+        cell.command(&undo.split_whitespace().collect::<Vec<_>>());
         assert!(values(&cell, "/t") == bad);
     }
     cell.command(&["table", "empty", "t", "--yes"]);

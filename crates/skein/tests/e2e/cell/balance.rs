@@ -64,7 +64,7 @@ fn one_peer_balances_within_the_limit_and_not_while_a_peer_is_down() {
         within(|| balance(peer, &[]).contains("would copy 50.0%").then_some(()));
     }
     assert!(first.command(&["atlas", "balance", "--show"]).contains("balancing is off"));
-    assert!(balance(&first, &["--daily-at", "03:00", "--spread", "1,2"]).contains("not a peer of this cell"));
+    assert!(balance(&first, &["--daily-at", "03:00", "--spread", "1,2"]).contains("not a peer in this cell"));
 
     let outcome = run_by_schedule(&peers);
     assert_eq!(outcome, "moving 1 cohort copies 25.0% of the bytes; 25.0% is left for later runs");

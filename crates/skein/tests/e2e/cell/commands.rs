@@ -88,7 +88,8 @@ fn the_console_of_a_locked_cell_is_opened_with_a_token_for_one_hour() {
     let url = server.url();
     printed(with_token(&format!("put 0x1 a 1 --url {url}"), &ann));
     assert!(printed(with_token(&format!("history 0x1 a --url {url}"), &ann)).ends_with("Z  by ann  1"));
-    fails_with(with_token(&format!("get 0x1 a --url {url}"), "nonsense"), "responded 401: ");
+    fails_with(with_token(&format!("get 0x1 a --url {url}"), "nonsense"), "The token was rejected");
+    fails_with(command(&format!("get 0x1 a --url {url}")).output().unwrap(), "set SKEIN_TOKEN to a valid");
 
     let (browser, opened) = (root.path().join("browser"), root.path().join("opened"));
     std::fs::write(&browser, format!("#!/bin/sh\ncat \"$1\" >{}\n", opened.display())).unwrap();

@@ -199,7 +199,7 @@ fn a_backup_can_be_planned_slowed_down_and_restored_on_trial() {
     assert!(said(&verify().unwrap()).contains("next:    set TMPDIR"));
     std::fs::create_dir(&scratch).unwrap();
     let output = verify().unwrap();
-    assert!(output.status.success() && said(&output).contains("restored 10"), "{}", said(&output));
+    assert!(output.status.success() && said(&output).contains("test restore of 10"), "{}", said(&output));
     assert_eq!(std::fs::read_dir(&scratch).unwrap().count(), 0);
 }
 

@@ -104,6 +104,7 @@ fn if_not_exists_leaves_existing_rows_tables_and_users_unchanged() {
     assert_eq!(cell.json("table create other --if-not-exists")[0]["created"], true);
     assert!(cell.json("user add ann --grant all --if-not-exists")[0]["token"].is_string());
     assert!(cell.json("user add ann --grant all --if-not-exists")[0]["token"].is_null());
+    cell.exits(1, "user add ann --grant garbage --if-not-exists");
     assert_eq!(cell.json("user list")[0][0]["tokens"].as_array().unwrap().len(), 1);
 }
 
@@ -161,4 +162,76 @@ fn a_terminal_gets_colour_unless_no_color_is_set() {
             assert_eq!(text.contains('\x1b'), no_color.is_empty(), "{text}");
         }
     }
+}
+
+#[test]
+fn restore_and_rewind_print_the_absolute_timestamp() {
+    let cell = Fixture::start();
+    cell.exits(0, "put t a 1");
+    let relative = |line: &str| said(&cell.command(line).args(["--at", "1ms ago"]).output().unwrap());
+    let text = relative("rewind t --dry-run");
+    let at = text.split_once("using --at ").unwrap().1.trim();
+    assert!(text.contains(&format!("as of {at}")), "{text}");
+    assert!(relative("restore /dev/null/missing --table t --replace").contains("using --at 2"));
+}
+
+#[test]
+fn a_prompt_does_not_corrupt_json_output() {
+    if !has_programs(&["script"]) {
+        return;
+    }
+    let (cell, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+    let (binary, url) = (env!("CARGO_BIN_EXE_skein"), cell.server.url());
+    let line = format!("echo y | script -qc \"'{binary}' table drop t --json --url {url} >out\" /dev/null");
+    let mut shell = without_settings(Command::new("sh"));
+    let text = said(&shell.args(["-c", &line]).current_dir(dir.path()).output().unwrap());
+    assert!(text.contains("continue?"), "{text}");
+    serde_json::from_slice::<Value>(&std::fs::read(dir.path().join("out")).unwrap()).unwrap();
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_full_output_device_is_an_error_but_a_closed_pipe_is_not() {
+    let cell = Fixture::start();
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    assert!(cell.command("table list").stdout(writer).status().unwrap().success());
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let output = cell.command("user add ann --grant all").stdout(full).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(said(&output).contains("cannot write to standard output"));
+}
+
+#[test]
+fn import_deploy_and_rollback_print_json() {
+    let (cell, dir) = (Fixture::start(), tempfile::tempdir().unwrap());
+    let with_file = |line: &str, text: &str| {
+        let file = dir.path().join("mail.json");
+        std::fs::write(&file, text).unwrap();
+        cell.json(&format!("{line} {}", file.display()))
+    };
+    let counts = json!({"rows": 1, "rowsBefore": 0, "invalid": 0, "duplicates": 0});
+    assert_eq!(with_file("import t --key id", r#"{"id":"a"}"#), [counts]);
+    assert_eq!(with_file("app deploy", r#"{"on":{"send":[]}}"#)[0]["version"], 1);
+    assert_eq!(with_file("app deploy", r#"{"on":{"send":[],"sort":[]}}"#)[0]["version"], 2);
+    assert_eq!(cell.json("app rollback mail")[0]["version"], 3);
+    assert!(cell.json("group status").is_empty());
+}
+
+#[test]
+fn ttl_flags_and_aliases_are_accepted() {
+    let cell = Fixture::start();
+    for line in ["table create u --ttl 1h", "table set u --ttl 2h", "put u a 1", "put t a 1 --expires 1h"] {
+        cell.exits(0, line);
+    }
+    for line in ["query t", "query u"] {
+        assert!(cell.json(line)[0]["expires"].is_u64(), "{line}");
+    }
+}
+
+#[test]
+fn the_usage_of_restore_lists_the_backup_first() {
+    let help = said(&run(&["restore", "-h"]));
+    assert!(help.contains("skein restore [OPTIONS] <BACKUP> <DIR|--as <NAME>|--replace>"), "{help}");
+    assert!(!help.contains("<TARGET>"), "{help}");
 }

@@ -127,7 +127,7 @@ fn plans_that_would_exhaust_the_server_are_refused() {
     problem_saying(&plan(body), 400, "invalid-atlas", "levels of failure domains");
     let peers = |count: u32| (1..=count).map(|host| host.to_string()).collect::<Vec<_>>();
     for body in [json!({ "spread": peers(257) }), json!({ "spread": peers(11), "replicas": 11 })] {
-        problem_saying(&plan(body), 400, "invalid-atlas", "use skein atlas plan");
+        problem_saying(&plan(body), 400, "invalid-atlas", "use `skein atlas plan`");
     }
     assert_eq!(plan(json!({ "spread": ["all"] })).status, 200);
 }
@@ -174,7 +174,7 @@ fn keys_show_only_to_users_that_may_read_them() {
     };
     let (all, plain) = (log(&cell.root, ""), log(&watcher, "").to_string());
     assert!(all.to_string().contains("us:secret") && !all.to_string().contains(&cell.root), "{all}");
-    assert!(plain.contains("a slow request") && !plain.contains("secret"), "{plain}");
+    assert!(plain.contains("slow request") && !plain.contains("secret"), "{plain}");
     let later: Value = log(&cell.root, &format!("?after={}", all[0]["time"]));
     assert_eq!(later[0], all[1]);
 }

@@ -195,7 +195,7 @@ fn parameters_are_checked_in_order() {
         problem_saying(&table.scan(&query.join("&")), 400, "bad-request", message);
         // Fix the reported error. The server must then report the next one.
         let name = |pair: &str| pair.split('=').next().unwrap().to_owned();
-        let mended = if message.starts_with("`since`") { "since=10" } else { good };
+        let mended = if message.starts_with("Since") { "since=10" } else { good };
         for pair in &mut query {
             if name(pair) == name(mended) {
                 *pair = mended;

@@ -109,7 +109,7 @@ async fn a_changed_certificate_is_used_at_once_and_a_wrong_one_never() {
     assert!(secure.get("/health/live").await.is_ok());
     certify(&secure.tls, "127.0.0.1");
     hang_up();
-    said("is in use");
+    said("reloaded the certificate");
     assert!(secure.get("/health/live").await.is_ok());
 }
 

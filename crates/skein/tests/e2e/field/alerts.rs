@@ -267,7 +267,7 @@ fn a_slow_request_is_logged_with_its_table_cohort_and_leader() {
     assert_eq!(ask(&server.http, "PUT", "/table/0x1?key=a", &[], b"1").status, 200);
     let line = within(|| {
         let said = server.complaints();
-        said.lines().find(|line| line.contains("a slow request") && line.contains("PUT")).map(str::to_owned)
+        said.lines().find(|line| line.contains("slow request") && line.contains("PUT")).map(str::to_owned)
     });
     for part in ["INFO", "table=\"0x0000000000000001\"", "cohort=0", &format!("leader=\"{FIRST}\"")] {
         assert!(line.contains(part), "{part} is not in {line}");

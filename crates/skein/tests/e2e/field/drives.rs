@@ -137,7 +137,7 @@ fn a_wrong_request_gets_all_its_errors_and_changes_nothing() {
         &[
             &format!("Already attached: {a:?}"),
             &format!("Already attaching: {b:?}"),
-            &format!("Cannot open: {full:?}: it is not empty"),
+            &format!("Cannot open: {full:?}: the directory is not empty"),
             &format!("Already draining: {a:?}"),
         ],
     );

@@ -403,10 +403,10 @@ fn a_command_that_cannot_be_meant_changes_nothing() {
     for (args, said_then) in [
         (
             &["--key", "id", file][..],
-            &["none of the first 100 lines is a valid row", "it has iata, name", "95 more"][..],
+            &["none of the first 100 lines is a valid row", "the object has iata, name", "95 more"][..],
         ),
         (&["--key", "id", missing], &["nowhere.jsonl"]),
-        (&[file], &["use --key to name the member", "iata, name"]),
+        (&[file], &["--key", "iata, name"]),
         (&["--key", "id", "--format", "csv", file], &["cannot import"]),
     ] {
         let import = ["import", "--create-table", "nope", "--url", &url, "--admin-url", &admin];

@@ -109,7 +109,7 @@ impl FoundDrive {
     fn at(path: &Path, files: &impl Fn(&Path) -> io::Result<Arc<dyn Disk>>) -> Result<FoundDrive, String> {
         let disk = files(path).map_err(|error| error.to_string())?;
         let label = DriveLabel::read(&*disk).map_err(|error| in_words(&error))?;
-        let label = label.ok_or("the directory is not an additional drive of a server")?;
+        let label = label.ok_or("the directory is not one of a server's additional drives")?;
         let copy =
             RecoveryCopy::read(&*disk).and_then(|copy| Ok(copy.zip(file::read(&*disk, RECOVERY_CATALOG)?)));
         // Fail on an I/O error instead of skipping the file, because it may be the newest recovery
@@ -191,7 +191,10 @@ impl DirectoryRecovery {
             ));
         }
         if let Some(path) = dead.first() {
-            return Err(format!("{} is not a lost drive of this server; omit --without", path.display()));
+            return Err(format!(
+                "{} is not one of this server's lost drives; omit --without",
+                path.display()
+            ));
         }
         Ok(DirectoryRecovery { store, copy, catalog, drives })
     }

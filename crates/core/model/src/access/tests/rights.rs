@@ -117,8 +117,7 @@ fn a_refusal_names_the_keys_that_are_allowed() {
     assert_eq!(user.check(&get(A, b"z")).unwrap_err().allowed, Some(KeyRange::of_prefix(b"web:")));
     let refused = user.check(&write(A, b"web:")).unwrap_err();
     assert_eq!((refused.needs, &refused.allowed), ("write", &None));
-    let told =
-        "user web needs the permission \"write\" for this; an administrator can add it to the access list";
+    let told = "user web needs the permission \"write\" for this request; an administrator can add it to the access list";
     assert_eq!(refused.to_string(), told);
 }
 

@@ -50,8 +50,8 @@ pub(crate) fn explain_phases(
         .map(|(phase, took)| SlowPhase { name: words(*phase).0.into(), seconds: took.as_secs_f64() });
     let why = match phases.iter().max_by_key(|(_, took)| *took) {
         Some((RequestPhase::Replica, took)) if *took < disk * 4 => format!(
-            "The request waited for this peer's replica, whose disk took {} ms for a write. Check the \
-             drive and any other processes that use it.",
+            "The request waited for this peer's replica, whose disk took {} ms to complete a write. Check \
+             the drive and any other processes that use it.",
             disk.as_millis()
         ),
         Some((phase, _)) => words(*phase).1.to_owned(),
@@ -73,8 +73,8 @@ fn words(phase: RequestPhase) -> (&'static str, &'static str) {
         }
         RequestPhase::Replica => (
             "replica",
-            "The request waited for this peer's replica: for a majority of its cohort, for locked rows, in a queue, \
-             or for rows to be read. Writes to the disk were fast.",
+            "The request waited for this peer's replica, either in a queue or while the replica waited for \
+             a majority of its cohort, for locked rows or for a read. Writes to the disk were fast.",
         ),
         RequestPhase::Forward => (
             "forward",

@@ -56,7 +56,7 @@ fn the_shop_the_thumbnails_and_the_nightly_report_work() {
     let put = |file: PathBuf| peer.command(&["app", "deploy", file.to_str().unwrap()]);
     assert_eq!(
         put(ground.path("shop.js")).trim(),
-        "shop: version 1 with count (every 1h), order, ship (table orders)"
+        "deployed shop version 1 (handlers: count (every 1h), order, ship (table orders))"
     );
     peer.put("/stock/apples", "5");
     let order = |n| post(&peer, "/shop@order/apples", json!({"sku": "apples", "n": n}));

@@ -97,7 +97,7 @@ fn a_worker_that_answers_wrongly_twice_or_never_fails_only_its_own_calls() {
         problem_saying(&client.join().unwrap(), 500, "app-failed", "malformed");
         problem(&report("a", &call, "{}"), 410, "call-gone");
         let (client, call) = begin();
-        problem_saying(&client.join().unwrap(), 500, "app-failed", "silent");
+        problem_saying(&client.join().unwrap(), 500, "app-failed", "did not respond");
         problem(&report("a", &call, &format!("{{{write}}}")), 410, "call-gone");
     });
     assert_eq!(peer.get("/t/k").status, 404);
@@ -127,7 +127,7 @@ fn no_event_or_reply_grows_beyond_a_row() {
         within(|| Some(peer.get(run.said("location"))).filter(|reply| reply.status != 202))
     };
     problem_saying(&ended("large"), 500, "run-failed", "event data must be at most");
-    problem_saying(&ended("replies"), 500, "run-failed", "a value must be at most");
+    problem_saying(&ended("replies"), 500, "run-failed", "the limit is 16777216");
     written(&peer.ask("PUT", "/t/still", &[], "1"));
 }
 

@@ -25,7 +25,7 @@ fn an_operator_finds_and_repairs_lost_rows_and_sees_conflicts_and_divergent_writ
     world.wait_until_linked();
     let dump = world.dir("dump").display().to_string();
     let text = ended(1, &world.group("ams", &["check", "shop", "--dump", &dump]));
-    assert!(text.contains("orders/2  missing in osl") && text.contains("repair shop in osl"), "{text}");
+    assert!(text.contains("orders/2  missing in osl") && text.contains("repair shop` in osl"), "{text}");
     assert_eq!(std::fs::read_to_string(&dump).unwrap(), "orders/2\norders/a%20b\n");
     assert!(ended(0, &world.group("ams", &["status", "shop"])).contains("2 rows differ from osl"));
 

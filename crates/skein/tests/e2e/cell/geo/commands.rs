@@ -82,7 +82,7 @@ fn an_operator_plans_applies_watches_and_removes_a_group() {
     has(&ended(1, &world.group("ams", &take_over)), &["This cell is ams, not osl"]);
     has(
         &ended(2, &world.group("osl", &take_over)),
-        &["writer of orders", "switchover to avoid losing writes", "--yes"],
+        &["writer of orders", "switchover` to avoid losing writes", "--yes"],
     );
 
     // Links long-poll for a second at a time, which must not be logged as slow.
